@@ -44,7 +44,7 @@ pub(crate) fn stress_accounts(count: usize) -> Vec<PrivateKeySigner> {
 
 /// Returns `count` funded senders: first the accounts of the development mnemonic, then the
 /// additional accounts of `stress-10k.json`.
-pub(crate) fn senders(count: usize) -> Vec<PrivateKeySigner> {
+pub(crate) fn workload_senders(count: usize) -> Vec<PrivateKeySigner> {
     let mut senders = dev_accounts(count.min(DEV_ACCOUNT_COUNT));
     senders.extend(stress_accounts(count.saturating_sub(DEV_ACCOUNT_COUNT)));
     senders
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn benchmark_senders_start_with_the_mnemonic_accounts_followed_by_generated_ones() {
-        let all = senders(DEV_ACCOUNT_COUNT + 2);
+        let all = workload_senders(DEV_ACCOUNT_COUNT + 2);
         assert_eq!(all[..DEV_ACCOUNT_COUNT], dev_accounts(DEV_ACCOUNT_COUNT));
         assert_eq!(all[DEV_ACCOUNT_COUNT..], stress_accounts(2));
     }

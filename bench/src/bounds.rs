@@ -6,13 +6,13 @@ use std::fmt;
 /// A lower or upper bound on a measured value.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum Bound {
+pub(crate) enum MeasurementBound {
     AtLeast(f64),
     AtMost(f64),
 }
 
-impl Bound {
-    fn holds(self, value: f64) -> bool {
+impl MeasurementBound {
+    fn is_met_by(self, value: f64) -> bool {
         match self {
             Self::AtLeast(bound) => value >= bound,
             Self::AtMost(bound) => value <= bound,
@@ -20,7 +20,7 @@ impl Bound {
     }
 }
 
-impl fmt::Display for Bound {
+impl fmt::Display for MeasurementBound {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AtLeast(bound) => write!(f, ">= {bound}"),
@@ -31,27 +31,27 @@ impl fmt::Display for Bound {
 
 /// The bounds that a row of a report is checked against.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Bounds {
+pub(crate) struct RequiredAndTargetBounds {
     /// The required bound, if any.
-    pub(crate) must: Option<Bound>,
+    pub(crate) must: Option<MeasurementBound>,
     /// The target bound, which is desirable but not required.
-    reach: Option<Bound>,
+    reach: Option<MeasurementBound>,
 }
 
-impl Bounds {
+impl RequiredAndTargetBounds {
     /// Returns whether a value meets the required bound, or there is none.
     pub(crate) fn are_met_by(self, value: f64) -> bool {
-        self.must.is_none_or(|must| must.holds(value))
+        self.must.is_none_or(|must| must.is_met_by(value))
     }
 
     /// Formats the required bound, the target bound, and whether `value` meets the required one.
     pub(crate) fn table_cells(self, value: f64, unit: &str) -> [String; 3] {
-        let format_bound = |bound: Option<Bound>| {
+        let format_bound = |bound: Option<MeasurementBound>| {
             bound.map_or_else(|| "-".to_owned(), |bound| format!("{bound}{unit}"))
         };
         let verdict = match self.must {
             None => "-",
-            Some(must) if must.holds(value) => "yes",
+            Some(must) if must.is_met_by(value) => "yes",
             Some(_) => "NO",
         };
         [format_bound(self.must), format_bound(self.reach), verdict.to_owned()]
@@ -59,14 +59,21 @@ impl Bounds {
 }
 
 /// Returns the bounds of a value that must be at least `must`, with `reach` as its target.
-pub(crate) const fn at_least(required: f64, target: f64) -> Bounds {
-    Bounds { must: Some(Bound::AtLeast(required)), reach: Some(Bound::AtLeast(target)) }
+pub(crate) const fn lower_bounds(required: f64, target: f64) -> RequiredAndTargetBounds {
+    RequiredAndTargetBounds {
+        must: Some(MeasurementBound::AtLeast(required)),
+        reach: Some(MeasurementBound::AtLeast(target)),
+    }
 }
 
 /// Returns the bounds of a value that must be at most `must`, with `reach` as its target.
-pub(crate) const fn at_most(required: f64, target: f64) -> Bounds {
-    Bounds { must: Some(Bound::AtMost(required)), reach: Some(Bound::AtMost(target)) }
+pub(crate) const fn upper_bounds(required: f64, target: f64) -> RequiredAndTargetBounds {
+    RequiredAndTargetBounds {
+        must: Some(MeasurementBound::AtMost(required)),
+        reach: Some(MeasurementBound::AtMost(target)),
+    }
 }
 
 /// No bounds, for a row that is only informative.
-pub(crate) const FREE: Bounds = Bounds { must: None, reach: None };
+pub(crate) const NO_BOUNDS: RequiredAndTargetBounds =
+    RequiredAndTargetBounds { must: None, reach: None };

@@ -3,13 +3,13 @@
 
 use crate::{
     accounts::dev_accounts,
-    cluster::{Cluster, ClusterPlan},
-    generate::{recipient, transfer},
+    cluster::{LocalCluster, LocalClusterConfig},
+    generate::{recipient_address, sign_value_transfer},
     genesis::CHAIN_ID,
-    output::Format,
-    process::{Process, blockraft_binary, scratch_dir},
-    rpc::Client,
-    scenario::{SETTLED_WITHIN, Scenario, ScenarioReport, metrics},
+    output::BenchOutputFormat,
+    process::{ChildProcess, blockraft_binary, create_scratch_dir},
+    rpc::JsonRpcClient,
+    scenario::{CLUSTER_SETTLE_TIMEOUT, ScenarioReport, ScenarioRunner, metrics},
 };
 use alloy_primitives::{B256, U64};
 use anyhow::{Context, ensure};
@@ -30,9 +30,10 @@ const RECEIVED_PERCENT_MAX: f64 = 5.0;
 /// the history that the voter retains.
 const EARLY_BLOCK_COUNT: u64 = 30;
 /// How long a step that reads the whole state may take.
-const STATE_READ_WITHIN: Duration = Duration::from_secs(900);
+const FULL_STATE_READ_TIMEOUT: Duration = Duration::from_secs(900);
 /// Node settings that produce one block per transaction and compact the Raft log almost at once.
-const SETTINGS: &str = "block-time = 0.0\nraft-snapshot-entries = 10\nraft-log-entries-kept = 2\n";
+const NODE_SETTINGS: &str =
+    "block-time = 0.0\nraft-snapshot-entries = 10\nraft-log-entries-kept = 2\n";
 
 /// Measures how much an archive replica receives after an absence.
 #[derive(Args, Clone, Debug)]
@@ -57,7 +58,7 @@ pub(crate) struct CatchUpArgs {
 /// The result of the catch-up benchmark.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct CatchUp {
+struct CatchUpReport {
     keys: u64,
     blocks: u64,
     /// The size of a backup before the first transaction.
@@ -70,59 +71,64 @@ struct CatchUp {
 }
 
 /// Runs the command. Returns false if the replica received too much or lost something.
-pub(crate) async fn run(args: &CatchUpArgs, format: Format) -> anyhow::Result<bool> {
-    let dir = scratch_dir("catch-up")?;
-    let scenario = Scenario { dir, is_temporary: true, report: None, format };
+pub(crate) async fn run(args: &CatchUpArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
+    let dir = create_scratch_dir("catch-up")?;
+    let scenario = ScenarioRunner { dir, is_temporary: true, report_path: None, format };
     scenario.run(measure(args, &scenario)).await
 }
 
-async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<CatchUp> {
+async fn measure(args: &CatchUpArgs, scenario: &ScenarioRunner) -> anyhow::Result<CatchUpReport> {
     let dir = &scenario.dir;
     let binary = blockraft_binary(args.bin.as_deref())?;
     let genesis = dir.join("genesis.json");
     let voter_binary = args.voter_bin.as_ref();
-    scenario.format.note(format_args!("starting a voter and a replica with {} keys", args.keys));
+    scenario
+        .format
+        .print_progress(format_args!("starting a voter and a replica with {} keys", args.keys));
     fs::write(&genesis, genesis_text(args.keys)?)?;
-    let config = ClusterPlan {
+    let config = LocalClusterConfig {
         binary: voter_binary.unwrap_or(&binary),
         genesis: &genesis,
         dir,
-        count: 1,
-        port: args.port,
-        raft_proxy: None,
-        env: vec![vec![("BLOCKRAFT_BLOCKS", (args.blocks + 10).to_string().into())]],
-        settings: SETTINGS,
-        join: Vec::new(),
+        voter_count: 1,
+        first_rpc_port: args.port,
+        first_raft_proxy_port: None,
+        member_envs: vec![vec![("BLOCKRAFT_BLOCKS", (args.blocks + 10).to_string().into())]],
+        extra_settings: NODE_SETTINGS,
+        cgroup_files: Vec::new(),
     };
-    let mut cluster = Cluster::start(&config).await?;
+    let mut cluster = LocalCluster::start(&config).await?;
     let replica = cluster.add_replica(&config, &binary, vec![("BLOCKRAFT_HISTORY", "full".into())]);
     let replica = replica.await?;
     let backup = dir.join("state.backup");
     let mut save = Command::new(config.binary);
     save.args(["snapshot", "save"]).arg(&backup).arg("--datadir").arg(dir.join("node1"));
-    Process::start(&mut save, &dir.join("backup.log"))?.succeed(STATE_READ_WITHIN).await?;
-    mine(&mut cluster, 0..EARLY_BLOCK_COUNT).await?;
-    cluster.wait_for_member(replica, EARLY_BLOCK_COUNT, STATE_READ_WITHIN).await?;
+    ChildProcess::start(&mut save, &dir.join("backup.log"))?
+        .wait_for_success(FULL_STATE_READ_TIMEOUT)
+        .await?;
+    mine_blocks(&mut cluster, 0..EARLY_BLOCK_COUNT).await?;
+    cluster.wait_for_member_height(replica, EARLY_BLOCK_COUNT, FULL_STATE_READ_TIMEOUT).await?;
     let endpoint = cluster.endpoints().remove(1);
-    let before = read_past(&mut Client::new(endpoint.clone())).await?;
+    let before = read_early_history(&mut JsonRpcClient::new(endpoint.clone())).await?;
 
-    scenario
-        .format
-        .note(format_args!("producing {} blocks while the replica is stopped", args.blocks));
+    scenario.format.print_progress(format_args!(
+        "producing {} blocks while the replica is stopped",
+        args.blocks
+    ));
     cluster.stop_member(replica).await?;
     // Restart the leader, because it retains its log for any member that has responded to it.
     cluster.stop_member(1).await?;
     cluster.start_member(1)?;
-    cluster.wait_for_leader(STATE_READ_WITHIN).await?;
+    cluster.wait_for_leader(FULL_STATE_READ_TIMEOUT).await?;
     let height = EARLY_BLOCK_COUNT + args.blocks;
     let voter = cluster.endpoints().remove(0);
-    let index_at_stop = applied_index(&mut Client::new(voter.clone())).await?;
-    mine(&mut cluster, EARLY_BLOCK_COUNT..height).await?;
-    let deadline = Instant::now() + SETTLED_WITHIN;
-    while metrics::read(&voter).await?.value("blockraft_raft_cut_index") <= index_at_stop {
+    let index_at_stop = fetch_applied_index(&mut JsonRpcClient::new(voter.clone())).await?;
+    mine_blocks(&mut cluster, EARLY_BLOCK_COUNT..height).await?;
+    let deadline = Instant::now() + CLUSTER_SETTLE_TIMEOUT;
+    while metrics::fetch_metrics(&voter).await?.value("blockraft_raft_cut_index") <= index_at_stop {
         ensure!(
             Instant::now() < deadline,
-            "the voter did not compact its Raft log past entry {index_at_stop} within {SETTLED_WITHIN:?}, so a returning \
+            "the voter did not compact its Raft log past entry {index_at_stop} within {CLUSTER_SETTLE_TIMEOUT:?}, so a returning \
              member would not need a state transfer"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -130,11 +136,11 @@ async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<Catc
 
     let started_at = Instant::now();
     cluster.start_member(replica)?;
-    cluster.wait_for_member(replica, height, STATE_READ_WITHIN).await?;
+    cluster.wait_for_member_height(replica, height, FULL_STATE_READ_TIMEOUT).await?;
     let seconds = started_at.elapsed().as_secs_f64();
-    let received = metrics::read(&endpoint).await?;
-    let after = read_past(&mut Client::new(endpoint)).await;
-    Ok(CatchUp {
+    let received = metrics::fetch_metrics(&endpoint).await?;
+    let after = read_early_history(&mut JsonRpcClient::new(endpoint)).await;
+    Ok(CatchUpReport {
         keys: args.keys,
         blocks: args.blocks,
         state_bytes: backup.metadata()?.len(),
@@ -151,30 +157,33 @@ fn genesis_text(keys: u64) -> anyhow::Result<String> {
         devnet.split_once(r#""alloc": {"#).context("the genesis file has no `alloc` section")?;
     let mut text = format!(r#"{head}"alloc": {{"#);
     for index in 0..keys {
-        writeln!(text, r#""{:#x}":{{"balance":"0x1"}},"#, recipient(0, index))?;
+        writeln!(text, r#""{:#x}":{{"balance":"0x1"}},"#, recipient_address(0, index))?;
     }
     Ok(text + tail)
 }
 
 /// Mines one block with a single transfer on top of each of the given heights.
-async fn mine(cluster: &mut Cluster, heights: std::ops::Range<u64>) -> anyhow::Result<()> {
-    let mut client = Client::new(cluster.endpoints().remove(0));
+async fn mine_blocks(
+    cluster: &mut LocalCluster,
+    heights: std::ops::Range<u64>,
+) -> anyhow::Result<()> {
+    let mut client = JsonRpcClient::new(cluster.endpoints().remove(0));
     let sender = &dev_accounts(1)[0];
     for height in heights {
-        let tx = transfer(sender, CHAIN_ID, height, height);
+        let tx = sign_value_transfer(sender, CHAIN_ID, height, height);
         client.call::<B256>("eth_sendRawTransaction", json!([tx.raw])).await?;
-        cluster.wait_for_member(1, height + 1, SETTLED_WITHIN).await?;
+        cluster.wait_for_member_height(1, height + 1, CLUSTER_SETTLE_TIMEOUT).await?;
     }
     Ok(())
 }
 
-async fn applied_index(client: &mut Client) -> anyhow::Result<u64> {
+async fn fetch_applied_index(client: &mut JsonRpcClient) -> anyhow::Result<u64> {
     let status: Value = client.call("blockraft_status", json!([])).await?;
     status["appliedIndex"].as_u64().context("the status response has no applied index")
 }
 
 /// Reads the early blocks, their receipts, and the sender's balance at each.
-async fn read_past(client: &mut Client) -> anyhow::Result<[Vec<Value>; 3]> {
+async fn read_early_history(client: &mut JsonRpcClient) -> anyhow::Result<[Vec<Value>; 3]> {
     let sender = dev_accounts(1)[0].address();
     let params_per_block = |params: &dyn Fn(U64) -> Value| -> Vec<Value> {
         (0..=EARLY_BLOCK_COUNT).map(U64::from).map(params).collect()
@@ -186,19 +195,19 @@ async fn read_past(client: &mut Client) -> anyhow::Result<[Vec<Value>; 3]> {
     ];
     let [blocks, receipts, balances] = calls;
     Ok([
-        client.batch("eth_getBlockByNumber", blocks).await?,
-        client.batch("eth_getBlockReceipts", receipts).await?,
-        client.batch("eth_getBalance", balances).await?,
+        client.call_batch("eth_getBlockByNumber", blocks).await?,
+        client.call_batch("eth_getBlockReceipts", receipts).await?,
+        client.call_batch("eth_getBalance", balances).await?,
     ])
 }
 
-impl CatchUp {
+impl CatchUpReport {
     fn received_percent(&self) -> f64 {
         100.0 * self.received_bytes as f64 / self.state_bytes as f64
     }
 }
 
-impl ScenarioReport for CatchUp {
+impl ScenarioReport for CatchUpReport {
     fn is_passed(&self) -> bool {
         self.has_kept_its_past
             && self.received_bytes > 0
@@ -206,7 +215,7 @@ impl ScenarioReport for CatchUp {
     }
 }
 
-impl fmt::Display for CatchUp {
+impl fmt::Display for CatchUpReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { keys, blocks, state_bytes, received_bytes, seconds, has_kept_its_past } = self;
         let percent = self.received_percent();

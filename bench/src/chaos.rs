@@ -22,47 +22,49 @@ mod upstream;
 
 use crate::{
     accounts::stress_accounts,
-    cluster::{Cluster, ClusterPlan, Environment, RAFT_PORT_OFFSET},
+    cluster::{EnvVariables, LocalCluster, LocalClusterConfig, RAFT_PORT_OFFSET},
     generate,
     genesis::CHAIN_ID,
-    http::Endpoint,
-    output::Format,
-    process::{blockraft_binary, scratch_dir},
-    rpc::Client,
-    scenario::{SETTLED_WITHIN, Scenario, load::RunningLoad},
+    http::HttpEndpoint,
+    output::BenchOutputFormat,
+    process::{blockraft_binary, create_scratch_dir},
+    rpc::JsonRpcClient,
+    scenario::{CLUSTER_SETTLE_TIMEOUT, ScenarioRunner, load::ScenarioLoad},
 };
 use alloy_primitives::{B256, Bytes, U64};
 use anyhow::{Context, ensure};
-use backups::{BackupReport, Backups};
+use backups::{BackupChecker, BackupReport};
 use clap::Args;
-use clocks::Clocks;
-use comparison::ComparisonReport;
-use disks::Disks;
-use features::{Features, LOGGER, Retention};
-use flushes::Flushes;
-use history::Readers;
-use injector::Injector;
-use plan::Plan;
-use proxies::Proxies;
-use report::{ABANDONED, Chaos, EndReport, FaultReport, PANIC};
+use clocks::FakeWallClocks;
+use comparison::MemberComparisonReport;
+use disks::MemberFileSystems;
+use features::{ChaosClusterFeatures, LOGGER_CONTRACT, MemberRetention};
+use flushes::FlushDelayInjector;
+use history::LatestBlockReaders;
+use injector::FaultInjector;
+use plan::FaultPlan;
+use proxies::NetworkFaultProxies;
+use report::{
+    CHAIN_ABANDONED_LOG_TEXT, ChaosReport, FinalClusterReport, InjectedFaultReport, PANIC_LOG_TEXT,
+};
 use serde_json::{Value, json};
 use std::{
     path::PathBuf,
     time::{Duration, Instant},
 };
 use tokio::task::JoinSet;
-use upstream::Upstream;
+use upstream::UpstreamDevNode;
 
 /// Distance from the members' Raft ports to the ports of their proxies.
 const PROXY_PORT_OFFSET: u16 = 100;
 /// An upper estimate of the average time that a fault takes, used to size the pre-signed load.
 const FAULT_DURATION_MAX: Duration = Duration::from_secs(8);
-/// The gas limit of a call of [`LOGGER`].
-const LOGGER_GAS: u64 = 100_000;
-/// How long a step waits for the acknowledgement of a call of [`LOGGER`].
-const LOGGER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between calls of [`LOGGER`] at one member, on a chain without a block time.
-const LOGGER_PAUSE: Duration = Duration::from_millis(250);
+/// The gas limit of a call of [`LOGGER_CONTRACT`].
+const LOGGER_CALL_GAS_LIMIT: u64 = 100_000;
+/// How long a step waits for the acknowledgement of a call of [`LOGGER_CONTRACT`].
+const LOGGER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between calls of [`LOGGER_CONTRACT`] at one member, on a chain without a block time.
+const LOGGER_CALL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Disturbs a cluster under load in every way at hand, and checks that it kept its promises.
 #[derive(Args, Clone, Debug)]
@@ -113,23 +115,26 @@ pub(crate) struct ChaosArgs {
 }
 
 /// Runs the command. Returns false if the cluster violated a guarantee.
-pub(crate) async fn run(args: &ChaosArgs, format: Format) -> anyhow::Result<bool> {
-    let dir = scratch_dir("chaos")?;
-    let scenario = Scenario { dir, is_temporary: true, report: args.report.clone(), format };
+pub(crate) async fn run(args: &ChaosArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
+    let dir = create_scratch_dir("chaos")?;
+    let scenario =
+        ScenarioRunner { dir, is_temporary: true, report_path: args.report.clone(), format };
     scenario.run(measure(args, &scenario)).await
 }
 
-async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos> {
+async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<ChaosReport> {
     let seed = args.seed.unwrap_or_else(rand::random);
-    scenario.format.note(format_args!("--seed {seed}"));
-    let features =
-        Features { has_instant_blocks: args.instant_blocks, ..Features::draw(seed, args.nodes) };
+    scenario.format.print_progress(format_args!("--seed {seed}"));
+    let features = ChaosClusterFeatures {
+        has_instant_blocks: args.instant_blocks,
+        ..ChaosClusterFeatures::from_seed(seed, args.nodes)
+    };
     // An earlier release cannot follow.
     let may_follow = args.upgrade_from.is_none() && !args.instant_blocks;
     let features = if may_follow { features.with_following(seed) } else { features };
-    scenario.format.note(format_args!("{features}"));
-    let (mut injector, upstream) = start(args, scenario, features.clone()).await?;
-    let can_lose_power = injector.disks.as_ref().is_some_and(Disks::can_lose_power);
+    scenario.format.print_progress(format_args!("{features}"));
+    let (mut injector, upstream) = start_cluster(args, scenario, features.clone()).await?;
+    let can_lose_power = injector.disks.as_ref().is_some_and(MemberFileSystems::can_lose_power);
     let omissions = [
         (
             !can_lose_power,
@@ -141,7 +146,7 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
             "clock jumps: they need libfaketime and a dynamically linked program",
         ),
         (
-            injector.flushes.is_none(),
+            injector.flush_delays.is_none(),
             "slow and hanging disks: they need `cc` and a dynamically linked program",
         ),
         (
@@ -151,71 +156,87 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
     ];
     let left_out: Vec<_> =
         omissions.iter().filter_map(|(is_omitted, text)| is_omitted.then_some(*text)).collect();
-    left_out.iter().for_each(|text| scenario.format.note(format_args!("LEFT OUT: {text}")));
+    left_out
+        .iter()
+        .for_each(|text| scenario.format.print_progress(format_args!("LEFT OUT: {text}")));
 
     let duration = Duration::try_from_secs_f64(args.minutes * 60.0)
         .context("--minutes is not a valid duration")?;
     let longest = duration.max(FAULT_DURATION_MAX.saturating_mul(args.faults.try_into()?));
-    let seconds = (longest + SETTLED_WITHIN).as_secs_f64();
-    let mut load = RunningLoad::start(&injector.cluster, args.tps, seconds)?;
-    let readers = Readers::start(&injector.cluster.endpoints());
+    let seconds = (longest + CLUSTER_SETTLE_TIMEOUT).as_secs_f64();
+    let mut load = ScenarioLoad::start(&injector.cluster, args.tps, seconds)?;
+    let readers = LatestBlockReaders::start(&injector.cluster.endpoints());
     let replica_count = features.replicas.len() as u64;
-    let plan = Plan::new(seed, args.nodes.into(), replica_count, args.upgrade_from.is_some());
+    let plan = FaultPlan::new(seed, args.nodes.into(), replica_count, args.upgrade_from.is_some());
     let plan = if can_lose_power { plan.with_power_cuts() } else { plan };
     let (faults, last_fault) =
-        disturb(&mut injector, plan, duration, args.faults, &readers, scenario.format).await?;
-    let majority_ready = last_fault.elapsed() + mistakes::settle(&mut injector).await?;
+        run_fault_plan(&mut injector, plan, duration, args.faults, &readers, scenario.format)
+            .await?;
+    let majority_ready =
+        last_fault.elapsed() + mistakes::wait_until_cluster_settles(&mut injector).await?;
     if let Some(upstream) = upstream {
-        scenario.format.note(format_args!("taking over the followed chain and killing the leader"));
-        upstream.hand_over(&mut injector, seed).await?;
+        scenario
+            .format
+            .print_progress(format_args!("taking over the followed chain and killing the leader"));
+        upstream.take_over_with_leader_crash(&mut injector, seed).await?;
     }
 
     // The archive comes first: the final chain is read from it.
     let mut nodes: Vec<_> =
-        injector.cluster.endpoints().into_iter().zip(features.members()).collect();
-    nodes.swap(0, features.archive() as usize - 1);
+        injector.cluster.endpoints().into_iter().zip(features.member_retentions()).collect();
+    nodes.swap(0, features.archive_replica_id() as usize - 1);
     let endpoints: Vec<_> = nodes.iter().map(|(endpoint, _)| endpoint.clone()).collect();
-    load.check()?;
+    load.ensure_running()?;
     let history = readers.stop();
-    injector.cluster.wait_for_member(features.archive(), history.height(), SETTLED_WITHIN).await?;
-    let load = load.confirm(&endpoints[..1]).await?;
-    let reads = history.finish(&endpoints[0]).await?;
-    let height = reach_one_height(&mut injector.cluster).await?;
-    let nonces = nonces::check(&endpoints, height).await?;
+    injector
+        .cluster
+        .wait_for_member_height(
+            features.archive_replica_id(),
+            history.highest_seen_height(),
+            CLUSTER_SETTLE_TIMEOUT,
+        )
+        .await?;
+    let load = load.stop_and_collect_receipts(&endpoints[..1]).await?;
+    let reads = history.compare_with_final_chain(&endpoints[0]).await?;
+    let height = wait_for_common_height(&mut injector.cluster).await?;
+    let nonces = nonces::check_nonce_sequences(&endpoints, height).await?;
 
-    let mut comparison = ComparisonReport::default();
-    let is_restored = injector.backups.save_and_restore(features.archive()).await?;
+    let mut comparison = MemberComparisonReport::default();
+    let is_restored = injector.backups.save_and_restore(features.archive_replica_id()).await?;
     ensure!(
         is_restored,
         "cannot save and restore a backup of the archive replica; see backups.log"
     );
-    let restored = injector.backups.start_restored().await?;
+    let restored = injector.backups.start_restored_node().await?;
     let endpoint = restored.client.endpoint().clone();
-    comparison.compare(&[&nodes[..], &[(endpoint, Retention::ARCHIVE)]].concat(), height).await?;
+    comparison
+        .compare_nodes(&[&nodes[..], &[(endpoint, MemberRetention::ARCHIVE)]].concat(), height)
+        .await?;
     drop(restored);
 
     let callers = endpoints.iter().filter(|_| args.instant_blocks);
-    let callers: JoinSet<()> = callers.cloned().map(keep_emitting_logs).collect();
+    let callers: JoinSet<()> = callers.cloned().map(emit_logs_forever).collect();
     let mistakes = mistakes::run(&mut injector, seed, args.mistakes, scenario.format).await?;
     drop(callers);
     let cluster = &mut injector.cluster;
     if args.mistakes > 0 {
-        comparison.compare(&nodes, reach_one_height(cluster).await?).await?;
+        comparison.compare_nodes(&nodes, wait_for_common_height(cluster).await?).await?;
     }
-    let mut archive = Client::new(endpoints[0].clone());
+    let mut archive = JsonRpcClient::new(endpoints[0].clone());
     let block_one = archive.call::<Value>("eth_getBlockByNumber", json!(["0x1", false])).await;
-    for id in cluster.running() {
+    for id in cluster.running_member_ids() {
         cluster.stop_member(id).await?;
     }
-    let end = EndReport {
+    let end = FinalClusterReport {
         majority_ready_ms: majority_ready.as_secs_f64() * 1e3,
         archive_has_block_one: block_one.is_ok_and(|block| !block.is_null()),
-        panics: cluster.count_in_logs(PANIC)? - mistakes.excused_panics,
-        healthy_abandoned: cluster.count_in_logs(ABANDONED)? - mistakes.rightly_abandoned,
+        panics: cluster.count_in_logs(PANIC_LOG_TEXT)? - mistakes.excused_panics,
+        healthy_abandoned: cluster.count_in_logs(CHAIN_ABANDONED_LOG_TEXT)?
+            - mistakes.rightly_abandoned,
         transfers: cluster.count_in_logs("snapshot installed")?,
     };
     let backups = injector.backups.report;
-    Ok(Chaos {
+    Ok(ChaosReport {
         seed,
         features,
         left_out,
@@ -231,118 +252,131 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
 }
 
 /// Waits until all members have the highest block that any has now, and returns its number.
-async fn reach_one_height(cluster: &mut Cluster) -> anyhow::Result<u64> {
-    let height = cluster.highest_head().await;
-    for id in cluster.running() {
-        cluster.wait_for_member(id, height, SETTLED_WITHIN).await?;
+async fn wait_for_common_height(cluster: &mut LocalCluster) -> anyhow::Result<u64> {
+    let height = cluster.highest_head_number().await;
+    for id in cluster.running_member_ids() {
+        cluster.wait_for_member_height(id, height, CLUSTER_SETTLE_TIMEOUT).await?;
     }
     Ok(height)
 }
 
-/// Sends a call of [`LOGGER`], so that the chain has logs and a slot with a history.
-async fn emit_log(endpoint: Endpoint) -> anyhow::Result<B256> {
-    let mut client = Client::new(endpoint);
+/// Sends a call of [`LOGGER_CONTRACT`], so that the chain has logs and a slot with a history.
+async fn emit_log(endpoint: HttpEndpoint) -> anyhow::Result<B256> {
+    let mut client = JsonRpcClient::new(endpoint);
     let caller = &stress_accounts(1)[0];
     let account = json!([caller.address(), "pending"]);
     let nonce: U64 = client.call("eth_getTransactionCount", account).await?;
-    let tx = generate::call(caller, CHAIN_ID, nonce.to(), LOGGER, Bytes::new(), LOGGER_GAS);
+    let tx = generate::sign_contract_call(
+        caller,
+        CHAIN_ID,
+        nonce.to(),
+        LOGGER_CONTRACT,
+        Bytes::new(),
+        LOGGER_CALL_GAS_LIMIT,
+    );
     client.call("eth_sendRawTransaction", json!([tx.raw])).await
 }
 
-/// Sends calls of [`LOGGER`] in a loop, so that a chain without a block time keeps growing.
-async fn keep_emitting_logs(endpoint: Endpoint) {
+/// Sends calls of [`LOGGER_CONTRACT`] in a loop, so that a chain without a block time keeps
+/// growing.
+async fn emit_logs_forever(endpoint: HttpEndpoint) {
     loop {
         // The member may be down.
-        let _ = tokio::time::timeout(LOGGER_TIMEOUT, emit_log(endpoint.clone())).await;
-        tokio::time::sleep(LOGGER_PAUSE).await;
+        let _ = tokio::time::timeout(LOGGER_CALL_TIMEOUT, emit_log(endpoint.clone())).await;
+        tokio::time::sleep(LOGGER_CALL_INTERVAL).await;
     }
 }
 
 /// Starts the cluster behind its proxies, with a separate file system and wall clock for each
 /// member where this machine supports them.
-async fn start(
+async fn start_cluster(
     args: &ChaosArgs,
-    scenario: &Scenario,
-    features: Features,
-) -> anyhow::Result<(Injector, Option<Upstream>)> {
+    scenario: &ScenarioRunner,
+    features: ChaosClusterFeatures,
+) -> anyhow::Result<(FaultInjector, Option<UpstreamDevNode>)> {
     let binary = blockraft_binary(args.bin.as_deref())?;
     let first_binary = args.upgrade_from.as_ref().unwrap_or(&binary);
     ensure!(first_binary.is_file(), "binary {} does not exist", first_binary.display());
-    let retentions = features.members();
+    let retentions = features.member_retentions();
     let count = retentions.len() as u16;
     let ids = || 1..=u64::from(count);
     let datadirs: Vec<_> = ids().map(|id| scenario.dir.join(format!("node{id}"))).collect();
-    let images = if args.power_cuts { Disks::mount_images(&datadirs)? } else { None };
-    let disks = images.map_or_else(|| Disks::mount(&datadirs), |images| Ok(Some(images)))?;
-    let clocks = Clocks::new(&scenario.dir, ids(), &binary)?;
-    let flushes = Flushes::new(&scenario.dir, &binary)?;
+    let images =
+        if args.power_cuts { MemberFileSystems::mount_ext4_images(&datadirs)? } else { None };
+    let disks = images
+        .map_or_else(|| MemberFileSystems::mount_tmpfs(&datadirs), |images| Ok(Some(images)))?;
+    let clocks = FakeWallClocks::new(&scenario.dir, ids(), &binary)?;
+    let flush_delays = FlushDelayInjector::new(&scenario.dir, &binary)?;
     let env = |id| {
-        let mut env = clocks.as_ref().map(|clocks| clocks.env(id)).unwrap_or_default();
-        flushes.iter().for_each(|flushes| flushes.add_to(&mut env, id));
+        let mut env = clocks.as_ref().map(|clocks| clocks.member_env(id)).unwrap_or_default();
+        flush_delays.iter().for_each(|flush_delays| flush_delays.add_to_env(&mut env, id));
         env
     };
     let genesis = scenario.dir.join("genesis.json");
-    std::fs::write(&genesis, features.genesis()?)?;
+    std::fs::write(&genesis, features.genesis_text()?)?;
     // The preceding port belongs to the node that is restored from a backup.
     let upstream_port = args.port + count + 1;
     let (upstream, follow) = if features.follows {
         (
-            Some(Upstream::start(&binary, &scenario.dir, upstream_port).await?),
+            Some(UpstreamDevNode::start(&binary, &scenario.dir, upstream_port).await?),
             format!("follow = \"ws://127.0.0.1:{upstream_port}\"\n"),
         )
     } else {
         (None, String::new())
     };
     let raft = args.port + RAFT_PORT_OFFSET;
-    let proxies = Proxies::open(count, raft + PROXY_PORT_OFFSET, raft).await?;
+    let proxies = NetworkFaultProxies::open(count, raft + PROXY_PORT_OFFSET, raft).await?;
     // Members of an older release cannot pull the state, so their log is short only after the
     // upgrade.
-    let log = if args.upgrade_from.is_none() { short_log(args) } else { Vec::new() };
+    let log = if args.upgrade_from.is_none() { short_raft_log_env(args) } else { Vec::new() };
     let env = |id: u64| {
         // A member of the older release gets its retention settings when it is upgraded.
-        let is_old = args.upgrade_from.is_some() && id < features.archive();
-        let retention = if is_old { Vec::new() } else { retentions[id as usize - 1].env() };
+        let is_old = args.upgrade_from.is_some() && id < features.archive_replica_id();
+        let retention = if is_old { Vec::new() } else { retentions[id as usize - 1].to_env() };
         [env(id), log.clone(), retention].concat()
     };
     let block_time = if features.has_instant_blocks { "0" } else { "0.1" };
-    let config = ClusterPlan {
+    let config = LocalClusterConfig {
         binary: first_binary,
         genesis: &genesis,
         dir: &scenario.dir,
-        count: args.nodes,
-        port: args.port,
-        raft_proxy: Some(raft + PROXY_PORT_OFFSET),
-        env: ids().map(env).collect(),
-        settings: &format!("block-time = {block_time}\n{follow}{}\n", args.setting.join("\n")),
-        join: Vec::new(),
+        voter_count: args.nodes,
+        first_rpc_port: args.port,
+        first_raft_proxy_port: Some(raft + PROXY_PORT_OFFSET),
+        member_envs: ids().map(env).collect(),
+        extra_settings: &format!(
+            "block-time = {block_time}\n{follow}{}\n",
+            args.setting.join("\n")
+        ),
+        cgroup_files: Vec::new(),
     };
-    let mut cluster = Cluster::start(&config).await?;
+    let mut cluster = LocalCluster::start(&config).await?;
     for id in ids().skip(args.nodes.into()) {
         cluster.add_replica(&config, &binary, env(id)).await?;
     }
-    cluster.wait_for_leader(SETTLED_WITHIN).await?;
-    let backups = Backups {
+    cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
+    let backups = BackupChecker {
         binary: binary.clone(),
         dir: scenario.dir.clone(),
-        port: args.port + count,
+        restored_rpc_port: args.port + count,
         report: BackupReport::default(),
     };
-    let earlier_binary = args.upgrade_from.clone();
+    let old_binary = args.upgrade_from.clone();
     let dir = scenario.dir.clone();
-    let short_log = short_log(args);
-    let injector = Injector {
+    let short_raft_log_env = short_raft_log_env(args);
+    let injector = FaultInjector {
         cluster,
         features,
         backups,
         proxies,
         disks,
         clocks,
-        flushes,
+        flush_delays,
         binary,
-        earlier_binary,
+        old_binary,
         dir,
-        short_log,
-        wiped: Vec::new(),
+        short_raft_log_env,
+        wiped_members: Vec::new(),
     };
     Ok((injector, upstream))
 }
@@ -350,7 +384,7 @@ async fn start(
 /// Returns environment variables that limit the Raft log to a few seconds of entries, so that a
 /// member with an empty disk needs a state transfer. Returns none if `--setting` already limits the
 /// log.
-fn short_log(args: &ChaosArgs) -> Environment {
+fn short_raft_log_env(args: &ChaosArgs) -> EnvVariables {
     let is_set = args.setting.iter().any(|line| line.contains("-entries"));
     let short =
         [("BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES", "200"), ("BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT", "100")];
@@ -360,22 +394,22 @@ fn short_log(args: &ChaosArgs) -> Environment {
 /// Runs the steps of a fault plan for `duration`, for at least `fault_count_min` faults, and at
 /// least one after the upgrade. A new block has to follow every step: otherwise a later restart
 /// could hide a cluster that was stuck. Also returns the time at which the last fault ended.
-async fn disturb(
-    injector: &mut Injector,
-    mut plan: Plan,
+async fn run_fault_plan(
+    injector: &mut FaultInjector,
+    mut plan: FaultPlan,
     duration: Duration,
     fault_count_min: usize,
-    readers: &Readers,
-    format: Format,
-) -> anyhow::Result<(FaultReport, Instant)> {
-    let mut report = FaultReport::default();
+    readers: &LatestBlockReaders,
+    format: BenchOutputFormat,
+) -> anyhow::Result<(InjectedFaultReport, Instant)> {
+    let mut report = InjectedFaultReport::default();
     let started_at = Instant::now();
     let mut fault_count = 0;
     loop {
         let is_upgraded = !plan.is_upgrading();
         if is_upgraded {
             readers.expect_linearizable();
-            injector.cluster.add_env(&std::mem::take(&mut injector.short_log));
+            injector.cluster.add_env(&std::mem::take(&mut injector.short_raft_log_env));
         }
         let mut step = plan.next_step();
         step.faults.retain(|fault| injector.supports(fault));
@@ -383,27 +417,30 @@ async fn disturb(
             continue;
         }
         // The member may not have recovered from the last step yet.
-        let _ =
-            tokio::time::timeout(LOGGER_TIMEOUT, emit_log(injector.cluster.endpoints().remove(0)))
-                .await;
-        format.note(format_args!("{:>7.1} s  {step}", started_at.elapsed().as_secs_f64()));
-        injector.run(&step).await.with_context(|| step.to_string())?;
+        let _ = tokio::time::timeout(
+            LOGGER_CALL_TIMEOUT,
+            emit_log(injector.cluster.endpoints().remove(0)),
+        )
+        .await;
+        format
+            .print_progress(format_args!("{:>7.1} s  {step}", started_at.elapsed().as_secs_f64()));
+        injector.run_step(&step).await.with_context(|| step.to_string())?;
         let cluster = &mut injector.cluster;
         let step_ended_at = Instant::now();
-        let height = cluster.highest_head().await.max(readers.height());
-        let block = cluster.wait_for_block_above(height, SETTLED_WITHIN).await;
+        let height = cluster.highest_head_number().await.max(readers.highest_seen_height());
+        let block = cluster.wait_for_block_above(height, CLUSTER_SETTLE_TIMEOUT).await;
         cluster
             .ensure_running()
             .and(block)
             .with_context(|| format!("the cluster did not recover from this fault: {step}"))?;
-        report.add(&step, step_ended_at.elapsed());
+        report.record_step(&step, step_ended_at.elapsed());
         fault_count += step.faults.len();
         if is_upgraded
             && fault_count >= fault_count_min
-            && started_at.elapsed() + step.rest >= duration
+            && started_at.elapsed() + step.quiet_period >= duration
         {
             return Ok((report, step_ended_at));
         }
-        tokio::time::sleep_until((step_ended_at + step.rest).into()).await;
+        tokio::time::sleep_until((step_ended_at + step.quiet_period).into()).await;
     }
 }

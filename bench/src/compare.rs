@@ -3,15 +3,15 @@
 
 use crate::{
     accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
-    floors::{self, Floors},
+    floors::{self, MinimumStageCosts},
     genesis::CHAIN_ID,
     launcher::NodeLauncher,
-    output::Format,
-    process::{blockraft_binary, scratch_dir},
-    send::{SendOptions, drive, report::Report},
-    stats::{Spread, median},
-    table::{Column, TableLayout},
-    workload::Workload,
+    output::BenchOutputFormat,
+    process::{blockraft_binary, create_scratch_dir},
+    send::{SendOptions, report::SendReport, send_workload},
+    stats::{SampleSpread, median},
+    table::{TableColumn, TableLayout},
+    workload::SignedWorkload,
 };
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -26,24 +26,24 @@ use std::{
 
 /// Block gas limit on both sides. anvil's default of 30 million holds only 1,428 transfers and
 /// would be the bottleneck.
-const GAS_LIMIT: u64 = 1_000_000_000;
+const BLOCK_GAS_LIMIT: u64 = 1_000_000_000;
 /// Number of receipts that are read after a run. anvil needs minutes for all of them.
-const RECEIPT_SAMPLE: usize = 200;
+const RECEIPT_SAMPLE_SIZE: usize = 200;
 
 /// Transactions per block when the minimum stage costs are measured. It is below one second of
 /// load, so that a block of any workload fits.
-const FLOORS_BLOCK: usize = 10_000;
+const COST_FLOOR_TXS_PER_BLOCK: usize = 10_000;
 
 /// The columns of the text report.
-const TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
-    Column::Left("workload", 20),
-    Column::Left("sending", 9),
-    Column::Left("node", 10),
-    Column::Right("included/s (min-max)", 24),
-    Column::Right("ratio", 8),
-    Column::Right("CPU us/tx (min-max)", 24),
-    Column::Right("ratio", 8),
-    Column::Right("floors", 8),
+const REPORT_LAYOUT: TableLayout<'static> = TableLayout::FixedWidth(&[
+    TableColumn::Left("workload", 20),
+    TableColumn::Left("sending", 9),
+    TableColumn::Left("node", 10),
+    TableColumn::Right("included/s (min-max)", 24),
+    TableColumn::Right("ratio", 8),
+    TableColumn::Right("CPU us/tx (min-max)", 24),
+    TableColumn::Right("ratio", 8),
+    TableColumn::Right("floors", 8),
 ]);
 
 /// Sends the same files to fresh `blockraft dev`, a fresh cluster and fresh anvil, alternately.
@@ -53,7 +53,7 @@ pub(crate) struct CompareArgs {
     #[arg(long, required = true)]
     file: Vec<PathBuf>,
     #[command(flatten)]
-    peers: PeerArgs,
+    peers: ComparedProgramArgs,
     /// Also writes the report as JSON to this file.
     #[arg(long)]
     report: Option<PathBuf>,
@@ -61,7 +61,7 @@ pub(crate) struct CompareArgs {
 
 /// The programs that are compared, and how.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct PeerArgs {
+pub(crate) struct ComparedProgramArgs {
     /// The anvil program (npm package `@foundry-rs/anvil`).
     #[arg(long, default_value = "anvil")]
     anvil: PathBuf,
@@ -85,7 +85,7 @@ pub(crate) struct PeerArgs {
     /// Ways of sending, each CONNECTIONSxBATCH and a row of its own: `1x1,20x1,8x100` is a wallet,
     /// many of them, and a load generator. `--connections` and `--batch` when absent.
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["connections", "batch"])]
-    sending: Vec<Sending>,
+    sending: Vec<SendingMode>,
     /// More arguments for `blockraft dev` and `devnet`.
     #[arg(long, allow_hyphen_values = true)]
     blockraft_arg: Vec<String>,
@@ -98,12 +98,12 @@ pub(crate) struct PeerArgs {
 
 /// The number of connections on which a client sends, and the number of transactions per request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Sending {
+pub(crate) struct SendingMode {
     pub(crate) connections: usize,
     pub(crate) batch: usize,
 }
 
-impl FromStr for Sending {
+impl FromStr for SendingMode {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -117,7 +117,7 @@ impl FromStr for Sending {
     }
 }
 
-impl fmt::Display for Sending {
+impl fmt::Display for SendingMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&format!("{}x{}", self.connections, self.batch))
     }
@@ -126,29 +126,29 @@ impl fmt::Display for Sending {
 /// The results of all runs on BlockRaFT, anvil and Hardhat, grouped by workload file.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Comparison {
-    pub(crate) files: Vec<Workloads>,
+pub(crate) struct AnvilComparisonReport {
+    pub(crate) files: Vec<WorkloadComparison>,
 }
 
 /// The runs of one workload file with one sending mode.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Workloads {
+pub(crate) struct WorkloadComparison {
     pub(crate) file: PathBuf,
-    pub(crate) sending: Sending,
-    pub(crate) anvil: Vec<Report>,
+    pub(crate) sending: SendingMode,
+    pub(crate) anvil: Vec<SendReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) hardhat: Vec<Report>,
-    pub(crate) blockraft: Vec<ClusterRuns>,
-    pub(crate) floors: Floors,
+    pub(crate) hardhat: Vec<SendReport>,
+    pub(crate) blockraft: Vec<ClusterSizeRuns>,
+    pub(crate) floors: MinimumStageCosts,
 }
 
 /// Runs of BlockRaFT with one number of nodes.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ClusterRuns {
+pub(crate) struct ClusterSizeRuns {
     pub(crate) nodes: u16,
-    pub(crate) runs: Vec<Report>,
+    pub(crate) runs: Vec<SendReport>,
     /// Median rate of included transactions, divided by anvil's.
     included_ratio: f64,
     /// Median CPU time per transaction, summed over all nodes and divided by anvil's.
@@ -158,61 +158,67 @@ pub(crate) struct ClusterRuns {
 }
 
 /// Runs the command. Returns false if a run lost a transaction.
-pub(crate) async fn run(args: &CompareArgs, format: Format) -> anyhow::Result<bool> {
-    let comparison = measure(&args.peers, &args.file, format).await?;
+pub(crate) async fn run(args: &CompareArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
+    let comparison = measure_workload_files(&args.peers, &args.file, format).await?;
     if let Some(path) = &args.report {
         std::fs::write(path, serde_json::to_string_pretty(&comparison)?)?;
     }
-    format.result(&comparison);
-    Ok(comparison.is_clean())
+    format.print_result(&comparison);
+    Ok(comparison.has_no_lost_transactions())
 }
 
 /// Sends every workload file to every compared program. Data and logs are not deleted if a run lost
 /// a transaction.
-pub(crate) async fn measure(
-    args: &PeerArgs,
+pub(crate) async fn measure_workload_files(
+    args: &ComparedProgramArgs,
     files: &[PathBuf],
-    format: Format,
-) -> anyhow::Result<Comparison> {
+    format: BenchOutputFormat,
+) -> anyhow::Result<AnvilComparisonReport> {
     let binary = blockraft_binary(args.bin.as_deref())?;
     ensure!(args.runs > 0 && !args.nodes.is_empty(), "--runs and --nodes must be at least 1");
-    let dir = scratch_dir("compare")?;
-    let mut comparison = Comparison { files: Vec::new() };
+    let dir = create_scratch_dir("compare")?;
+    let mut comparison = AnvilComparisonReport { files: Vec::new() };
     let default_mode =
-        [Sending { connections: args.options.connections, batch: args.options.batch }];
+        [SendingMode { connections: args.options.connections, batch: args.options.batch }];
     let sending_modes = if args.sending.is_empty() { &default_mode[..] } else { &args.sending };
     for file in files {
-        let workload = Workload::read(file)?;
-        for &Sending { connections, batch } in sending_modes {
+        let workload = SignedWorkload::read(file)?;
+        for &SendingMode { connections, batch } in sending_modes {
             let options = SendOptions { connections, batch, ..args.options.clone() };
-            let args = PeerArgs { options, ..args.clone() };
-            comparison.files.push(compare(&args, &binary, file, &workload, &dir, format).await?);
+            let args = ComparedProgramArgs { options, ..args.clone() };
+            comparison
+                .files
+                .push(compare_on_workload(&args, &binary, file, &workload, &dir, format).await?);
         }
     }
-    if comparison.is_clean() {
+    if comparison.has_no_lost_transactions() {
         std::fs::remove_dir_all(&dir)?;
     }
     Ok(comparison)
 }
 
-async fn compare(
-    args: &PeerArgs,
+async fn compare_on_workload(
+    args: &ComparedProgramArgs,
     binary: &Path,
     file: &Path,
-    workload: &Workload,
+    workload: &SignedWorkload,
     dir: &Path,
-    format: Format,
-) -> anyhow::Result<Workloads> {
+    format: BenchOutputFormat,
+) -> anyhow::Result<WorkloadComparison> {
     let [mut anvil, mut hardhat] = [const { Vec::new() }; 2];
-    let mut blockraft_runs: Vec<Vec<Report>> = vec![Vec::new(); args.nodes.len()];
+    let mut blockraft_runs: Vec<Vec<SendReport>> = vec![Vec::new(); args.nodes.len()];
     for run in 1..=args.runs {
         for (nodes, runs) in args.nodes.iter().zip(&mut blockraft_runs) {
             let datadir = dir.join("data");
             let command = blockraft_command(binary, args, *nodes, &datadir);
             let report =
-                run_one(command, args, *nodes, workload, &dir.join("blockraft.log")).await?;
+                launch_and_send(command, args, *nodes, workload, &dir.join("blockraft.log"))
+                    .await?;
             std::fs::remove_dir_all(&datadir)?;
-            format.note(format_args!("{} run {run}, {nodes} nodes: {report}", file.display()));
+            format.print_progress(format_args!(
+                "{} run {run}, {nodes} nodes: {report}",
+                file.display()
+            ));
             runs.push(report);
         }
         let other_programs = [
@@ -221,23 +227,23 @@ async fn compare(
         ];
         for (command, runs, log) in other_programs {
             let Some(command) = command else { continue };
-            let report = run_one(command, args, 1, workload, &dir.join(log)).await?;
-            format.note(format_args!("{} run {run}: {report}", file.display()));
+            let report = launch_and_send(command, args, 1, workload, &dir.join(log)).await?;
+            format.print_progress(format_args!("{} run {run}: {report}", file.display()));
             runs.push(report);
         }
     }
-    let floors = floors::measure(workload, FLOORS_BLOCK)?;
-    let anvil_rate = median(anvil.iter().map(rate));
-    let anvil_cpu = median(anvil.iter().map(cpu));
-    let blockraft = args.nodes.iter().zip(blockraft_runs).map(|(nodes, runs)| ClusterRuns {
+    let floors = floors::measure_minimum_costs(workload, COST_FLOOR_TXS_PER_BLOCK)?;
+    let anvil_rate = median(anvil.iter().map(included_txs_per_second));
+    let anvil_cpu = median(anvil.iter().map(total_cpu_ms_per_tx));
+    let blockraft = args.nodes.iter().zip(blockraft_runs).map(|(nodes, runs)| ClusterSizeRuns {
         nodes: *nodes,
-        included_ratio: median(runs.iter().map(rate)) / anvil_rate,
-        cpu_ratio: median(runs.iter().map(cpu)) / anvil_cpu,
-        floors_ratio: median(runs.iter().map(cpu)) * 1e3 / floors.sum(),
+        included_ratio: median(runs.iter().map(included_txs_per_second)) / anvil_rate,
+        cpu_ratio: median(runs.iter().map(total_cpu_ms_per_tx)) / anvil_cpu,
+        floors_ratio: median(runs.iter().map(total_cpu_ms_per_tx)) * 1e3 / floors.total_us(),
         runs,
     });
-    let sending = Sending { connections: args.options.connections, batch: args.options.batch };
-    Ok(Workloads {
+    let sending = SendingMode { connections: args.options.connections, batch: args.options.batch };
+    Ok(WorkloadComparison {
         file: file.to_owned(),
         sending,
         blockraft: blockraft.collect(),
@@ -247,7 +253,12 @@ async fn compare(
     })
 }
 
-fn blockraft_command(binary: &Path, args: &PeerArgs, nodes: u16, datadir: &Path) -> Command {
+fn blockraft_command(
+    binary: &Path,
+    args: &ComparedProgramArgs,
+    nodes: u16,
+    datadir: &Path,
+) -> Command {
     let mut command = Command::new(binary);
     match nodes {
         1 => command.arg("dev"),
@@ -256,14 +267,14 @@ fn blockraft_command(binary: &Path, args: &PeerArgs, nodes: u16, datadir: &Path)
     command
         .args(["--port", &args.port.to_string()])
         .args(["--block-time", &args.block_time.to_string()])
-        .args(["--gas-limit", &GAS_LIMIT.to_string()])
+        .args(["--gas-limit", &BLOCK_GAS_LIMIT.to_string()])
         .arg("--datadir")
         .arg(datadir)
         .args(&args.blockraft_arg);
     command
 }
 
-fn anvil_command(args: &PeerArgs) -> Command {
+fn anvil_command(args: &ComparedProgramArgs) -> Command {
     let mut command = Command::new(&args.anvil);
     // With any `RUST_LOG`, anvil logs every call.
     command
@@ -272,7 +283,7 @@ fn anvil_command(args: &PeerArgs) -> Command {
         .args(["--mnemonic", DEV_MNEMONIC])
         .args(["--port", &args.port.to_string()])
         .args(["--block-time", &args.block_time.to_string()])
-        .args(["--gas-limit", &GAS_LIMIT.to_string()])
+        .args(["--gas-limit", &BLOCK_GAS_LIMIT.to_string()])
         .args(["--accounts", &DEV_ACCOUNT_COUNT.to_string()])
         .args(["--chain-id", &CHAIN_ID.to_string()]);
     command
@@ -280,7 +291,7 @@ fn anvil_command(args: &PeerArgs) -> Command {
 
 /// Returns the command that starts Hardhat's node with the same chain settings. Hardhat reads them
 /// from a file, and runs only in its project's folder.
-fn hardhat_command(args: &PeerArgs, dir: &Path) -> anyhow::Result<Option<Command>> {
+fn hardhat_command(args: &ComparedProgramArgs, dir: &Path) -> anyhow::Result<Option<Command>> {
     let Some(program) = &args.hardhat else { return Ok(None) };
     let program = program.canonicalize().with_context(|| program.display().to_string())?;
     let packages = program.ancestors().find(|folder| folder.ends_with("node_modules"));
@@ -291,7 +302,7 @@ fn hardhat_command(args: &PeerArgs, dir: &Path) -> anyhow::Result<Option<Command
     let config = dir.join("hardhat.config.cjs");
     let settings = json!({ "networks": { "hardhat": {
         "chainId": CHAIN_ID,
-        "blockGasLimit": GAS_LIMIT,
+        "blockGasLimit": BLOCK_GAS_LIMIT,
         "mining": { "auto": false, "interval": (args.block_time * 1000.0) as u64 },
         "accounts": { "mnemonic": DEV_MNEMONIC, "count": DEV_ACCOUNT_COUNT },
         "loggingEnabled": false,
@@ -308,13 +319,13 @@ fn hardhat_command(args: &PeerArgs, dir: &Path) -> anyhow::Result<Option<Command
     Ok(Some(command))
 }
 
-async fn run_one(
+async fn launch_and_send(
     command: Command,
-    args: &PeerArgs,
+    args: &ComparedProgramArgs,
     nodes: u16,
-    workload: &Workload,
+    workload: &SignedWorkload,
     log: &Path,
-) -> anyhow::Result<Report> {
+) -> anyhow::Result<SendReport> {
     let name = command.get_program().to_string_lossy().into_owned();
     let launcher = NodeLauncher::new(command, args.port).with_node_count(nodes);
     let node = launcher.launch(log).await.with_context(|| name.clone())?;
@@ -323,45 +334,51 @@ async fn run_one(
         node.wait_for_leader().await?;
     }
     let pids = node.server_pids()?;
-    let options = SendOptions { sample: Some(RECEIPT_SAMPLE), ..args.options.clone() };
-    let report = drive(workload.clone(), &node.endpoints, &options, &pids).await.context(name)?;
+    let options = SendOptions { sample: Some(RECEIPT_SAMPLE_SIZE), ..args.options.clone() };
+    let report =
+        send_workload(workload.clone(), &node.endpoints, &options, &pids).await.context(name)?;
     node.stop()?;
     Ok(report)
 }
 
-pub(crate) fn rate(report: &Report) -> f64 {
+pub(crate) fn included_txs_per_second(report: &SendReport) -> f64 {
     report.included_per_s
 }
 
-pub(crate) fn cpu(report: &Report) -> f64 {
+pub(crate) fn total_cpu_ms_per_tx(report: &SendReport) -> f64 {
     report.cpu.iter().map(|cpu| cpu.ms_per_tx).sum()
 }
 
-impl Comparison {
+impl AnvilComparisonReport {
     /// Returns true if no run lost a transaction.
-    pub(crate) fn is_clean(&self) -> bool {
+    pub(crate) fn has_no_lost_transactions(&self) -> bool {
         self.files.iter().all(|file| {
             let blockraft_runs = file.blockraft.iter().flat_map(|cluster| &cluster.runs);
-            blockraft_runs.chain(&file.anvil).chain(&file.hardhat).all(Report::is_clean)
+            blockraft_runs
+                .chain(&file.anvil)
+                .chain(&file.hardhat)
+                .all(SendReport::all_succeeded_once)
         })
     }
 }
 
-impl fmt::Display for Comparison {
+impl fmt::Display for AnvilComparisonReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", TABLE.header())?;
-        for Workloads { file, sending, anvil, hardhat, blockraft, floors } in &self.files {
+        write!(f, "{}", REPORT_LAYOUT.format_header())?;
+        for WorkloadComparison { file, sending, anvil, hardhat, blockraft, floors } in &self.files {
             let file = file.file_stem().unwrap_or_default().to_string_lossy();
             let sending = sending.to_string();
-            for ClusterRuns { nodes, runs, included_ratio, cpu_ratio, floors_ratio } in blockraft {
+            for ClusterSizeRuns { nodes, runs, included_ratio, cpu_ratio, floors_ratio } in
+                blockraft
+            {
                 let name = if *nodes == 1 { "dev".to_owned() } else { format!("{nodes} nodes") };
-                let line = TABLE.row(&[
+                let line = REPORT_LAYOUT.format_row(&[
                     &file,
                     &sending,
                     &name,
-                    &spread(runs, rate, 1.0),
+                    &format_spread(runs, included_txs_per_second, 1.0),
                     &format!("{included_ratio:.2}x"),
-                    &spread(runs, cpu, 1e3),
+                    &format_spread(runs, total_cpu_ms_per_tx, 1e3),
                     &format!("{cpu_ratio:.2}x"),
                     &format!("{floors_ratio:.2}x"),
                 ]);
@@ -369,9 +386,13 @@ impl fmt::Display for Comparison {
             }
             for (name, runs) in [("anvil", anvil), ("hardhat", hardhat)] {
                 if !runs.is_empty() {
-                    let rates = spread(runs, rate, 1.0);
-                    let cpus = spread(runs, cpu, 1e3);
-                    write!(f, "\n{}", TABLE.row(&[&file, &sending, name, &rates, "", &cpus]))?;
+                    let rates = format_spread(runs, included_txs_per_second, 1.0);
+                    let cpus = format_spread(runs, total_cpu_ms_per_tx, 1e3);
+                    write!(
+                        f,
+                        "\n{}",
+                        REPORT_LAYOUT.format_row(&[&file, &sending, name, &rates, "", &cpus])
+                    )?;
                 }
             }
             write!(f, "\n{floors}")?;
@@ -380,9 +401,13 @@ impl fmt::Display for Comparison {
     }
 }
 
-fn spread(reports: &[Report], select_value: fn(&Report) -> f64, scale: f64) -> String {
-    let Spread { min, value, max } =
-        Spread::of(reports.iter().map(|report| select_value(report) * scale));
+fn format_spread(
+    reports: &[SendReport],
+    select_value: fn(&SendReport) -> f64,
+    scale: f64,
+) -> String {
+    let SampleSpread { min, value, max } =
+        SampleSpread::from_values(reports.iter().map(|report| select_value(report) * scale));
     format!("{value:.0} ({min:.0}-{max:.0})")
 }
 
@@ -392,9 +417,9 @@ mod tests {
 
     #[test]
     fn benchmark_send_option_parses_as_connection_count_and_batch_size() {
-        assert_eq!("20x1".parse(), Ok(Sending { connections: 20, batch: 1 }));
+        assert_eq!("20x1".parse(), Ok(SendingMode { connections: 20, batch: 1 }));
         for wrong in ["20", "0x1", "1x", "1x2x3"] {
-            assert!(wrong.parse::<Sending>().is_err(), "{wrong}");
+            assert!(wrong.parse::<SendingMode>().is_err(), "{wrong}");
         }
     }
 }

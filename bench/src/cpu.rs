@@ -5,10 +5,11 @@ use nix::time::ClockId;
 
 /// The clock of this process's CPU time. The nix crate defines a constant for it only on some
 /// systems.
-pub(crate) const PROCESS_CPU: ClockId = ClockId::from_raw(nix::libc::CLOCK_PROCESS_CPUTIME_ID);
+pub(crate) const PROCESS_CPU_CLOCK: ClockId =
+    ClockId::from_raw(nix::libc::CLOCK_PROCESS_CPUTIME_ID);
 
 /// Milliseconds in a clock tick of `/proc/PID/stat`: `sysconf(_SC_CLK_TCK)` is 100 on every Linux.
-const TICK_MS: u64 = 10;
+const PROC_STAT_TICK_MS: u64 = 10;
 
 /// Returns the user and system CPU time that all threads of a process have used so far, in
 /// milliseconds. Fails if there is no such process.
@@ -18,7 +19,8 @@ pub(crate) fn process_cpu_ms(pid: u32) -> anyhow::Result<u64> {
     }
     let path = format!("/proc/{pid}/stat");
     let stat = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-    cpu_ms(&stat).with_context(|| format!("{path} does not have the format described in proc(5)"))
+    parse_proc_stat_cpu_ms(&stat)
+        .with_context(|| format!("{path} does not have the format described in proc(5)"))
 }
 
 /// Returns the CPU time of a process in milliseconds, without the 10 ms granularity of
@@ -34,11 +36,11 @@ pub(crate) fn precise_cpu_ms(pid: u32) -> Option<f64> {
 
 /// Parses the CPU time from the text of `/proc/PID/stat`. The command name in field 2 may contain
 /// spaces and brackets, so fields are counted from its last bracket.
-fn cpu_ms(stat: &str) -> Option<u64> {
+fn parse_proc_stat_cpu_ms(stat: &str) -> Option<u64> {
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
     let user_ticks: u64 = fields.nth(11)?.parse().ok()?;
     let system_ticks: u64 = fields.next()?.parse().ok()?;
-    Some((user_ticks + system_ticks) * TICK_MS)
+    Some((user_ticks + system_ticks) * PROC_STAT_TICK_MS)
 }
 
 /// Queries `ps` for the CPU time of a process, on systems without `/proc`.
@@ -65,21 +67,21 @@ mod tests {
     #[test]
     fn cpu_time_sums_user_and_system_ticks() {
         let stat = "42 (a ) b) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 9 9 20 0 1 0 100 1 1";
-        assert_eq!(cpu_ms(stat), Some(3_000));
-        assert_eq!(cpu_ms("garbage"), None);
+        assert_eq!(parse_proc_stat_cpu_ms(stat), Some(3_000));
+        assert_eq!(parse_proc_stat_cpu_ms("garbage"), None);
     }
 
     #[test]
     fn measured_process_cpu_time_matches_its_cpu_clock() {
         let pid = std::process::id();
         let clock_ms = || precise_cpu_ms(pid).unwrap() as u64;
-        while clock_ms() < 10 * TICK_MS {}
+        while clock_ms() < 10 * PROC_STAT_TICK_MS {}
         let before = clock_ms();
         let reading = process_cpu_ms(pid).unwrap();
         let after = clock_ms();
         // User time and system time are each rounded down to a tick, and either source may lag by a
         // scheduler tick.
-        let expected = before - 5 * TICK_MS..=after + 5 * TICK_MS;
+        let expected = before - 5 * PROC_STAT_TICK_MS..=after + 5 * PROC_STAT_TICK_MS;
         assert!(expected.contains(&reading), "{reading} ms, expected {expected:?}");
         assert!(process_cpu_ms(u32::MAX).is_err());
     }

@@ -12,11 +12,11 @@ mod report;
 mod rows;
 mod workload;
 
-use crate::output::Format;
+use crate::output::BenchOutputFormat;
 #[cfg(target_os = "linux")]
 use anyhow::Context;
 use clap::{Args, ValueEnum};
-pub(crate) use report::Report as EngineReport;
+pub(crate) use report::EngineReport;
 use std::path::PathBuf;
 
 /// `blockraft-bench engine`
@@ -27,7 +27,7 @@ pub(crate) struct EngineArgs {
     repeats: u32,
     /// Only these groups of rows; all when absent.
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Group>,
+    only: Vec<EngineMeasurementGroup>,
     /// Pack or folder of real blocks with their pre-states; `mainnet-blocks.tar.zst` in the folder
     /// that `BLOCKRAFT_FIXTURES` names when absent.
     #[arg(long)]
@@ -39,7 +39,7 @@ pub(crate) struct EngineArgs {
 
 /// Rows that are measured together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Group {
+enum EngineMeasurementGroup {
     /// One thread with notes of reads and writes.
     Traced,
     /// Two threads on independent work.
@@ -59,49 +59,49 @@ enum Group {
 }
 
 /// A function that measures one group of report rows, given the number of repetitions.
-type Measure = fn(usize, &mut EngineReport) -> anyhow::Result<()>;
+type GroupMeasurementFn = fn(usize, &mut EngineReport) -> anyhow::Result<()>;
 
 /// Disables transparent huge pages for the engine and the baseline, as a serving node does.
-fn use_small_pages() -> anyhow::Result<()> {
+fn disable_transparent_huge_pages() -> anyhow::Result<()> {
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).context("cannot disable transparent huge pages")?;
     Ok(())
 }
 
 /// Measures the execution of synthetic blocks on one thread and on two.
-pub(crate) fn made_blocks(repeats: usize) -> anyhow::Result<EngineReport> {
-    use_small_pages()?;
+pub(crate) fn measure_synthetic_blocks(repeats: usize) -> anyhow::Result<EngineReport> {
+    disable_transparent_huge_pages()?;
     let mut report = EngineReport::default();
-    rows::measure_tracking(repeats, &mut report)?;
-    rows::threads(repeats, &mut report)?;
+    rows::measure_read_write_tracking(repeats, &mut report)?;
+    rows::measure_two_threads(repeats, &mut report)?;
     Ok(report)
 }
 
 /// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
-pub(crate) fn run(args: &EngineArgs, format: Format) -> anyhow::Result<bool> {
-    use_small_pages()?;
+pub(crate) fn run(args: &EngineArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
+    disable_transparent_huge_pages()?;
     let mut report = EngineReport::default();
     let repeats = args.repeats as usize;
     let is_selected = |group| args.only.is_empty() || args.only.contains(&group);
-    let groups: [(Group, Measure); 7] = [
-        (Group::Traced, rows::measure_tracking),
-        (Group::Threads, rows::threads),
-        (Group::Hot, rows::hot),
-        (Group::Seeds, rows::outcomes),
-        (Group::Mix, rows::mix),
-        (Group::Amsterdam, amsterdam::measure),
-        (Group::Ecrecover, rows::recoveries),
+    let groups: [(EngineMeasurementGroup, GroupMeasurementFn); 7] = [
+        (EngineMeasurementGroup::Traced, rows::measure_read_write_tracking),
+        (EngineMeasurementGroup::Threads, rows::measure_two_threads),
+        (EngineMeasurementGroup::Hot, rows::measure_hot_contract),
+        (EngineMeasurementGroup::Seeds, rows::measure_outcome_commit),
+        (EngineMeasurementGroup::Mix, rows::measure_mixed_block),
+        (EngineMeasurementGroup::Amsterdam, amsterdam::measure),
+        (EngineMeasurementGroup::Ecrecover, rows::measure_ecrecover_calls),
     ];
     for (group, measure) in groups {
         if is_selected(group) {
-            format.note(format_args!("measuring: {group:?}"));
+            format.print_progress(format_args!("measuring: {group:?}"));
             measure(repeats, &mut report)?;
         }
     }
-    if is_selected(Group::Mainnet) {
-        format.note("measuring: Mainnet");
+    if is_selected(EngineMeasurementGroup::Mainnet) {
+        format.print_progress("measuring: Mainnet");
         mainnet::measure(args, &mut report)?;
     }
-    format.result(&report);
-    Ok(report.holds())
+    format.print_result(&report);
+    Ok(report.meets_required_bounds())
 }

@@ -4,15 +4,15 @@
 mod report;
 
 use crate::{
-    cluster::{Cluster, ClusterPlan},
-    output::Format,
-    process::{blockraft_binary, scratch_dir},
-    scenario::{Scenario, load::RunningLoad},
-    stats::Spread,
+    cluster::{LocalCluster, LocalClusterConfig},
+    output::BenchOutputFormat,
+    process::{blockraft_binary, create_scratch_dir},
+    scenario::{ScenarioRunner, load::ScenarioLoad},
+    stats::SampleSpread,
 };
 use anyhow::Context;
 use clap::Args;
-use report::{Failover, Round};
+use report::{FailoverReport, FailoverRound};
 use std::{
     path::PathBuf,
     time::{Duration, Instant},
@@ -20,9 +20,9 @@ use std::{
 
 /// Timeout of a single step, after which the run is aborted. It is far above the limit for a round,
 /// so that a slow round is measured and not cut off.
-const STEP_WITHIN: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Seconds of load to pre-sign for each round. Surplus transactions are not sent.
-const SIGNED_S_PER_ROUND: f64 = 12.0;
+const PRESIGNED_LOAD_PER_ROUND_S: f64 = 12.0;
 
 /// Kills the leader of a cluster under load with SIGKILL, round after round, and checks everything.
 #[derive(Args, Clone, Debug)]
@@ -66,18 +66,18 @@ pub(crate) struct FailoverArgs {
 }
 
 /// Runs the command. Returns false if anything was lost or a round took too long.
-pub(crate) async fn run(args: &FailoverArgs, format: Format) -> anyhow::Result<bool> {
+pub(crate) async fn run(args: &FailoverArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let dir = match &args.datadir {
         Some(dir) => std::fs::create_dir_all(dir).map(|()| dir.clone())?,
-        None => scratch_dir("failover")?,
+        None => create_scratch_dir("failover")?,
     };
     let is_temporary = args.datadir.is_none();
-    let report = args.report.clone();
-    let scenario = Scenario { dir, is_temporary, report, format };
+    let report_path = args.report.clone();
+    let scenario = ScenarioRunner { dir, is_temporary, report_path, format };
     scenario.run(measure(args, &scenario)).await
 }
 
-async fn measure(args: &FailoverArgs, scenario: &Scenario) -> anyhow::Result<Failover> {
+async fn measure(args: &FailoverArgs, scenario: &ScenarioRunner) -> anyhow::Result<FailoverReport> {
     let genesis = match &args.genesis {
         Some(path) => path.clone(),
         None => {
@@ -87,48 +87,48 @@ async fn measure(args: &FailoverArgs, scenario: &Scenario) -> anyhow::Result<Fai
         }
     };
     let binary = blockraft_binary(args.bin.as_deref())?;
-    let mut cluster = Cluster::start(&ClusterPlan {
+    let mut cluster = LocalCluster::start(&LocalClusterConfig {
         binary: args.upgrade_from.as_ref().unwrap_or(&binary),
         genesis: &genesis,
         dir: &scenario.dir,
-        count: args.nodes,
-        port: args.port,
-        raft_proxy: None,
-        env: Vec::new(),
-        settings: "",
-        join: Vec::new(),
+        voter_count: args.nodes,
+        first_rpc_port: args.port,
+        first_raft_proxy_port: None,
+        member_envs: Vec::new(),
+        extra_settings: "",
+        cgroup_files: Vec::new(),
     })
     .await?;
-    for id in cluster.running() {
+    for id in cluster.running_member_ids() {
         cluster.set_binary(id, &binary);
     }
-    let report = kill_under_load(&mut cluster, args, scenario.format).await?;
+    let report = run_rounds_under_load(&mut cluster, args, scenario.format).await?;
     cluster.terminate()?;
     Ok(report)
 }
 
-async fn kill_under_load(
-    cluster: &mut Cluster,
+async fn run_rounds_under_load(
+    cluster: &mut LocalCluster,
     args: &FailoverArgs,
-    format: Format,
-) -> anyhow::Result<Failover> {
-    let seconds = SIGNED_S_PER_ROUND * f64::from(args.rounds.max(1));
-    let mut load = RunningLoad::start(cluster, args.tps, seconds)?;
-    cluster.wait_for_block_above(0, STEP_WITHIN).await?;
+    format: BenchOutputFormat,
+) -> anyhow::Result<FailoverReport> {
+    let seconds = PRESIGNED_LOAD_PER_ROUND_S * f64::from(args.rounds.max(1));
+    let mut load = ScenarioLoad::start(cluster, args.tps, seconds)?;
+    cluster.wait_for_block_above(0, STEP_TIMEOUT).await?;
     let mut rounds = Vec::new();
     for number in 1..=args.rounds {
         tokio::time::sleep(Duration::from_millis(args.steady_ms)).await;
-        load.check()?;
-        let round = kill_once(cluster, number, args.planned)
+        load.ensure_running()?;
+        let round = run_failover_round(cluster, number, args.planned)
             .await
             .with_context(|| format!("failover round {number} failed"))?;
-        format.note(&round);
+        format.print_progress(&round);
         rounds.push(round);
     }
     let load = load.finish(cluster).await?;
-    let block_ms =
-        (!rounds.is_empty()).then(|| Spread::of(rounds.iter().map(|round| round.block_ms)));
-    Ok(Failover {
+    let block_ms = (!rounds.is_empty())
+        .then(|| SampleSpread::from_values(rounds.iter().map(|round| round.block_ms)));
+    Ok(FailoverReport {
         load,
         block_p50_ms: block_ms.map_or(0.0, |spread| spread.value),
         block_max_ms: block_ms.map_or(0.0, |spread| spread.max),
@@ -137,26 +137,30 @@ async fn kill_under_load(
     })
 }
 
-async fn kill_once(cluster: &mut Cluster, round: u32, is_planned: bool) -> anyhow::Result<Round> {
-    let (killed, term) = cluster.wait_for_leader(STEP_WITHIN).await?;
+async fn run_failover_round(
+    cluster: &mut LocalCluster,
+    round: u32,
+    is_planned: bool,
+) -> anyhow::Result<FailoverRound> {
+    let (killed, term) = cluster.wait_for_leader(STEP_TIMEOUT).await?;
     let killed_at = Instant::now();
     if is_planned {
         cluster.stop_member(killed).await?
     } else {
         cluster.kill_member(killed)?
     }
-    let new_leader = cluster.wait_for_other_leader(killed, STEP_WITHIN).await?;
+    let new_leader = cluster.wait_for_new_leader(killed, STEP_TIMEOUT).await?;
     let leader_ms = millis_since(killed_at);
     // Blocks of the dead leader may still be applied meanwhile: only a later one counts.
-    let height = cluster.highest_head().await;
-    cluster.wait_for_block_above(height, STEP_WITHIN).await?;
+    let height = cluster.highest_head_number().await;
+    cluster.wait_for_block_above(height, STEP_TIMEOUT).await?;
     let block_ms = millis_since(killed_at);
     let started_at = Instant::now();
-    let height = cluster.highest_head().await;
+    let height = cluster.highest_head_number().await;
     cluster.start_member(killed)?;
-    cluster.wait_for_member(killed, height, STEP_WITHIN).await?;
+    cluster.wait_for_member_height(killed, height, STEP_TIMEOUT).await?;
     let catch_up_ms = millis_since(started_at);
-    Ok(Round { round, killed, term, new_leader, leader_ms, block_ms, catch_up_ms })
+    Ok(FailoverRound { round, killed, term, new_leader, leader_ms, block_ms, catch_up_ms })
 }
 
 fn millis_since(started_at: Instant) -> f64 {

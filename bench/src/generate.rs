@@ -8,8 +8,8 @@ pub(crate) mod traffic;
 use crate::{
     accounts::{self, DEV_ACCOUNT_COUNT},
     genesis::CHAIN_ID,
-    output::Format,
-    workload::{Phase, SignedTx, Workload},
+    output::BenchOutputFormat,
+    workload::{SignedTx, SignedWorkload, WorkloadPhase},
 };
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::Encodable2718;
@@ -19,8 +19,8 @@ use alloy_signer_local::PrivateKeySigner;
 use alloy_sol_types::{SolCall, sol};
 use anyhow::ensure;
 use clap::{Args, ValueEnum};
-use conflicts::{Conflicts, Pattern, holder_count};
-use contracts::{Contract, Variant, WEIGHT_MAX};
+use conflicts::{ConflictPattern, ConflictStatistics, holder_count};
+use contracts::{ConflictWorkloadContract, ContractVariant, HASHES_PER_CALL_MAX};
 use rayon::prelude::*;
 use serde::Serialize;
 use std::{fmt, path::PathBuf};
@@ -33,15 +33,15 @@ sol! {
 /// Creation code of `bin/blockraft/contracts/Token.sol`.
 const TOKEN_CREATION_CODE: &str = include_str!("../../bin/blockraft/contracts/Token.bin");
 /// Gas limit of a contract deployment. The token needs about 387,000 gas.
-const DEPLOY_GAS: u64 = 600_000;
+const DEPLOY_GAS_LIMIT: u64 = 600_000;
 /// Gas limit of a mint, which writes two slots, of which the first may be new.
-const MINT_GAS: u64 = 100_000;
+const MINT_GAS_LIMIT: u64 = 100_000;
 /// Gas limit of a token transfer. One to a new holder needs about 51,000 gas.
-const TOKEN_TRANSFER_GAS: u64 = 65_000;
-const TRANSFER_GAS: u64 = 21_000;
+const TOKEN_TRANSFER_GAS_LIMIT: u64 = 65_000;
+const VALUE_TRANSFER_GAS: u64 = 21_000;
 /// Creation code of a contract that hashes 64 bytes as often as the first word of its input says,
 /// adds the result to four slots that follow the second word, and logs it.
-const MIXER_CREATION_CODE: [u8; 101] = hex!(
+const HASHING_CONTRACT_CREATION_CODE: [u8; 101] = hex!(
     "605c8060095f395ff3"
     "6020355f52"
     "5f355b801560 1b57 60405f20602052 60019003 600756 5b"
@@ -50,24 +50,24 @@ const MIXER_CREATION_CODE: [u8; 101] = hex!(
     "600160206020a100"
 );
 /// Number of hashes that a heavy call computes. They take about 0.18 ms, like a Uniswap V3 swap.
-pub(crate) const HEAVY_HASHES: u64 = 450;
+pub(crate) const HASHES_PER_HEAVY_CALL: u64 = 450;
 /// Gas limit of a heavy call.
-const HEAVY_GAS: u64 = 250_000;
+const HEAVY_CALL_GAS_LIMIT: u64 = 250_000;
 /// Number of contracts over which heavy calls are spread.
-const MIXER_COUNT: u64 = 64;
+const HASHING_CONTRACT_COUNT: u64 = 64;
 /// Fee cap of generated transactions: 100 gwei, which stays above the base fee however full the
 /// blocks of a run are.
 const MAX_FEE_PER_GAS: u128 = 100_000_000_000;
 /// Priority fee of generated transactions: 1 gwei.
 const PRIORITY_FEE_PER_GAS: u128 = 1_000_000_000;
 /// Default percentage of transaction pairs that conflict.
-pub(crate) const DEFAULT_CONFLICT: u8 = 3;
+pub(crate) const DEFAULT_CONFLICT_PERCENT: u8 = 3;
 /// Total number of accounts that `stress-10k.json` funds.
-pub(crate) const ACCOUNT_COUNT_MAX: usize = DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT;
+pub(crate) const FUNDED_ACCOUNT_COUNT: usize = DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT;
 
 /// The kind of transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Kind {
+pub(crate) enum WorkloadKind {
     /// 1 wei each to an address that was never seen before.
     Transfer,
     /// One token unit each to a holder that had none; setup deploys the token and mints.
@@ -82,12 +82,12 @@ pub(crate) enum Kind {
     Voting,
 }
 
-impl Kind {
+impl WorkloadKind {
     /// Returns the workload's contract if its conflict rate is configurable.
-    fn contract(self) -> Option<Contract> {
+    fn conflict_contract(self) -> Option<ConflictWorkloadContract> {
         match self {
-            Self::Wallet => Some(Contract::Wallet),
-            Self::Voting => Some(Contract::Voting),
+            Self::Wallet => Some(ConflictWorkloadContract::Wallet),
+            Self::Voting => Some(ConflictWorkloadContract::Voting),
             Self::Transfer | Self::Erc20 | Self::Heavy | Self::Hot => None,
         }
     }
@@ -99,7 +99,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for WorkloadKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Transfer => "transfer",
@@ -114,10 +114,10 @@ impl fmt::Display for Kind {
 
 /// Signs a workload and writes it to a file.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct GenArgs {
+pub(crate) struct GenerateArgs {
     /// The kind of transactions.
     #[arg(long, value_enum, default_value = "transfer")]
-    pub(crate) workload: Kind,
+    pub(crate) workload: WorkloadKind,
     /// Transactions, those of the setup not counted.
     #[arg(long, default_value_t = 20_000)]
     pub(crate) count: u64,
@@ -152,13 +152,13 @@ pub(crate) struct ConflictArgs {
     groups: Option<usize>,
     /// Wallet and voting: hashes that each call computes; 450 take as long as a swap. 0 when
     /// absent.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(..=WEIGHT_MAX))]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..=HASHES_PER_CALL_MAX))]
     pub(crate) weight: Option<u64>,
 }
 
-impl GenArgs {
+impl GenerateArgs {
     /// Returns the defaults of the command line for a workload; `out` is empty.
-    pub(crate) fn of(workload: Kind) -> Self {
+    pub(crate) fn with_defaults(workload: WorkloadKind) -> Self {
         let count = 20_000;
         let accounts = DEV_ACCOUNT_COUNT;
         let seed = 1;
@@ -167,12 +167,12 @@ impl GenArgs {
         Self { workload, count, accounts, seed, chain_id: CHAIN_ID, nonce: 0, out, conflicts }
     }
 
-    fn pattern(&self) -> Pattern {
-        Pattern {
-            count: self.count as usize,
-            percent: self.conflicts.conflict.unwrap_or(DEFAULT_CONFLICT),
-            groups: self.conflicts.groups,
-            holders_max: ACCOUNT_COUNT_MAX,
+    fn conflict_pattern(&self) -> ConflictPattern {
+        ConflictPattern {
+            transfer_count: self.count as usize,
+            conflict_percent: self.conflicts.conflict.unwrap_or(DEFAULT_CONFLICT_PERCENT),
+            group_count: self.conflicts.groups,
+            holder_count_max: FUNDED_ACCOUNT_COUNT,
             seed: self.seed,
         }
     }
@@ -185,7 +185,7 @@ struct GenerateReport {
     setup: usize,
     measured: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
-    conflicts: Option<Conflicts>,
+    conflicts: Option<ConflictStatistics>,
 }
 
 impl fmt::Display for GenerateReport {
@@ -202,14 +202,14 @@ impl fmt::Display for GenerateReport {
 }
 
 /// Runs the command.
-pub(crate) fn run(args: &GenArgs, format: Format) -> anyhow::Result<()> {
-    let conflicts = if args.workload.contract().is_some() {
+pub(crate) fn run(args: &GenerateArgs, format: BenchOutputFormat) -> anyhow::Result<()> {
+    let conflicts = if args.workload.conflict_contract().is_some() {
         ensure!(
             args.accounts == DEV_ACCOUNT_COUNT,
             "--accounts does not apply to {}: --conflict and --groups determine the number of accounts",
             args.workload
         );
-        Some(Conflicts::of(&args.pattern().transfers()?))
+        Some(ConflictStatistics::from_transfers(&args.conflict_pattern().generate_transfers()?))
     } else {
         ensure!(
             args.conflicts == ConflictArgs::default(),
@@ -217,8 +217,8 @@ pub(crate) fn run(args: &GenArgs, format: Format) -> anyhow::Result<()> {
         );
         None
     };
-    let workload = write(args)?;
-    format.result(&GenerateReport {
+    let workload = generate_workload_file(args)?;
+    format.print_result(&GenerateReport {
         file: args.out.clone(),
         setup: workload.setup.len(),
         measured: workload.measured.len(),
@@ -228,73 +228,73 @@ pub(crate) fn run(args: &GenArgs, format: Format) -> anyhow::Result<()> {
 }
 
 /// Signs the workload and writes it to its file.
-pub(crate) fn write(args: &GenArgs) -> anyhow::Result<Workload> {
-    let workload = generate(args)?;
+pub(crate) fn generate_workload_file(args: &GenerateArgs) -> anyhow::Result<SignedWorkload> {
+    let workload = generate_workload(args)?;
     workload.write(&args.out)?;
     Ok(workload)
 }
 
 /// Signs the workload on all cores.
-pub(crate) fn generate(args: &GenArgs) -> anyhow::Result<Workload> {
+pub(crate) fn generate_workload(args: &GenerateArgs) -> anyhow::Result<SignedWorkload> {
     ensure!(args.accounts > 0, "--accounts must be at least 1");
     ensure!(
-        args.accounts <= ACCOUNT_COUNT_MAX,
-        "--accounts must be at most {ACCOUNT_COUNT_MAX}, the number that the genesis files fund"
+        args.accounts <= FUNDED_ACCOUNT_COUNT,
+        "--accounts must be at most {FUNDED_ACCOUNT_COUNT}, the number that the genesis files fund"
     );
-    let (senders, calls) = match args.workload.contract() {
-        Some(contract) => holder_calls(args, contract)?,
+    let (senders, calls) = match args.workload.conflict_contract() {
+        Some(contract) => conflict_workload_calls(args, contract)?,
         None => {
-            let senders = accounts::senders(args.accounts);
+            let senders = accounts::workload_senders(args.accounts);
             let calls = match args.workload {
-                Kind::Transfer => transfer_calls(args),
-                Kind::Erc20 => token_calls(args, &senders),
-                _ => mixer_calls(args, &senders),
+                WorkloadKind::Transfer => transfer_calls(args),
+                WorkloadKind::Erc20 => token_calls(args, &senders),
+                _ => hashing_contract_calls(args, &senders),
             };
             (senders, calls)
         }
     };
     let mut nonces = vec![args.nonce; senders.len()];
-    Workload::new(sign_all(&senders, &mut nonces, args.chain_id, calls))
+    SignedWorkload::new(sign_calls(&senders, &mut nonces, args.chain_id, calls))
 }
 
 /// Gives each call the next nonce of its sender, and signs on all cores.
-pub(crate) fn sign_all(
+pub(crate) fn sign_calls(
     senders: &[PrivateKeySigner],
     nonces: &mut [u64],
     chain_id: u64,
-    calls: Vec<Call>,
+    calls: Vec<UnsignedCall>,
 ) -> Vec<SignedTx> {
     let numbered: Vec<_> = calls
         .into_iter()
         .map(|call| {
-            let nonce = nonces[call.sender];
-            nonces[call.sender] += 1;
+            let nonce = nonces[call.sender_index];
+            nonces[call.sender_index] += 1;
             (call, nonce)
         })
         .collect();
     numbered
         .into_par_iter()
-        .map(|(call, nonce)| sign(&senders[call.sender], chain_id, nonce, call))
+        .map(|(call, nonce)| sign_call(&senders[call.sender_index], chain_id, nonce, call))
         .collect()
 }
 
 /// A transaction that has no nonce and no signature yet.
-pub(crate) struct Call {
-    sender: usize,
+pub(crate) struct UnsignedCall {
+    sender_index: usize,
     to: TxKind,
     value: U256,
     input: Bytes,
     pub(crate) gas_limit: u64,
-    phase: Option<Phase>,
+    phase: Option<WorkloadPhase>,
 }
 
-fn transfer_calls(args: &GenArgs) -> Vec<Call> {
-    let call = |index: u64| Call {
-        sender: (index % args.accounts as u64) as usize,
-        to: TxKind::Call(recipient(args.seed, index)),
+fn transfer_calls(args: &GenerateArgs) -> Vec<UnsignedCall> {
+    let call = |index: u64| UnsignedCall {
+        sender_index: (index % args.accounts as u64) as usize,
+        to: TxKind::Call(recipient_address(args.seed, index)),
         value: U256::from(1),
         input: Bytes::new(),
-        gas_limit: TRANSFER_GAS,
+        gas_limit: VALUE_TRANSFER_GAS,
         phase: None,
     };
     (0..args.count).map(call).collect()
@@ -302,30 +302,30 @@ fn transfer_calls(args: &GenArgs) -> Vec<Call> {
 
 /// Returns the calls of the ERC-20 workload. The first sender both deploys and mints, so its nonces
 /// order the deployment before the mints.
-fn token_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
+fn token_calls(args: &GenerateArgs, senders: &[PrivateKeySigner]) -> Vec<UnsignedCall> {
     let token = senders[0].address().create(args.nonce);
-    let setup = |to, input: Vec<u8>, gas_limit| Call {
-        sender: 0,
+    let setup = |to, input: Vec<u8>, gas_limit| UnsignedCall {
+        sender_index: 0,
         to,
         value: U256::ZERO,
         input: input.into(),
         gas_limit,
-        phase: Some(Phase::Setup),
+        phase: Some(WorkloadPhase::Setup),
     };
     let creation = hex::decode(TOKEN_CREATION_CODE.trim()).expect("the committed file is hex");
-    let mut calls = vec![setup(TxKind::Create, creation, DEPLOY_GAS)];
+    let mut calls = vec![setup(TxKind::Create, creation, DEPLOY_GAS_LIMIT)];
     calls.extend(senders.iter().map(|sender| {
         let input = mintCall { to: sender.address(), value: U256::from(args.count) }.abi_encode();
-        setup(TxKind::Call(token), input, MINT_GAS)
+        setup(TxKind::Call(token), input, MINT_GAS_LIMIT)
     }));
     calls.extend((0..args.count).map(|index| {
-        let to = recipient(args.seed, index);
-        Call {
-            sender: (index % senders.len() as u64) as usize,
+        let to = recipient_address(args.seed, index);
+        UnsignedCall {
+            sender_index: (index % senders.len() as u64) as usize,
             to: TxKind::Call(token),
             value: U256::ZERO,
             input: transferCall { to, value: U256::from(1) }.abi_encode().into(),
-            gas_limit: TOKEN_TRANSFER_GAS,
+            gas_limit: TOKEN_TRANSFER_GAS_LIMIT,
             phase: None,
         }
     }));
@@ -334,29 +334,29 @@ fn token_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
 
 /// Returns the calls of the heavy and hot workloads. The first sender deploys the hashing
 /// contracts. In the heavy workload, each sender uses one of them, and its own slots there.
-fn mixer_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
+fn hashing_contract_calls(args: &GenerateArgs, senders: &[PrivateKeySigner]) -> Vec<UnsignedCall> {
     let deployer = senders[0].address();
-    let hashes = args.conflicts.weight.unwrap_or(HEAVY_HASHES);
-    let deploy = |_| Call {
-        sender: 0,
+    let hashes = args.conflicts.weight.unwrap_or(HASHES_PER_HEAVY_CALL);
+    let deploy = |_| UnsignedCall {
+        sender_index: 0,
         to: TxKind::Create,
         value: U256::ZERO,
-        input: MIXER_CREATION_CODE.into(),
-        gas_limit: DEPLOY_GAS,
-        phase: Some(Phase::Setup),
+        input: HASHING_CONTRACT_CREATION_CODE.into(),
+        gas_limit: DEPLOY_GAS_LIMIT,
+        phase: Some(WorkloadPhase::Setup),
     };
-    let mut calls: Vec<Call> = (0..MIXER_COUNT).map(deploy).collect();
+    let mut calls: Vec<UnsignedCall> = (0..HASHING_CONTRACT_COUNT).map(deploy).collect();
     calls.extend((0..args.count).map(|index| {
         let sender = index % senders.len() as u64;
-        let owner = if args.workload == Kind::Hot { 0 } else { sender };
+        let owner = if args.workload == WorkloadKind::Hot { 0 } else { sender };
         let slots = keccak256(owner.to_be_bytes());
         let input = [U256::from(hashes).to_be_bytes::<32>(), slots.0].concat();
-        Call {
-            sender: sender as usize,
-            to: TxKind::Call(deployer.create(args.nonce + owner % MIXER_COUNT)),
+        UnsignedCall {
+            sender_index: sender as usize,
+            to: TxKind::Call(deployer.create(args.nonce + owner % HASHING_CONTRACT_COUNT)),
             value: U256::ZERO,
             input: input.into(),
-            gas_limit: HEAVY_GAS,
+            gas_limit: HEAVY_CALL_GAS_LIMIT,
             phase: None,
         }
     }));
@@ -365,40 +365,40 @@ fn mixer_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
 
 /// Returns the holders and the calls of a wallet or voting workload. The first holder deploys the
 /// contract.
-fn holder_calls(
-    args: &GenArgs,
-    contract: Contract,
-) -> anyhow::Result<(Vec<PrivateKeySigner>, Vec<Call>)> {
-    let transfers = args.pattern().transfers()?;
-    let senders = accounts::senders(holder_count(&transfers).max(1));
+fn conflict_workload_calls(
+    args: &GenerateArgs,
+    contract: ConflictWorkloadContract,
+) -> anyhow::Result<(Vec<PrivateKeySigner>, Vec<UnsignedCall>)> {
+    let transfers = args.conflict_pattern().generate_transfers()?;
+    let senders = accounts::workload_senders(holder_count(&transfers).max(1));
     let holders: Vec<_> = senders.iter().map(PrivateKeySigner::address).collect();
-    let variant = Variant { contract, weight: args.conflicts.weight.unwrap_or(0) };
+    let variant = ContractVariant { contract, hashes_per_call: args.conflicts.weight.unwrap_or(0) };
     let address = holders[0].create(args.nonce);
     let mut calls = variant.setup_calls(address, &holders);
-    calls.extend(variant.calls(address, &holders, &transfers));
+    calls.extend(variant.measured_calls(address, &holders, &transfers));
     Ok((senders, calls))
 }
 
 /// Signs a transfer of one wei to the recipient with this number.
-pub(crate) fn transfer(
+pub(crate) fn sign_value_transfer(
     signer: &PrivateKeySigner,
     chain_id: u64,
     nonce: u64,
     receiver: u64,
 ) -> SignedTx {
-    let call = Call {
-        sender: 0,
-        to: TxKind::Call(recipient(0, receiver)),
+    let call = UnsignedCall {
+        sender_index: 0,
+        to: TxKind::Call(recipient_address(0, receiver)),
         value: U256::from(1),
         input: Bytes::new(),
-        gas_limit: TRANSFER_GAS,
+        gas_limit: VALUE_TRANSFER_GAS,
         phase: None,
     };
-    sign(signer, chain_id, nonce, call)
+    sign_call(signer, chain_id, nonce, call)
 }
 
 /// Signs one call of a contract.
-pub(crate) fn call(
+pub(crate) fn sign_contract_call(
     signer: &PrivateKeySigner,
     chain_id: u64,
     nonce: u64,
@@ -408,17 +408,22 @@ pub(crate) fn call(
 ) -> SignedTx {
     let to = TxKind::Call(to);
     let value = U256::ZERO;
-    sign(signer, chain_id, nonce, Call { sender: 0, to, value, input, gas_limit, phase: None })
+    sign_call(
+        signer,
+        chain_id,
+        nonce,
+        UnsignedCall { sender_index: 0, to, value, input, gas_limit, phase: None },
+    )
 }
 
 /// Derives a recipient address, whose private key is unknown, from a seed and an index.
-pub(crate) fn recipient(seed: u64, index: u64) -> Address {
+pub(crate) fn recipient_address(seed: u64, index: u64) -> Address {
     let preimage = [b"blockraft recipient", &seed.to_be_bytes()[..], &index.to_be_bytes()].concat();
     Address::from_word(keccak256(preimage))
 }
 
 /// Signs with k256. Signatures are RFC 6979: the same key and transaction give the same bytes.
-fn sign(signer: &PrivateKeySigner, chain_id: u64, nonce: u64, call: Call) -> SignedTx {
+fn sign_call(signer: &PrivateKeySigner, chain_id: u64, nonce: u64, call: UnsignedCall) -> SignedTx {
     let tx = TxEip1559 {
         chain_id,
         nonce,
@@ -448,8 +453,8 @@ mod tests {
     use alloy_eips::Decodable2718;
     use std::collections::BTreeSet;
 
-    fn args(workload: Kind, count: u64, accounts: usize) -> GenArgs {
-        GenArgs { count, accounts, seed: 7, ..GenArgs::of(workload) }
+    fn args(workload: WorkloadKind, count: u64, accounts: usize) -> GenerateArgs {
+        GenerateArgs { count, accounts, seed: 7, ..GenerateArgs::with_defaults(workload) }
     }
 
     fn decode(tx: &SignedTx) -> TxEnvelope {
@@ -459,19 +464,23 @@ mod tests {
 
     #[test]
     fn workload_generation_is_deterministic() {
-        for kind in [Kind::Erc20, Kind::Wallet, Kind::Voting] {
+        for kind in [WorkloadKind::Erc20, WorkloadKind::Wallet, WorkloadKind::Voting] {
             let args = args(kind, 50, 3);
-            assert_eq!(generate(&args).unwrap(), generate(&args).unwrap());
-            let other = GenArgs { seed: 8, ..args.clone() };
-            assert_ne!(generate(&args).unwrap().measured, generate(&other).unwrap().measured);
+            assert_eq!(generate_workload(&args).unwrap(), generate_workload(&args).unwrap());
+            let other = GenerateArgs { seed: 8, ..args.clone() };
+            assert_ne!(
+                generate_workload(&args).unwrap().measured,
+                generate_workload(&other).unwrap().measured
+            );
         }
     }
 
     #[test]
     fn generated_calls_have_the_requested_conflict_rate() {
-        for (kind, level) in [(Kind::Wallet, 5), (Kind::Voting, 40)] {
+        for (kind, level) in [(WorkloadKind::Wallet, 5), (WorkloadKind::Voting, 40)] {
             let conflicts = ConflictArgs { conflict: Some(level), ..ConflictArgs::default() };
-            let workload = generate(&GenArgs { conflicts, ..args(kind, 240, 20) }).unwrap();
+            let workload =
+                generate_workload(&GenerateArgs { conflicts, ..args(kind, 240, 20) }).unwrap();
             let accounts =
                 |line: &SignedTx| [line.from, Address::from_slice(&decode(line).input()[16..36])];
             let touched: Vec<_> = workload.measured.iter().map(accounts).collect();
@@ -488,7 +497,7 @@ mod tests {
 
     #[test]
     fn transfers_are_signed_by_their_senders_and_go_to_new_addresses() {
-        let workload = generate(&args(Kind::Transfer, 100, 25)).unwrap();
+        let workload = generate_workload(&args(WorkloadKind::Transfer, 100, 25)).unwrap();
         assert_eq!((workload.setup.len(), workload.measured.len()), (0, 100));
         let mut recipients = BTreeSet::new();
         for line in &workload.measured {
@@ -504,7 +513,7 @@ mod tests {
 
     #[test]
     fn token_setup_deploys_then_mints_to_every_sender() {
-        let workload = generate(&args(Kind::Erc20, 10, 4)).unwrap();
+        let workload = generate_workload(&args(WorkloadKind::Erc20, 10, 4)).unwrap();
         let setup: Vec<_> = workload.setup.iter().map(decode).collect();
         let token = workload.setup[0].from.create(0);
         let targets: Vec<_> = setup.iter().map(|tx| tx.to()).collect();
@@ -515,28 +524,28 @@ mod tests {
 
     #[test]
     fn generated_calls_succeed_within_their_gas_limit() {
-        for kind in [Kind::Erc20, Kind::Heavy, Kind::Hot] {
-            executes(&args(kind, 8, 4));
+        for kind in [WorkloadKind::Erc20, WorkloadKind::Heavy, WorkloadKind::Hot] {
+            assert_workload_executes(&args(kind, 8, 4));
         }
-        for kind in [Kind::Wallet, Kind::Voting] {
+        for kind in [WorkloadKind::Wallet, WorkloadKind::Voting] {
             for weight in [0, 2_000] {
                 let conflicts =
                     ConflictArgs { conflict: Some(100), groups: None, weight: Some(weight) };
-                executes(&GenArgs { conflicts, ..args(kind, 12, 4) });
+                assert_workload_executes(&GenerateArgs { conflicts, ..args(kind, 12, 4) });
             }
         }
     }
 
-    fn executes(args: &GenArgs) {
+    fn assert_workload_executes(args: &GenerateArgs) {
         use revm::{
             Context, ExecuteCommitEvm, MainBuilder, MainContext,
             context::TxEnv,
             database::{CacheDB, EmptyDB},
             state::AccountInfo,
         };
-        let workload = generate(args).unwrap();
+        let workload = generate_workload(args).unwrap();
         let mut db = CacheDB::new(EmptyDB::default());
-        for signer in accounts::senders(4) {
+        for signer in accounts::workload_senders(4) {
             db.insert_account_info(
                 signer.address(),
                 AccountInfo { balance: U256::from(u128::MAX), ..Default::default() },
@@ -546,7 +555,7 @@ mod tests {
             .with_db(db)
             .modify_cfg_chained(|cfg| cfg.chain_id = 1337)
             .build_mainnet();
-        for line in workload.lines() {
+        for line in workload.transactions() {
             let tx = decode(line);
             let env = TxEnv {
                 tx_type: 2,
@@ -563,7 +572,7 @@ mod tests {
             };
             let result = evm.transact_commit(env).unwrap();
             assert!(result.is_success(), "{line:?}: {result:?}");
-            let is_silent = line.phase.is_some() && args.workload.contract().is_some();
+            let is_silent = line.phase.is_some() && args.workload.conflict_contract().is_some();
             let logs = usize::from(tx.to().is_some() && !is_silent);
             assert_eq!(result.logs().len(), logs, "{result:?}");
         }

@@ -1,7 +1,7 @@
 //! `blockraft-bench genesis`: writes the files of `genesis/`, whose committed versions must equal
 //! this command's output.
 
-use crate::{accounts, output::Format, predeploys::predeploys};
+use crate::{accounts, output::BenchOutputFormat, predeploys::predeploys};
 use alloy_genesis::GenesisAccount;
 use alloy_primitives::{Address, U256};
 use alloy_signer_local::PrivateKeySigner;
@@ -14,11 +14,11 @@ use std::{collections::BTreeMap, fmt, fmt::Write, path::PathBuf};
 pub(crate) const CHAIN_ID: u64 = 1337;
 /// Gas limit of development chains: room for a large contract test (EIP-7825 caps one transaction
 /// at 2^24 = 16.8 million, so this holds six of the largest) and for 4,761 transfers a block.
-const GAS_LIMIT_DEV: u64 = 100_000_000;
+const DEV_BLOCK_GAS_LIMIT: u64 = 100_000_000;
 /// Gas limit of the stress chain. It fits 47,619 transfers, so that gas never limits a block.
-const GAS_LIMIT_STRESS: u64 = 1_000_000_000;
+const STRESS_BLOCK_GAS_LIMIT: u64 = 1_000_000_000;
 /// Initial balance of each funded account: 10,000 ETH, in wei.
-const BALANCE: u128 = 10_000 * 1_000_000_000_000_000_000;
+const FUNDED_BALANCE_WEI: u128 = 10_000 * 1_000_000_000_000_000_000;
 
 /// Writes the genesis files.
 #[derive(Args, Debug)]
@@ -29,45 +29,45 @@ pub(crate) struct GenesisArgs {
 }
 
 #[derive(Debug, Serialize)]
-struct GenesisFiles {
+struct WrittenGenesisFiles {
     files: Vec<PathBuf>,
 }
 
-impl fmt::Display for GenesisFiles {
+impl fmt::Display for WrittenGenesisFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.files.iter().try_for_each(|file| writeln!(f, "wrote {}", file.display()))
     }
 }
 
 /// Runs the command.
-pub(crate) fn run(args: &GenesisArgs, format: Format) -> anyhow::Result<()> {
+pub(crate) fn run(args: &GenesisArgs, format: BenchOutputFormat) -> anyhow::Result<()> {
     std::fs::create_dir_all(&args.out)?;
-    let mut written = GenesisFiles { files: Vec::new() };
-    for (name, text) in files() {
+    let mut written = WrittenGenesisFiles { files: Vec::new() };
+    for (name, text) in genesis_files() {
         let path = args.out.join(name);
         std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
         written.files.push(path);
     }
-    format.result(&written);
+    format.print_result(&written);
     Ok(())
 }
 
 /// Returns the name and the text of each genesis file.
-pub(crate) fn files() -> [(&'static str, String); 3] {
+pub(crate) fn genesis_files() -> [(&'static str, String); 3] {
     let dev = accounts::dev_accounts(accounts::DEV_ACCOUNT_COUNT);
     let stress = accounts::stress_accounts(accounts::STRESS_ACCOUNT_COUNT);
     let all_accounts: Vec<_> = dev.iter().chain(&stress).cloned().collect();
     [
-        ("dev.json", genesis_text(GAS_LIMIT_DEV, 0, &dev)),
-        ("devnet-3.json", genesis_text(GAS_LIMIT_DEV, 250, &dev)),
-        ("stress-10k.json", genesis_text(GAS_LIMIT_STRESS, 0, &all_accounts)),
+        ("dev.json", genesis_text(DEV_BLOCK_GAS_LIMIT, 0, &dev)),
+        ("devnet-3.json", genesis_text(DEV_BLOCK_GAS_LIMIT, 250, &dev)),
+        ("stress-10k.json", genesis_text(STRESS_BLOCK_GAS_LIMIT, 0, &all_accounts)),
     ]
 }
 
 /// Returns a committed genesis file with the rules of Shanghai. On a chain with blobs, each node
 /// loads the KZG setup soon after its start, and those two seconds of CPU would fall into a
 /// measurement.
-pub(crate) fn without_blobs(text: &str) -> serde_json::Value {
+pub(crate) fn genesis_without_blobs(text: &str) -> serde_json::Value {
     let mut genesis: serde_json::Value = serde_json::from_str(text).expect("the file is JSON");
     let config = genesis["config"].as_object_mut().expect("the file has a config");
     for key in ["cancunTime", "pragueTime", "osakaTime", "blobSchedule"] {
@@ -79,10 +79,11 @@ pub(crate) fn without_blobs(text: &str) -> serde_json::Value {
 fn genesis_text(gas_limit: u64, block_time_ms: u64, funded: &[PrivateKeySigner]) -> String {
     let mut alloc: BTreeMap<Address, GenesisAccount> = predeploys().into_iter().collect();
     for signer in funded {
-        let account = GenesisAccount { balance: U256::from(BALANCE), ..Default::default() };
+        let account =
+            GenesisAccount { balance: U256::from(FUNDED_BALANCE_WEI), ..Default::default() };
         alloc.insert(signer.address(), account);
     }
-    let mut text = HEAD
+    let mut text = GENESIS_TEMPLATE_PREFIX
         .replace("$GAS_LIMIT", &format!("{gas_limit:#x}"))
         .replace("$BLOCK_TIME_MS", &block_time_ms.to_string());
     // One account per line, so that a diff shows which accounts changed.
@@ -97,7 +98,7 @@ fn genesis_text(gas_limit: u64, block_time_ms: u64, funded: &[PrivateKeySigner])
 
 /// The text of a genesis file up to its accounts. It is a template, so that the keys stay in a
 /// readable order.
-const HEAD: &str = r#"{
+const GENESIS_TEMPLATE_PREFIX: &str = r#"{
   "config": {
     "chainId": 1337,
     "homesteadBlock": 0,
@@ -145,7 +146,7 @@ mod tests {
 
     #[test]
     fn committed_genesis_files_match_the_generator_output() {
-        for (name, text) in files() {
+        for (name, text) in genesis_files() {
             let path = format!("{}/../genesis/{name}", env!("CARGO_MANIFEST_DIR"));
             let committed = std::fs::read_to_string(&path).unwrap_or_default();
             assert!(
@@ -157,7 +158,7 @@ mod tests {
 
     #[test]
     fn generated_genesis_files_activate_osaka_at_block_zero() {
-        for ((name, text), block_time_ms) in files().into_iter().zip([0, 250, 0]) {
+        for ((name, text), block_time_ms) in genesis_files().into_iter().zip([0, 250, 0]) {
             let genesis = ClusterGenesis::from_json(&text).expect(name);
             assert_eq!(genesis.spec.chain_id, CHAIN_ID, "{name}");
             assert_eq!(genesis.options.block_time_ms, block_time_ms, "{name}");
@@ -171,7 +172,7 @@ mod tests {
 
     #[test]
     fn genesis_without_blobs_never_activates_them() {
-        let text = without_blobs(include_str!("../../genesis/dev.json")).to_string();
+        let text = genesis_without_blobs(include_str!("../../genesis/dev.json")).to_string();
         let spec = ClusterGenesis::from_json(&text).unwrap().spec;
         assert!(spec.is_shanghai_active_at_timestamp(0));
         assert_eq!(spec.blob_params(u64::MAX), None);
@@ -179,10 +180,15 @@ mod tests {
 
     #[test]
     fn stress_genesis_funds_all_workload_senders() {
-        let [_, _, (_, text)] = files();
+        let [_, _, (_, text)] = genesis_files();
         let genesis = ClusterGenesis::from_json(&text).unwrap().to_genesis();
-        let senders =
-            accounts::senders(accounts::DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT);
-        assert!(senders.iter().all(|s| genesis.alloc[&s.address()].balance == U256::from(BALANCE)));
+        let senders = accounts::workload_senders(
+            accounts::DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT,
+        );
+        assert!(
+            senders
+                .iter()
+                .all(|s| genesis.alloc[&s.address()].balance == U256::from(FUNDED_BALANCE_WEI))
+        );
     }
 }

@@ -8,39 +8,39 @@ use tokio::{
 };
 
 /// Maximum size of a response, in bytes.
-const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Maximum size of a response's headers, in bytes.
-const HEAD_BYTES_MAX: usize = 64 * 1024;
+const RESPONSE_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// Minimum free buffer space for each read from the socket, in bytes.
-const READ_BYTES: usize = 16 * 1024;
+const READ_BUFFER_BYTES_MIN: usize = 16 * 1024;
 
 /// The JSON-RPC address of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Endpoint {
+pub(crate) struct HttpEndpoint {
     host: String,
     port: u16,
     path: String,
 }
 
-impl Endpoint {
+impl HttpEndpoint {
     /// Returns the endpoint of a port on the loopback interface.
-    pub(crate) fn local(port: u16) -> Self {
+    pub(crate) fn localhost(port: u16) -> Self {
         Self { host: "127.0.0.1".into(), port, path: "/".into() }
     }
 
     /// Returns the host and port to connect to.
-    pub(crate) fn address(&self) -> (&str, u16) {
+    pub(crate) fn host_and_port(&self) -> (&str, u16) {
         (self.host.as_str(), self.port)
     }
 }
 
-impl fmt::Display for Endpoint {
+impl fmt::Display for HttpEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "http://{}:{}{}", self.host, self.port, self.path)
     }
 }
 
-impl FromStr for Endpoint {
+impl FromStr for HttpEndpoint {
     type Err = String;
 
     fn from_str(url: &str) -> Result<Self, String> {
@@ -57,91 +57,94 @@ impl FromStr for Endpoint {
 
 /// A keep-alive HTTP connection. It must not be used again after an error.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub(crate) struct HttpConnection {
     stream: TcpStream,
     /// Request head up to the value of Content-Length.
-    head: Vec<u8>,
+    request_prefix: Vec<u8>,
     /// The request being written.
-    output: Vec<u8>,
+    request_buffer: Vec<u8>,
     /// Bytes received so far for the current response.
-    input: Vec<u8>,
+    response_buffer: Vec<u8>,
     /// The reassembled body of a chunked response.
-    unchunked: Vec<u8>,
-    closing: bool,
+    reassembled_body: Vec<u8>,
+    is_closing: bool,
 }
 
 /// How the length of a response body is determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Body {
-    Length(usize),
+enum HttpBodyFraming {
+    ContentLength(usize),
     Chunked,
 }
 
 /// The fields of a response's headers that the client needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Head {
+struct HttpResponseHead {
     len: usize,
     status: u16,
-    body: Body,
-    closing: bool,
+    body_framing: HttpBodyFraming,
+    is_closing: bool,
 }
 
-impl Connection {
+impl HttpConnection {
     /// Opens a connection.
-    pub(crate) async fn open(endpoint: &Endpoint) -> io::Result<Self> {
-        Self::open_with(endpoint, "").await
+    pub(crate) async fn open(endpoint: &HttpEndpoint) -> io::Result<Self> {
+        Self::open_with_headers(endpoint, "").await
     }
 
     /// Opens a connection that adds the `header` lines to every request.
-    pub(crate) async fn open_with(endpoint: &Endpoint, header: &str) -> io::Result<Self> {
-        let stream = TcpStream::connect(endpoint.address()).await?;
+    pub(crate) async fn open_with_headers(
+        endpoint: &HttpEndpoint,
+        header: &str,
+    ) -> io::Result<Self> {
+        let stream = TcpStream::connect(endpoint.host_and_port()).await?;
         stream.set_nodelay(true)?;
-        let Endpoint { host, port, path } = endpoint;
+        let HttpEndpoint { host, port, path } = endpoint;
         let head = format!(
             "POST {path} HTTP/1.1\r\nHost: {host}:{port}\r\n{header}Content-Type: application/json\r\nContent-Length: "
         );
         Ok(Self {
             stream,
-            head: head.into_bytes(),
-            output: Vec::new(),
-            input: Vec::new(),
-            unchunked: Vec::new(),
-            closing: false,
+            request_prefix: head.into_bytes(),
+            request_buffer: Vec::new(),
+            response_buffer: Vec::new(),
+            reassembled_body: Vec::new(),
+            is_closing: false,
         })
     }
 
     /// Returns whether the node announced that it closes the connection after the last response.
     pub(crate) fn is_closing(&self) -> bool {
-        self.closing
+        self.is_closing
     }
 
     /// Posts `body` and returns the response body. A status other than 200 is an error that
     /// includes the response text.
     pub(crate) async fn post(&mut self, body: &[u8]) -> io::Result<&[u8]> {
-        self.output.clear();
-        self.output.extend_from_slice(&self.head);
-        self.output.extend_from_slice(body.len().to_string().as_bytes());
-        self.output.extend_from_slice(b"\r\n\r\n");
-        self.output.extend_from_slice(body);
-        self.stream.write_all(&self.output).await?;
-        self.input.clear();
+        self.request_buffer.clear();
+        self.request_buffer.extend_from_slice(&self.request_prefix);
+        self.request_buffer.extend_from_slice(body.len().to_string().as_bytes());
+        self.request_buffer.extend_from_slice(b"\r\n\r\n");
+        self.request_buffer.extend_from_slice(body);
+        self.stream.write_all(&self.request_buffer).await?;
+        self.response_buffer.clear();
         let head = self.read_head().await?;
-        self.closing = head.closing;
-        let body = match head.body {
-            Body::Length(len) => {
-                if len > ANSWER_BYTES_MAX {
-                    return Err(invalid("the HTTP response exceeds the size limit"));
+        self.is_closing = head.is_closing;
+        let body = match head.body_framing {
+            HttpBodyFraming::ContentLength(len) => {
+                if len > RESPONSE_BYTES_MAX {
+                    return Err(invalid_data_error("the HTTP response exceeds the size limit"));
                 }
                 let end = head.len + len;
-                self.input.reserve(end.saturating_sub(self.input.len()));
-                while self.input.len() < end {
+                self.response_buffer.reserve(end.saturating_sub(self.response_buffer.len()));
+                while self.response_buffer.len() < end {
                     self.read_more().await?;
                 }
-                &self.input[head.len..end]
+                &self.response_buffer[head.len..end]
             }
-            Body::Chunked => {
+            HttpBodyFraming::Chunked => {
                 self.read_chunks(head.len).await?;
-                &self.unchunked
+                &self.reassembled_body
             }
         };
         if head.status != 200 {
@@ -151,89 +154,95 @@ impl Connection {
         Ok(body)
     }
 
-    async fn read_head(&mut self) -> io::Result<Head> {
+    async fn read_head(&mut self) -> io::Result<HttpResponseHead> {
         loop {
-            if let Some(head) = parse_head(&self.input)? {
+            if let Some(head) = parse_response_head(&self.response_buffer)? {
                 return Ok(head);
             }
-            if self.input.len() > HEAD_BYTES_MAX {
-                return Err(invalid("the HTTP response headers exceed the size limit"));
+            if self.response_buffer.len() > RESPONSE_HEAD_BYTES_MAX {
+                return Err(invalid_data_error("the HTTP response headers exceed the size limit"));
             }
             self.read_more().await?;
         }
     }
 
     async fn read_chunks(&mut self, mut offset: usize) -> io::Result<()> {
-        self.unchunked.clear();
+        self.reassembled_body.clear();
         loop {
             let line_len = loop {
-                match self.input[offset..].windows(2).position(|pair| pair == b"\r\n") {
+                match self.response_buffer[offset..].windows(2).position(|pair| pair == b"\r\n") {
                     Some(len) => break len,
                     None => self.read_more().await?,
                 }
             };
-            let len = chunk_len(&self.input[offset..offset + line_len])?;
-            if self.unchunked.len() + len > ANSWER_BYTES_MAX {
-                return Err(invalid("the HTTP response exceeds the size limit"));
+            let len = parse_chunk_len(&self.response_buffer[offset..offset + line_len])?;
+            if self.reassembled_body.len() + len > RESPONSE_BYTES_MAX {
+                return Err(invalid_data_error("the HTTP response exceeds the size limit"));
             }
             let start = offset + line_len + 2;
             let end = start + len + 2;
-            while self.input.len() < end {
+            while self.response_buffer.len() < end {
                 self.read_more().await?;
             }
             if len == 0 {
                 return Ok(());
             }
-            self.unchunked.extend_from_slice(&self.input[start..start + len]);
+            self.reassembled_body.extend_from_slice(&self.response_buffer[start..start + len]);
             offset = end;
         }
     }
 
     async fn read_more(&mut self) -> io::Result<()> {
-        self.input.reserve(READ_BYTES);
-        match self.stream.read_buf(&mut self.input).await? {
+        self.response_buffer.reserve(READ_BUFFER_BYTES_MIN);
+        match self.stream.read_buf(&mut self.response_buffer).await? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             _ => Ok(()),
         }
     }
 }
 
-fn invalid(text: &str) -> io::Error {
+fn invalid_data_error(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
 /// Parses the response headers, or returns `None` if they are incomplete.
-fn parse_head(input: &[u8]) -> io::Result<Option<Head>> {
+fn parse_response_head(input: &[u8]) -> io::Result<Option<HttpResponseHead>> {
     let Some(len) = input.windows(4).position(|four| four == b"\r\n\r\n") else {
         return Ok(None);
     };
     let text = std::str::from_utf8(&input[..len])
-        .map_err(|_| invalid("the HTTP response headers are not ASCII"))?;
+        .map_err(|_| invalid_data_error("the HTTP response headers are not ASCII"))?;
     let mut lines = text.split("\r\n");
     let status = lines
         .next()
         .and_then(|line| line.strip_prefix("HTTP/1.")?.split(' ').nth(1)?.parse().ok())
-        .ok_or_else(|| invalid("the response is not HTTP/1.x"))?;
-    let mut head = Head { len: len + 4, status, body: Body::Length(0), closing: false };
+        .ok_or_else(|| invalid_data_error("the response is not HTTP/1.x"))?;
+    let mut head = HttpResponseHead {
+        len: len + 4,
+        status,
+        body_framing: HttpBodyFraming::ContentLength(0),
+        is_closing: false,
+    };
     for (name, value) in lines.filter_map(|line| line.split_once(':')) {
         let value = value.trim();
         if name.eq_ignore_ascii_case("content-length") {
-            let len = value.parse().map_err(|_| invalid("Content-Length is not a number"))?;
-            head.body = Body::Length(len);
+            let len =
+                value.parse().map_err(|_| invalid_data_error("Content-Length is not a number"))?;
+            head.body_framing = HttpBodyFraming::ContentLength(len);
         } else if name.eq_ignore_ascii_case("transfer-encoding") {
-            head.body = Body::Chunked;
+            head.body_framing = HttpBodyFraming::Chunked;
         } else if name.eq_ignore_ascii_case("connection") {
-            head.closing = value.eq_ignore_ascii_case("close");
+            head.is_closing = value.eq_ignore_ascii_case("close");
         }
     }
     Ok(Some(head))
 }
 
-fn chunk_len(line: &[u8]) -> io::Result<usize> {
+fn parse_chunk_len(line: &[u8]) -> io::Result<usize> {
     std::str::from_utf8(line)
         .ok()
         .and_then(|line| usize::from_str_radix(line.split(';').next()?.trim(), 16).ok())
-        .ok_or_else(|| invalid("the HTTP response has an invalid chunk length"))
+        .ok_or_else(|| invalid_data_error("the HTTP response has an invalid chunk length"))
 }
 
 #[cfg(test)]
@@ -243,9 +252,11 @@ mod tests {
 
     /// Posts one request for each scripted response on a single connection, and returns the
     /// results.
-    async fn posts_against(responses: &'static [&'static [u8]]) -> Vec<Result<String, String>> {
+    async fn post_to_scripted_server(
+        responses: &'static [&'static [u8]],
+    ) -> Vec<Result<String, String>> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let endpoint = Endpoint::local(listener.local_addr().unwrap().port());
+        let endpoint = HttpEndpoint::localhost(listener.local_addr().unwrap().port());
         let server = async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut buffer = vec![0; 1024];
@@ -259,7 +270,7 @@ mod tests {
             }
         };
         let client = async move {
-            let mut connection = Connection::open(&endpoint).await.unwrap();
+            let mut connection = HttpConnection::open(&endpoint).await.unwrap();
             let mut results = Vec::new();
             for _ in responses {
                 let result = connection.post(b"{}").await;
@@ -275,7 +286,7 @@ mod tests {
 
     #[tokio::test]
     async fn fixed_length_and_chunked_responses_are_read_on_one_connection() {
-        let found = posts_against(&[
+        let found = post_to_scripted_server(&[
             b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nfirst",
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nsec\r\n3;x=1\r\nond\r\n0\r\n\r\n",
             b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
@@ -287,15 +298,17 @@ mod tests {
     #[tokio::test]
     async fn error_statuses_and_malformed_responses_are_errors() {
         let refused =
-            posts_against(&[b"HTTP/1.1 403 Forbidden\r\nContent-Length: 2\r\n\r\nno"]).await;
+            post_to_scripted_server(&[b"HTTP/1.1 403 Forbidden\r\nContent-Length: 2\r\n\r\nno"])
+                .await;
         assert_eq!(refused, [Err("HTTP status 403: no".into())]);
-        let garbage = posts_against(&[b"SSH-2.0-OpenSSH\r\n\r\n"]).await;
+        let garbage = post_to_scripted_server(&[b"SSH-2.0-OpenSSH\r\n\r\n"]).await;
         assert_eq!(garbage, [Err("the response is not HTTP/1.x".into())]);
     }
 
     #[test]
     fn benchmark_http_client_parses_endpoint_urls() {
-        let endpoint = |text: &str| text.parse::<Endpoint>().map(|endpoint| endpoint.to_string());
+        let endpoint =
+            |text: &str| text.parse::<HttpEndpoint>().map(|endpoint| endpoint.to_string());
         for (text, expected) in [
             ("http://127.0.0.1:8545", Ok("http://127.0.0.1:8545/".to_owned())),
             ("http://node/rpc", Ok("http://node:80/rpc".to_owned())),

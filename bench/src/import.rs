@@ -7,7 +7,9 @@
 
 mod chain;
 
-use crate::{output::Format, process::blockraft_binary, stats::median, table::TableLayout};
+use crate::{
+    output::BenchOutputFormat, process::blockraft_binary, stats::median, table::TableLayout,
+};
 use anyhow::{Context, ensure};
 use blockraft_execution::execute_block;
 use blockraft_primitives::MemoryState;
@@ -53,7 +55,7 @@ pub(crate) struct ImportArgs {
 /// The import and serial execution rates measured on one chain.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Row {
+struct ImportBenchmarkRow {
     chain: String,
     blocks: usize,
     transactions: usize,
@@ -66,11 +68,11 @@ struct Row {
 }
 
 #[derive(Debug, Serialize)]
-struct Report {
-    rows: Vec<Row>,
+struct ImportBenchmarkReport {
+    rows: Vec<ImportBenchmarkRow>,
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for ImportBenchmarkReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let table = TableLayout::Markdown(&[
             "chain",
@@ -82,9 +84,9 @@ impl fmt::Display for Report {
             "import tx/s",
             "ratio",
         ]);
-        writeln!(f, "{}", table.header())?;
+        writeln!(f, "{}", table.format_header())?;
         for row in &self.rows {
-            let line = table.row(&[
+            let line = table.format_row(&[
                 &row.chain,
                 &row.blocks.to_string(),
                 &row.transactions.to_string(),
@@ -102,13 +104,13 @@ impl fmt::Display for Report {
 
 /// The report of `blockraft import -o json`.
 #[derive(Debug, Deserialize)]
-struct ImportReport {
+struct ImportCommandOutput {
     imported: usize,
     seconds: f64,
 }
 
 /// Runs the import benchmark and prints its report.
-pub(crate) fn run(args: &ImportArgs, format: Format) -> anyhow::Result<bool> {
+pub(crate) fn run(args: &ImportArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let binary = blockraft_binary(args.bin.as_deref())?;
     let dir = tempfile::tempdir()?;
     let mut rows = Vec::new();
@@ -116,12 +118,12 @@ pub(crate) fn run(args: &ImportArgs, format: Format) -> anyhow::Result<bool> {
         let chain = ChainFile::read(genesis, blocks)?;
         rows.push(measure(args, &binary, dir.path(), &chain, format)?);
     }
-    for kind in chain::KINDS {
-        format.note(format_args!("signing and building: {kind:?}"));
+    for kind in chain::GENERATED_WORKLOAD_KINDS {
+        format.print_progress(format_args!("signing and building: {kind:?}"));
         let chain = ChainFile::generate(kind, args.blocks, args.mgas * 1_000_000, dir.path())?;
         rows.push(measure(args, &binary, dir.path(), &chain, format)?);
     }
-    format.result(&Report { rows });
+    format.print_result(&ImportBenchmarkReport { rows });
     Ok(true)
 }
 
@@ -130,19 +132,23 @@ fn measure(
     binary: &Path,
     dir: &Path,
     chain: &ChainFile,
-    format: Format,
-) -> anyhow::Result<Row> {
-    let gas = chain.gas() as f64;
+    format: BenchOutputFormat,
+) -> anyhow::Result<ImportBenchmarkRow> {
+    let gas = chain.total_gas_used() as f64;
     let mut serial = Vec::new();
     let mut import = Vec::new();
     for repetition in 0..args.repeats {
-        format.note(format_args!("measuring: {}, repetition {}", chain.name, repetition + 1));
-        serial.push(serial_loop(chain)?);
-        import.push(import_once(args, binary, dir, chain)?);
+        format.print_progress(format_args!(
+            "measuring: {}, repetition {}",
+            chain.name,
+            repetition + 1
+        ));
+        serial.push(measure_serial_loop_seconds(chain)?);
+        import.push(measure_import_seconds(args, binary, dir, chain)?);
     }
     let serial = median(serial);
     let import = median(import);
-    Ok(Row {
+    Ok(ImportBenchmarkRow {
         chain: chain.name.clone(),
         blocks: chain.blocks.len(),
         transactions: chain.transaction_count(),
@@ -155,9 +161,9 @@ fn measure(
 }
 
 /// Returns the seconds needed to execute the chain's blocks serially in memory.
-fn serial_loop(chain: &ChainFile) -> anyhow::Result<f64> {
+fn measure_serial_loop_seconds(chain: &ChainFile) -> anyhow::Result<f64> {
     let mut state = MemoryState::default();
-    state.apply(&chain.genesis.state());
+    state.apply(&chain.genesis.to_state_diff());
     state.block_hashes.insert(0, chain.genesis.hash());
     let spec = &chain.genesis.spec;
     let started_at = Instant::now();
@@ -179,7 +185,7 @@ fn serial_loop(chain: &ChainFile) -> anyhow::Result<f64> {
 
 /// Returns the seconds needed to import the whole chain file into a new data directory, including
 /// disk writes.
-fn import_once(
+fn measure_import_seconds(
     args: &ImportArgs,
     binary: &Path,
     dir: &Path,
@@ -188,14 +194,14 @@ fn import_once(
     let datadir = tempfile::tempdir_in(dir)?;
     let mut command = Command::new(binary);
     command.args(["import", "-o", "json", "--executors", &args.executors.to_string()]);
-    command.arg("--genesis").arg(&chain.genesis_file).arg("--chain").arg(&chain.file);
+    command.arg("--genesis").arg(&chain.genesis_file).arg("--chain").arg(&chain.blocks_file);
     command.arg("--datadir").arg(datadir.path());
     if let Some(threads) = args.threads {
         command.args(["--threads", &threads.to_string()]);
     }
     let output = command.stderr(Stdio::inherit()).output()?;
     ensure!(output.status.success(), "the import of {} failed", chain.name);
-    let imported: ImportReport = serde_json::from_slice(&output.stdout)
+    let imported: ImportCommandOutput = serde_json::from_slice(&output.stdout)
         .context("cannot parse the output of `blockraft import`")?;
     let expected = chain.blocks.len();
     ensure!(

@@ -2,9 +2,9 @@
 //! forwarder, anvil, or Hardhat's node.
 
 use crate::{
-    http::Endpoint,
-    process::{Process, ensure_free},
-    rpc::Client,
+    http::HttpEndpoint,
+    process::{ChildProcess, ensure_port_free},
+    rpc::JsonRpcClient,
 };
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
@@ -35,12 +35,12 @@ impl ReadinessProbe {
     }
 
     /// Waits until the process responds at `endpoint`. Fails if it exits first or times out.
-    pub(crate) async fn wait(
+    pub(crate) async fn wait_until_ready(
         self,
-        process: &mut Process,
-        endpoint: &Endpoint,
+        process: &mut ChildProcess,
+        endpoint: &HttpEndpoint,
     ) -> anyhow::Result<()> {
-        let mut client = Client::new(endpoint.clone());
+        let mut client = JsonRpcClient::new(endpoint.clone());
         let deadline = Instant::now() + self.timeout;
         loop {
             process.ensure_running().context("the process exited during startup")?;
@@ -84,34 +84,34 @@ impl NodeLauncher {
     }
 
     /// Starts the command with its output appended to `log`, and waits until every node responds.
-    pub(crate) async fn launch(mut self, log: &Path) -> anyhow::Result<RunningNode> {
+    pub(crate) async fn launch(mut self, log: &Path) -> anyhow::Result<LaunchedNode> {
         let ports = (0..self.node_count).map(|index| self.port + index);
-        ports.clone().try_for_each(ensure_free)?;
-        let endpoints: Vec<_> = ports.map(Endpoint::local).collect();
+        ports.clone().try_for_each(ensure_port_free)?;
+        let endpoints: Vec<_> = ports.map(HttpEndpoint::localhost).collect();
         let started_at = Instant::now();
-        let mut process = Process::start(&mut self.command, log)?;
+        let mut process = ChildProcess::start(&mut self.command, log)?;
         for endpoint in &endpoints {
-            self.probe.wait(&mut process, endpoint).await?;
+            self.probe.wait_until_ready(&mut process, endpoint).await?;
         }
         let startup_time = started_at.elapsed();
-        let client = Client::new(Endpoint::local(self.port));
-        Ok(RunningNode { process, endpoints, client, startup_time })
+        let client = JsonRpcClient::new(HttpEndpoint::localhost(self.port));
+        Ok(LaunchedNode { process, endpoints, client, startup_time })
     }
 }
 
 /// A launched node or devnet. Its process is killed when it is dropped.
 #[derive(Debug)]
-pub(crate) struct RunningNode {
-    pub(crate) process: Process,
+pub(crate) struct LaunchedNode {
+    pub(crate) process: ChildProcess,
     /// The RPC endpoint of each node, in the order of their ids.
-    pub(crate) endpoints: Vec<Endpoint>,
+    pub(crate) endpoints: Vec<HttpEndpoint>,
     /// A client of the first node.
-    pub(crate) client: Client,
+    pub(crate) client: JsonRpcClient,
     /// Time from the start of the process until every node had responded.
     pub(crate) startup_time: Duration,
 }
 
-impl RunningNode {
+impl LaunchedNode {
     /// Returns the processes that serve requests: the children of a devnet or of a wrapper such as
     /// npm's `anvil`, and otherwise the process itself. Works only on Linux.
     pub(crate) fn server_pids(&self) -> anyhow::Result<Vec<u32>> {
@@ -125,7 +125,7 @@ impl RunningNode {
         let deadline = Instant::now() + ELECTION_TIMEOUT;
         let mut leader = None;
         for endpoint in &self.endpoints {
-            let mut client = Client::new(endpoint.clone());
+            let mut client = JsonRpcClient::new(endpoint.clone());
             loop {
                 let status = client.call::<Value>("blockraft_status", json!([])).await;
                 leader = status.ok().and_then(|status| status["leader"].as_u64());

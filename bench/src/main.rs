@@ -44,7 +44,7 @@ mod table;
 mod workload;
 
 use clap::{Parser, Subcommand};
-use output::Format;
+use output::BenchOutputFormat;
 use std::process::ExitCode;
 
 /// The same allocator as the node's, so that measurements are comparable.
@@ -54,20 +54,20 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Makes workloads for Ethereum nodes, sends them, and measures what comes back.
 #[derive(Debug, Parser)]
 #[command(name = "blockraft-bench", version)]
-struct Cli {
+struct BenchCli {
     /// How results are printed.
     #[arg(short, long, global = true, value_enum, default_value_t)]
-    output: Format,
+    output: BenchOutputFormat,
     #[command(subcommand)]
-    command: Command,
+    command: BenchCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum BenchCommand {
     /// Write the genesis files of this repository.
     Genesis(genesis::GenesisArgs),
     /// Sign a workload and write it to a file.
-    Gen(generate::GenArgs),
+    Gen(generate::GenerateArgs),
     /// Send a workload, wait for every receipt, and print what it took.
     Send(send::SendArgs),
     /// Send transfers at a steady rate until it is stopped.
@@ -116,7 +116,7 @@ enum Command {
     Paper(paper::PaperArgs),
 }
 
-impl Command {
+impl BenchCommand {
     /// Returns whether the command times code that is compiled into this program.
     fn measures_own_process(&self) -> bool {
         matches!(
@@ -134,46 +134,46 @@ impl Command {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = BenchCli::parse();
     match run(&cli) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            cli.output.note(format_args!("error: {error:#}"));
+            cli.output.print_progress(format_args!("error: {error:#}"));
             ExitCode::FAILURE
         }
     }
 }
 
 /// Runs the command, and returns whether its checks passed.
-fn run(cli: &Cli) -> anyhow::Result<bool> {
+fn run(cli: &BenchCli) -> anyhow::Result<bool> {
     if cli.command.measures_own_process() {
         process::require_optimised_self()?;
     }
     match &cli.command {
-        Command::Genesis(args) => genesis::run(args, cli.output).map(|()| true),
-        Command::Gen(args) => generate::run(args, cli.output).map(|()| true),
-        Command::Send(args) => block_on(send::run(args, cli.output)),
-        Command::Load(args) => block_on(load::run(args, cli.output)),
-        Command::Failover(args) => block_on(failover::run(args, cli.output)),
-        Command::Address(args) => block_on(address::run(args, cli.output)),
-        Command::Chaos(args) => block_on(chaos::run(args, cli.output)),
-        Command::CatchUp(args) => block_on(catch_up::run(args, cli.output)),
-        Command::Floors(args) => floors::run(args, cli.output).map(|()| true),
-        Command::Scale(args) => block_on(scale::run(args, cli.output)),
-        Command::Speed(args) => block_on(speed::run(args, cli.output)),
-        Command::Reads(args) => block_on(reads::run(args, cli.output)),
-        Command::Isolation(args) => block_on(reads::isolation::run(args, cli.output)),
-        Command::Straggler(args) => block_on(straggler::run(args, cli.output)),
-        Command::Soak(args) => block_on(soak::run(args, cli.output)),
-        Command::Age(args) => block_on(age::run(args, cli.output)),
-        Command::State(args) => state::run(args, cli.output),
-        Command::Engine(args) => engine::run(args, cli.output),
-        Command::Recovery(args) => recovery::run(args, cli.output),
-        Command::Import(args) => import::run(args, cli.output),
-        Command::CompareAnvil(args) => block_on(compare::run(args, cli.output)),
-        Command::Report(args) => block_on(report::run(args, cli.output)),
-        Command::Paper(args) => block_on(paper::run(args, cli.output)).map(|()| true),
+        BenchCommand::Genesis(args) => genesis::run(args, cli.output).map(|()| true),
+        BenchCommand::Gen(args) => generate::run(args, cli.output).map(|()| true),
+        BenchCommand::Send(args) => block_on(send::run(args, cli.output)),
+        BenchCommand::Load(args) => block_on(load::run(args, cli.output)),
+        BenchCommand::Failover(args) => block_on(failover::run(args, cli.output)),
+        BenchCommand::Address(args) => block_on(address::run(args, cli.output)),
+        BenchCommand::Chaos(args) => block_on(chaos::run(args, cli.output)),
+        BenchCommand::CatchUp(args) => block_on(catch_up::run(args, cli.output)),
+        BenchCommand::Floors(args) => floors::run(args, cli.output).map(|()| true),
+        BenchCommand::Scale(args) => block_on(scale::run(args, cli.output)),
+        BenchCommand::Speed(args) => block_on(speed::run(args, cli.output)),
+        BenchCommand::Reads(args) => block_on(reads::run(args, cli.output)),
+        BenchCommand::Isolation(args) => block_on(reads::isolation::run(args, cli.output)),
+        BenchCommand::Straggler(args) => block_on(straggler::run(args, cli.output)),
+        BenchCommand::Soak(args) => block_on(soak::run(args, cli.output)),
+        BenchCommand::Age(args) => block_on(age::run(args, cli.output)),
+        BenchCommand::State(args) => state::run(args, cli.output),
+        BenchCommand::Engine(args) => engine::run(args, cli.output),
+        BenchCommand::Recovery(args) => recovery::run(args, cli.output),
+        BenchCommand::Import(args) => import::run(args, cli.output),
+        BenchCommand::CompareAnvil(args) => block_on(compare::run(args, cli.output)),
+        BenchCommand::Report(args) => block_on(report::run(args, cli.output)),
+        BenchCommand::Paper(args) => block_on(paper::run(args, cli.output)).map(|()| true),
     }
 }
 

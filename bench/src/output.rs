@@ -6,7 +6,7 @@ use std::fmt::Display;
 
 /// The output format that `-o` selects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum BenchOutputFormat {
     /// Lines for people.
     #[default]
     Text,
@@ -14,10 +14,10 @@ pub(crate) enum Format {
     Json,
 }
 
-impl Format {
+impl BenchOutputFormat {
     /// Prints a command's result to standard output in this format.
     #[expect(clippy::print_stdout, reason = "the result of a command goes to standard output")]
-    pub(crate) fn result<T: Serialize + Display>(self, value: &T) {
+    pub(crate) fn print_result<T: Serialize + Display>(self, value: &T) {
         match self {
             Self::Text => println!("{value}"),
             Self::Json => println!(
@@ -28,7 +28,7 @@ impl Format {
     }
 
     /// Prints progress to standard error, so that the output of `-o json` stays valid.
-    pub(crate) fn note(self, text: impl Display) {
+    pub(crate) fn print_progress(self, text: impl Display) {
         eprintln!("{text}");
     }
 }

@@ -23,57 +23,57 @@ mod system;
 
 use crate::{
     generate::{
-        DEFAULT_CONFLICT, HEAVY_HASHES,
-        contracts::{Contract, Variant, WEIGHT_MAX},
+        DEFAULT_CONFLICT_PERCENT, HASHES_PER_HEAVY_CALL,
+        contracts::{ConflictWorkloadContract, ContractVariant, HASHES_PER_CALL_MAX},
     },
-    http::Endpoint,
-    output::Format,
+    http::HttpEndpoint,
+    output::BenchOutputFormat,
     process::{blockraft_binary, program_version},
-    report::machine,
-    scenario::cgroup::{Groups, PERIOD_US},
+    report::describe_machine,
+    scenario::cgroup::{CPU_QUOTA_PERIOD_US, CgroupTree},
 };
 use alloy_primitives::Address;
 use anyhow::{Context, anyhow, ensure};
 use clap::{Args, ValueEnum, value_parser};
-use figure::{Figure, Name};
-use hosts::Hosts;
-use page::{Data, Docs};
-use point_costs::point_costs;
-use progress::Progress;
+use figure::{FigureName, PaperFigure};
+use hosts::ExternalCluster;
+use page::{PaperDocTemplate, PaperResults};
+use point_costs::estimate_point_seconds;
+use progress::ExperimentProgress;
 use serde::Serialize;
-use session::{Lab, Shape};
+use session::{BlockShape, ExperimentContext};
 use std::{collections::BTreeSet, fmt, fs, path::PathBuf, time::Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Transactions per block in the default run.
-const TRANSACTIONS: u32 = 800;
+const DEFAULT_BLOCK_TX_COUNT: u32 = 800;
 /// Transactions per block in the BlockRaFT paper's experiments.
-const TRANSACTIONS_FULL: u32 = 4_000;
+const PAPER_BLOCK_TX_COUNT: u32 = 4_000;
 /// The paper's conflict levels, as the percentage of transaction pairs that conflict.
-const LEVELS_THOROUGH: &[u8] = &[0, 1, 2, 3, 4, 5, 20, 40, 60, 80, 100];
+const THOROUGH_CONFLICT_PERCENTS: &[u8] = &[0, 1, 2, 3, 4, 5, 20, 40, 60, 80, 100];
 /// The conflict levels of the default run, in percent.
-const LEVELS: &[u8] = &[0, 3, 20, 100];
+const DEFAULT_CONFLICT_PERCENTS: &[u8] = &[0, 3, 20, 100];
 /// Maximum number of sending accounts (holders), which the lowest conflict level needs.
-const HOLDERS_MAX: usize = 4_000;
+const HOLDER_COUNT_MAX: usize = 4_000;
 /// Cluster size in the figures that do not vary it.
-const MEMBERS: u16 = 3;
+const DEFAULT_MEMBER_COUNT: u16 = 3;
 /// Minimum number of CPU quota periods that the serial execution of a block must span. A process
 /// runs at full speed within a period, so a quota hardly slows a short block.
-const PERIODS_MIN: u64 = 20;
+const QUOTA_PERIODS_PER_BLOCK_MIN: u64 = 20;
 /// Low estimates of a serial node's CPU time for a call and for each of its hashes, in nanoseconds.
 /// They only size the blocks.
-const CALL_NS: u64 = 5_000;
-const HASH_NS: u64 = 350;
-/// Maximum number of transactions to which a block is enlarged so that it spans [`PERIODS_MIN`]
-/// periods.
-const TRANSACTIONS_GROWN_MAX: usize = 16_000;
+const ESTIMATED_CALL_CPU_NS: u64 = 5_000;
+const ESTIMATED_HASH_CPU_NS: u64 = 350;
+/// Maximum number of transactions to which a block is enlarged so that it spans
+/// [`QUOTA_PERIODS_PER_BLOCK_MIN`] periods.
+const GROWN_BLOCK_TX_COUNT_MAX: usize = 16_000;
 
 /// Runs the experiments of the BlockRaFT paper and writes a page.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PaperArgs {
     /// Only these figures; all when absent.
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Name>,
+    only: Vec<FigureName>,
     /// Measure both workloads in every figure, at eleven levels of conflict, with more repetitions
     /// and cluster sizes. This takes several times as long.
     #[arg(long)]
@@ -91,7 +91,7 @@ pub(crate) struct PaperArgs {
     /// All voters of a running development cluster, as `host:port`, in place of the local cluster.
     /// The run adds accounts and blocks to its chain, and pauses its mining until the end.
     #[arg(long, value_delimiter = ',', value_parser = hosts::parse_host, conflicts_with_all = ["quota", "members"])]
-    hosts: Vec<Endpoint>,
+    hosts: Vec<HttpEndpoint>,
     /// Transactions of a block; 4,000 with `--full`. When absent: 800, or as many as the blocks of
     /// `--hosts` hold. Under quotas, blocks of light calls then grow until they last twenty quota
     /// periods.
@@ -102,11 +102,11 @@ pub(crate) struct PaperArgs {
     repeats: Option<u32>,
     /// The contracts that the blocks call: wallet, or both with `--thorough`.
     #[arg(long, value_enum, value_delimiter = ',')]
-    workloads: Vec<Contract>,
+    workloads: Vec<ConflictWorkloadContract>,
     /// Hashes that each call computes: 0 and 450. Without `--full`, only the first workload runs at
     /// more than the first weight. Without this option, `--workloads` or `--thorough`, only the
     /// figures `conflicts` and `stages` have weight 0.
-    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u64).range(..=WEIGHT_MAX))]
+    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u64).range(..=HASHES_PER_CALL_MAX))]
     weight: Vec<u64>,
     /// Cluster sizes of the figures `members` and `crashes`: 1, 3 and 7, and 5 too with
     /// `--thorough`.
@@ -133,24 +133,24 @@ pub(crate) struct PaperArgs {
 
 /// The validated arguments of the `paper` command, with defaults filled in.
 #[derive(Debug)]
-struct Plan {
-    figures: BTreeSet<Name>,
+struct ExperimentPlan {
+    figures: BTreeSet<FigureName>,
     /// The workload variants; each gets one panel in a sweep's figure.
-    variants: Vec<Variant>,
+    variants: Vec<ContractVariant>,
     /// Whether the figures of block size, threads and members have only the heaviest variant.
     is_abridged: bool,
     /// The levels of conflict, in percent.
-    levels: &'static [u8],
-    transactions: usize,
+    conflict_percents: &'static [u8],
+    block_tx_count: usize,
     /// Whether the user has chosen the number of transactions.
-    is_size_fixed: bool,
+    is_block_size_fixed: bool,
     repeats: usize,
     /// The cluster sizes to measure, in ascending order.
-    members: Vec<u16>,
-    operations: usize,
+    cluster_sizes: Vec<u16>,
+    merkle_operations: usize,
     /// Percent of a core that each process has in every figure but `threads`; absent without
     /// control groups.
-    quota: Option<u64>,
+    cpu_quota_percent: Option<u64>,
     cores: usize,
     seed: u64,
     binary: PathBuf,
@@ -159,23 +159,23 @@ struct Plan {
 
 /// The result of the `paper` command: its duration and the files that it wrote.
 #[derive(Debug, Serialize)]
-struct Written {
+struct PaperOutputFiles {
     seconds: u64,
     files: Vec<PathBuf>,
 }
 
 /// Runs the command. Fails if any measured block differs from the serial executor's result.
-pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> {
+pub(crate) async fn run(args: &PaperArgs, format: BenchOutputFormat) -> anyhow::Result<()> {
     let started_at = Instant::now();
-    let mut plan = Plan::new(args)?;
+    let mut plan = ExperimentPlan::new(args)?;
     let version = program_version(&plan.binary)?;
-    let docs = args.docs.as_deref().map(Docs::open).transpose()?;
+    let docs = args.docs.as_deref().map(PaperDocTemplate::open).transpose()?;
     let hosts = match &args.hosts[..] {
         [] => None,
-        endpoints => Some(Hosts::inspect(endpoints).await?),
+        endpoints => Some(ExternalCluster::inspect(endpoints).await?),
     };
     if let Some(hosts) = &hosts {
-        plan.fit(hosts.gas_limit, !plan.is_size_fixed)?;
+        plan.fit_to_gas_limit(hosts.gas_limit, !plan.is_block_size_fixed)?;
     }
     fs::create_dir_all(&args.out)
         .with_context(|| format!("cannot write to --out {}", args.out.display()))?;
@@ -183,13 +183,13 @@ pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> 
     if let Some(hosts) = &hosts
         && let Err(error) = hosts.resume_mining().await
     {
-        format.note(format_args!(
+        format.print_progress(format_args!(
             "mining is still paused on --hosts; evm_setIntervalMining resumes it: {error:#}"
         ));
     }
     let arguments: Vec<_> = std::env::args().skip(1).collect();
-    let data = Data {
-        machine: machine(),
+    let data = PaperResults {
+        machine: describe_machine(),
         version,
         hosts_version: hosts.map(|hosts| hosts.client_version),
         command: format!("blockraft-bench {}", arguments.join(" ")),
@@ -199,7 +199,7 @@ pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> 
     };
     let mut files = data.write(&args.out)?;
     files.extend(docs.map(|docs| docs.write(&data)).transpose()?);
-    format.result(&Written { seconds: data.seconds, files });
+    format.print_result(&PaperOutputFiles { seconds: data.seconds, files });
     Ok(())
 }
 
@@ -207,59 +207,71 @@ pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> 
 /// processes, control groups and data directories are removed.
 async fn measure_until_signal(
     args: &PaperArgs,
-    plan: &mut Plan,
-    hosts: Option<&Hosts>,
-    format: Format,
-) -> anyhow::Result<Vec<Figure>> {
+    plan: &mut ExperimentPlan,
+    hosts: Option<&ExternalCluster>,
+    format: BenchOutputFormat,
+) -> anyhow::Result<Vec<PaperFigure>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let dir = tempfile::Builder::new().prefix("blockraft-paper-").tempdir()?;
-    let groups = match args.quota {
+    let cgroups = match args.quota {
         Some(0) => None,
-        Some(_) => Some(Groups::new()?),
+        Some(_) => Some(CgroupTree::new()?),
         None if hosts.is_some() => None,
-        None => Groups::new()
+        None => CgroupTree::new()
             .inspect_err(|_| {
-                format.note("no control groups (they need root): members share the cores")
+                format.print_progress("no control groups (they need root): members share the cores")
             })
             .ok(),
     };
-    plan.quota = groups.as_ref().map(|_| args.quota.unwrap_or_else(|| plan.equal_share()));
+    plan.cpu_quota_percent =
+        cgroups.as_ref().map(|_| args.quota.unwrap_or_else(|| plan.equal_cpu_share_percent()));
     let logs = args.out.join("logs");
-    let progress = &Progress::start(point_costs(plan));
-    let mut context =
-        Lab { plan, progress, format, groups, hosts, dir: dir.path(), logs: &logs, started: 0 };
+    let progress = &ExperimentProgress::start(estimate_point_seconds(plan));
+    let mut context = ExperimentContext {
+        plan,
+        progress,
+        format,
+        cgroups,
+        hosts,
+        dir: dir.path(),
+        failure_log_dir: &logs,
+        started_process_count: 0,
+    };
     // Dropping the measurement kills its processes.
     tokio::select! {
         biased;
         _ = interrupt.recv() => Err(anyhow!("interrupted")),
         _ = terminate.recv() => Err(anyhow!("interrupted")),
-        figures = measure(&mut context) => figures,
+        figures = measure_figures(&mut context) => figures,
     }
 }
 
-async fn measure(context: &mut Lab<'_>) -> anyhow::Result<Vec<Figure>> {
-    let mut figures: Vec<Figure> = Vec::new();
+async fn measure_figures(context: &mut ExperimentContext<'_>) -> anyhow::Result<Vec<PaperFigure>> {
+    let mut figures: Vec<PaperFigure> = Vec::new();
     let selected = &context.plan.figures;
     for (index, name) in selected.iter().enumerate() {
         if figures.iter().any(|figure| figure.name == *name) {
             continue;
         }
-        let time_left = context.progress.time_left();
-        context.format.note(format_args!(
+        let time_left = context.progress.describe_time_left();
+        context.format.print_progress(format_args!(
             "figure {} of {}: {name}; {time_left}",
             index + 1,
             selected.len()
         ));
         match name {
-            Name::Conflicts | Name::Stages => figures.extend(sweeps::conflicts(context).await?),
-            Name::BlockSize => figures.push(sweeps::block_size(context).await?),
-            Name::Threads => figures.push(sweeps::threads(context).await?),
-            Name::Members => figures.push(sweeps::members(context).await?),
-            Name::Crashes => figures.push(crashes::measure(context).await?),
-            Name::Merkle => {
-                figures.push(merkle::measure(context.plan, context.progress, context.format).await?)
+            FigureName::Conflicts | FigureName::Stages => {
+                figures.extend(sweeps::sweep_conflict_levels(context).await?)
             }
+            FigureName::BlockSize => figures.push(sweeps::sweep_block_sizes(context).await?),
+            FigureName::Threads => figures.push(sweeps::sweep_thread_counts(context).await?),
+            FigureName::Members => figures.push(sweeps::sweep_cluster_sizes(context).await?),
+            FigureName::Crashes => figures.push(crashes::measure_crashes(context).await?),
+            FigureName::Merkle => figures.push(
+                merkle::measure_merkle_roots(context.plan, context.progress, context.format)
+                    .await?,
+            ),
         }
     }
     figures.retain(|figure| selected.contains(&figure.name));
@@ -267,35 +279,42 @@ async fn measure(context: &mut Lab<'_>) -> anyhow::Result<Vec<Figure>> {
     Ok(figures)
 }
 
-impl Plan {
+impl ExperimentPlan {
     fn new(args: &PaperArgs) -> anyhow::Result<Self> {
-        let is_possible =
-            |name: &Name| args.hosts.is_empty() || !matches!(name, Name::Members | Name::Crashes);
+        let is_possible = |name: &FigureName| {
+            args.hosts.is_empty() || !matches!(name, FigureName::Members | FigureName::Crashes)
+        };
         ensure!(
             args.only.iter().all(is_possible),
             "the `members` and `crashes` figures start and kill members, so they cannot be used with --hosts"
         );
         let figures: BTreeSet<_> = match &args.only[..] {
-            [] => Name::value_variants().iter().copied().filter(is_possible).collect(),
+            [] => FigureName::value_variants().iter().copied().filter(is_possible).collect(),
             only => only.iter().copied().collect(),
         };
         let is_thorough = args.thorough || args.full;
-        let members =
-            or_default(&args.members, if is_thorough { &[1, 3, 5, 7] } else { &[1, 3, 7] });
-        let members = Vec::from_iter(BTreeSet::from_iter(members.iter().copied()));
+        let cluster_sizes =
+            list_or_default(&args.members, if is_thorough { &[1, 3, 5, 7] } else { &[1, 3, 7] });
+        let cluster_sizes = Vec::from_iter(BTreeSet::from_iter(cluster_sizes.iter().copied()));
         ensure!(
-            !figures.contains(&Name::Crashes) || members.iter().any(|size| *size >= 3),
+            !figures.contains(&FigureName::Crashes) || cluster_sizes.iter().any(|size| *size >= 3),
             "the `crashes` benchmark requires a cluster of at least 3 members: add a size of 3 or more to --members"
         );
         let mut variants = Vec::new();
-        let workloads = or_default(
+        let workloads = list_or_default(
             &args.workloads,
-            if is_thorough { &[Contract::Wallet, Contract::Voting] } else { &[Contract::Wallet] },
+            if is_thorough {
+                &[ConflictWorkloadContract::Wallet, ConflictWorkloadContract::Voting]
+            } else {
+                &[ConflictWorkloadContract::Wallet]
+            },
         );
-        for (index, &weight) in or_default(&args.weight, &[0, HEAVY_HASHES]).iter().enumerate() {
+        for (index, &hashes_per_call) in
+            list_or_default(&args.weight, &[0, HASHES_PER_HEAVY_CALL]).iter().enumerate()
+        {
             let count = if args.full || index == 0 { workloads.len() } else { 1 };
             for &contract in &workloads[..count] {
-                let variant = Variant { contract, weight };
+                let variant = ContractVariant { contract, hashes_per_call };
                 ensure!(
                     !variants.contains(&variant),
                     "variant {variant} is specified more than once"
@@ -303,19 +322,23 @@ impl Plan {
                 variants.push(variant);
             }
         }
-        let transactions = if args.full { TRANSACTIONS_FULL } else { TRANSACTIONS };
+        let transactions = if args.full { PAPER_BLOCK_TX_COUNT } else { DEFAULT_BLOCK_TX_COUNT };
         Ok(Self {
             figures,
             variants,
             is_abridged: !is_thorough && args.workloads.is_empty() && args.weight.is_empty(),
-            levels: if is_thorough { LEVELS_THOROUGH } else { LEVELS },
-            transactions: args.transactions.unwrap_or(transactions) as usize,
-            is_size_fixed: args.transactions.is_some() || args.full,
+            conflict_percents: if is_thorough {
+                THOROUGH_CONFLICT_PERCENTS
+            } else {
+                DEFAULT_CONFLICT_PERCENTS
+            },
+            block_tx_count: args.transactions.unwrap_or(transactions) as usize,
+            is_block_size_fixed: args.transactions.is_some() || args.full,
             repeats: args.repeats.unwrap_or(if is_thorough { 5 } else { 3 }) as usize,
-            members,
-            operations: args.operations.unwrap_or(if is_thorough { 100_000 } else { 20_000 })
+            cluster_sizes,
+            merkle_operations: args.operations.unwrap_or(if is_thorough { 100_000 } else { 20_000 })
                 as usize,
-            quota: None,
+            cpu_quota_percent: None,
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             seed: args.seed,
             binary: blockraft_binary(args.bin.as_deref())?,
@@ -325,12 +348,15 @@ impl Plan {
 
     /// Checks that all blocks fit into a gas limit. If `may_shrink`, the blocks first become
     /// smaller where they need to.
-    fn fit(&mut self, gas_limit: u64, may_shrink: bool) -> anyhow::Result<()> {
-        const STEP: usize = 100;
-        while may_shrink && self.transactions > STEP && self.block_gas() > gas_limit {
-            self.transactions -= STEP;
+    fn fit_to_gas_limit(&mut self, gas_limit: u64, may_shrink: bool) -> anyhow::Result<()> {
+        const SHRINK_STEP_TX_COUNT: usize = 100;
+        while may_shrink
+            && self.block_tx_count > SHRINK_STEP_TX_COUNT
+            && self.largest_block_gas() > gas_limit
+        {
+            self.block_tx_count -= SHRINK_STEP_TX_COUNT;
         }
-        let needed = self.block_gas();
+        let needed = self.largest_block_gas();
         ensure!(
             needed <= gas_limit,
             "the cluster given with --hosts has a block gas limit of {gas_limit}, but this run needs {needed}: start \
@@ -341,49 +367,53 @@ impl Plan {
 
     /// Returns the percent of a core that the members of the largest cluster and this process can
     /// all use at once. A member has one execution thread, so the share is at most one core.
-    fn equal_share(&self) -> u64 {
-        let members = self.members.iter().copied().fold(MEMBERS, u16::max);
+    fn equal_cpu_share_percent(&self) -> u64 {
+        let members = self.cluster_sizes.iter().copied().fold(DEFAULT_MEMBER_COUNT, u16::max);
         (100 * self.cores as u64 / u64::from(members + 1)).min(100)
     }
 
     /// Returns the smallest block of a variant that the quota measures fairly; 0 if the sizes do
     /// not depend on a quota.
-    fn block_size_min(&self, variant: Variant) -> usize {
-        let Some(percent) = self.quota.filter(|_| !self.is_size_fixed) else { return 0 };
-        let cpu_ns = PERIODS_MIN * PERIOD_US * 1_000 * percent / 100;
-        let count = cpu_ns.div_ceil(CALL_NS + HASH_NS * variant.weight) as usize;
-        count.next_multiple_of(100).min(TRANSACTIONS_GROWN_MAX)
+    fn block_size_min(&self, variant: ContractVariant) -> usize {
+        let Some(percent) = self.cpu_quota_percent.filter(|_| !self.is_block_size_fixed) else {
+            return 0;
+        };
+        let cpu_ns = QUOTA_PERIODS_PER_BLOCK_MIN * CPU_QUOTA_PERIOD_US * 1_000 * percent / 100;
+        let count = cpu_ns
+            .div_ceil(ESTIMATED_CALL_CPU_NS + ESTIMATED_HASH_CPU_NS * variant.hashes_per_call)
+            as usize;
+        count.next_multiple_of(100).min(GROWN_BLOCK_TX_COUNT_MAX)
     }
 
     /// Returns the workload variant of each panel of a figure.
-    fn variants_of(&self, name: Name) -> Vec<Variant> {
-        if self.is_abridged && !matches!(name, Name::Conflicts | Name::Stages) {
-            vec![self.heaviest()]
+    fn figure_variants(&self, name: FigureName) -> Vec<ContractVariant> {
+        if self.is_abridged && !matches!(name, FigureName::Conflicts | FigureName::Stages) {
+            vec![self.heaviest_variant()]
         } else {
             self.variants.clone()
         }
     }
 
     /// Returns the default block size and conflict level for a workload variant.
-    fn shape(&self, variant: Variant) -> Shape {
-        let count = self.transactions.max(self.block_size_min(variant));
-        Shape { variant, count, percent: DEFAULT_CONFLICT }
+    fn default_block_shape(&self, variant: ContractVariant) -> BlockShape {
+        let tx_count = self.block_tx_count.max(self.block_size_min(variant));
+        BlockShape { variant, tx_count, conflict_percent: DEFAULT_CONFLICT_PERCENT }
     }
 
     /// Returns the sizes of the figure `block-size`: 1,000 to 5,000 where a block has 4,000
     /// transactions.
-    fn block_sizes(&self, variant: Variant) -> [usize; 5] {
-        let step = self.shape(variant).count / 4;
+    fn block_sizes(&self, variant: ContractVariant) -> [usize; 5] {
+        let step = self.default_block_shape(variant).tx_count / 4;
         [0, 1, 2, 3, 4].map(|steps| step.max(self.block_size_min(variant)) + steps * step)
     }
 
     /// Returns the first of the variants with the highest weight.
-    fn heaviest(&self) -> Variant {
+    fn heaviest_variant(&self) -> ContractVariant {
         *self
             .variants
             .iter()
             .rev()
-            .max_by_key(|variant| variant.weight)
+            .max_by_key(|variant| variant.hashes_per_call)
             .expect("a run has a variant")
     }
 
@@ -395,29 +425,29 @@ impl Plan {
 
     /// Returns the number of sending accounts (holders). Tiny runs have fewer, which shortens their
     /// setup.
-    fn holders(&self) -> usize {
-        (4 * self.transactions).clamp(HOLDERS_MAX / 10, HOLDERS_MAX)
+    fn holder_count(&self) -> usize {
+        (4 * self.block_tx_count).clamp(HOLDER_COUNT_MAX / 10, HOLDER_COUNT_MAX)
     }
 
     /// Returns the sum of the gas limits in the largest block, including the blocks of the setup.
-    fn block_gas(&self) -> u64 {
-        let holders = vec![Address::ZERO; self.holders()];
-        let gas = |variant: &Variant| {
+    fn largest_block_gas(&self) -> u64 {
+        let holders = vec![Address::ZERO; self.holder_count()];
+        let gas = |variant: &ContractVariant| {
             let [.., largest] = self.block_sizes(*variant);
             let setup = variant.setup_calls(Address::ZERO, &holders);
             let setup: u64 = setup.iter().map(|call| call.gas_limit).sum();
-            setup.max(variant.gas_limit() * largest as u64)
+            setup.max(variant.call_gas_limit() * largest as u64)
         };
         self.variants.iter().map(gas).max().unwrap_or(0)
     }
 }
 
 /// Returns the values of a list option, or its default if it is absent.
-fn or_default<'a, T>(values: &'a [T], default: &'a [T]) -> &'a [T] {
+fn list_or_default<'a, T>(values: &'a [T], default: &'a [T]) -> &'a [T] {
     if values.is_empty() { default } else { values }
 }
 
-impl fmt::Display for Written {
+impl fmt::Display for PaperOutputFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.files.iter().try_for_each(|file| writeln!(f, "wrote {}", file.display()))?;
         let page = self.files[0].display();
@@ -431,14 +461,14 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct PaperTestCli {
         #[command(flatten)]
         args: PaperArgs,
     }
 
-    fn plan(arguments: &str) -> anyhow::Result<Plan> {
-        let args = Line::parse_from(format!("paper {arguments}").split_whitespace()).args;
-        Plan::new(&PaperArgs { bin: Some(std::env::current_exe()?), ..args })
+    fn plan(arguments: &str) -> anyhow::Result<ExperimentPlan> {
+        let args = PaperTestCli::parse_from(format!("paper {arguments}").split_whitespace()).args;
+        ExperimentPlan::new(&PaperArgs { bin: Some(std::env::current_exe()?), ..args })
     }
 
     #[test]
@@ -446,8 +476,8 @@ mod tests {
         let small = plan("--thorough").unwrap();
         let full = plan("--full").unwrap();
         assert_eq!([small.figures.len(), small.variants.len(), full.variants.len()], [7, 3, 4]);
-        assert_eq!(full.block_sizes(full.heaviest()), [1_000, 2_000, 3_000, 4_000, 5_000]);
-        assert_eq!(Plan { cores: 6, ..full }.thread_counts(), [1, 2, 4, 6]);
+        assert_eq!(full.block_sizes(full.heaviest_variant()), [1_000, 2_000, 3_000, 4_000, 5_000]);
+        assert_eq!(ExperimentPlan { cores: 6, ..full }.thread_counts(), [1, 2, 4, 6]);
     }
 
     #[test]
@@ -459,10 +489,10 @@ mod tests {
         ];
         for (arguments, expected) in rows {
             let plan = plan(arguments).unwrap();
-            let [conflicts, members] =
-                [Name::Conflicts, Name::Members].map(|name| plan.variants_of(name).len());
+            let [conflicts, members] = [FigureName::Conflicts, FigureName::Members]
+                .map(|name| plan.figure_variants(name).len());
             assert_eq!(
-                (plan.levels.len(), plan.repeats, conflicts, members),
+                (plan.conflict_percents.len(), plan.repeats, conflicts, members),
                 expected,
                 "{arguments}"
             );
@@ -474,10 +504,11 @@ mod tests {
         for (arguments, expected) in
             [("--thorough", [10_000, 10_000, 800]), ("--thorough --transactions 50", [50; 3])]
         {
-            let mut plan = Plan { cores: 2, ..plan(arguments).unwrap() };
-            plan.quota = Some(plan.equal_share());
-            let counts: Vec<_> = plan.variants.iter().map(|v| plan.shape(*v).count).collect();
-            assert_eq!((plan.quota, counts), (Some(25), expected.to_vec()));
+            let mut plan = ExperimentPlan { cores: 2, ..plan(arguments).unwrap() };
+            plan.cpu_quota_percent = Some(plan.equal_cpu_share_percent());
+            let counts: Vec<_> =
+                plan.variants.iter().map(|v| plan.default_block_shape(*v).tx_count).collect();
+            assert_eq!((plan.cpu_quota_percent, counts), (Some(25), expected.to_vec()));
         }
     }
 
@@ -485,9 +516,9 @@ mod tests {
     fn benchmark_plan_is_limited_to_what_remote_hosts_can_run() {
         let mut hosts = plan("--thorough --hosts 127.0.0.1:1").unwrap();
         assert_eq!(hosts.figures.len(), 5);
-        assert!(hosts.fit(100_000_000, false).is_err());
-        hosts.fit(100_000_000, true).unwrap();
-        assert_eq!(hosts.transactions, 700);
+        assert!(hosts.fit_to_gas_limit(100_000_000, false).is_err());
+        hosts.fit_to_gas_limit(100_000_000, true).unwrap();
+        assert_eq!(hosts.block_tx_count, 700);
         assert!(plan("--hosts 127.0.0.1:1 --only crashes").is_err());
     }
 }

@@ -11,15 +11,17 @@ use alloy_primitives::{Address, Bytes, U256, hex};
 /// another sender and so another address.
 struct KeylessDeployment {
     /// The signed transaction, hex-encoded.
-    raw: &'static str,
+    raw_tx_hex: &'static str,
     /// Length in bytes of the constructor that precedes the runtime code in the input.
     constructor_len: usize,
 }
 
-const CREATE2_DEPLOYER: KeylessDeployment =
-    KeylessDeployment { raw: include_str!("../assets/create2-deployer.tx"), constructor_len: 14 };
+const CREATE2_DEPLOYER: KeylessDeployment = KeylessDeployment {
+    raw_tx_hex: include_str!("../assets/create2-deployer.tx"),
+    constructor_len: 14,
+};
 const MULTICALL3: KeylessDeployment =
-    KeylessDeployment { raw: include_str!("../assets/multicall3.tx"), constructor_len: 32 };
+    KeylessDeployment { raw_tx_hex: include_str!("../assets/multicall3.tx"), constructor_len: 32 };
 
 /// Length in bytes of the deployed EIP-7251 contract. alloy's constant has two additional trailing
 /// zero bytes, which no chain has.
@@ -27,8 +29,8 @@ const EIP7251_CODE_LEN: usize = 0x19e;
 
 impl KeylessDeployment {
     /// Returns the address and the runtime code of the deployed contract.
-    fn contract(&self) -> (Address, Bytes) {
-        let raw = hex::decode(self.raw.trim()).expect("the committed file is hex");
+    fn address_and_code(&self) -> (Address, Bytes) {
+        let raw = hex::decode(self.raw_tx_hex.trim()).expect("the committed file is hex");
         let tx = TxEnvelope::decode_2718(&mut raw.as_slice()).expect("the committed file is a tx");
         let sender = tx.recover_signer().expect("the committed transaction is signed");
         (sender.create(0), tx.input().slice(self.constructor_len..))
@@ -55,8 +57,8 @@ pub(crate) fn predeploys() -> Vec<(Address, GenesisAccount)> {
         // Without them every block from Amsterdam on would be invalid.
         (eip8282::BUILDER_DEPOSIT_CONTRACT_ADDRESS, eip8282::BUILDER_DEPOSIT_CONTRACT_CODE.clone()),
         (eip8282::BUILDER_EXIT_CONTRACT_ADDRESS, eip8282::BUILDER_EXIT_CONTRACT_CODE.clone()),
-        CREATE2_DEPLOYER.contract(),
-        MULTICALL3.contract(),
+        CREATE2_DEPLOYER.address_and_code(),
+        MULTICALL3.address_and_code(),
     ];
     contracts
         .into_iter()
@@ -136,14 +138,14 @@ mod tests {
 
     #[test]
     fn keyless_deployments_recover_to_the_well_known_addresses() {
-        let addresses = [CREATE2_DEPLOYER.contract().0, MULTICALL3.contract().0];
+        let addresses = [CREATE2_DEPLOYER.address_and_code().0, MULTICALL3.address_and_code().0];
         assert_eq!(addresses, [CREATE2_ADDRESS, MULTICALL3_ADDRESS]);
     }
 
     #[test]
     fn create2_deployer_has_its_known_code_hash() {
         assert_eq!(
-            keccak256(CREATE2_DEPLOYER.contract().1),
+            keccak256(CREATE2_DEPLOYER.address_and_code().1),
             b256!("2fa86add0aed31f33a762c9d88e807c475bd51d0f52bd0955754b2608f7e4989"),
         );
     }

@@ -9,17 +9,17 @@ use std::{
 };
 
 /// Timeout for a program to exit after SIGTERM.
-const END_WITHIN: Duration = Duration::from_secs(10);
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A child process with its log file. It is killed on drop, so that a benchmark leaves no process
 /// behind.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub(crate) struct ChildProcess {
     child: Child,
     log: PathBuf,
 }
 
-impl Process {
+impl ChildProcess {
     /// Starts a program whose output is appended to a file.
     pub(crate) fn start(command: &mut Command, log: &Path) -> anyhow::Result<Self> {
         let output = File::options().create(true).append(true).open(log);
@@ -53,7 +53,7 @@ impl Process {
     }
 
     /// Sends a signal to the process. `name` omits the `SIG` prefix.
-    pub(crate) fn signal(&self, name: &str) -> anyhow::Result<()> {
+    pub(crate) fn send_signal(&self, name: &str) -> anyhow::Result<()> {
         let pid = self.child.id().to_string();
         let sent = Command::new("kill").arg(format!("-{name}")).arg(&pid).status()?;
         ensure!(sent.success(), "cannot send SIG{name} to {pid}");
@@ -75,7 +75,7 @@ impl Process {
         // Close stdin, so that a program that waits for end of input does not block on this
         // process.
         drop(self.child.stdin.take());
-        let deadline = Instant::now() + END_WITHIN;
+        let deadline = Instant::now() + TERMINATE_TIMEOUT;
         while Instant::now() < deadline {
             if self.child.try_wait()?.is_some() {
                 return Ok(());
@@ -83,7 +83,7 @@ impl Process {
             std::thread::sleep(Duration::from_millis(20));
         }
         bail!(
-            "process {pid} is still running {END_WITHIN:?} after SIGTERM; its log is {}",
+            "process {pid} is still running {TERMINATE_TIMEOUT:?} after SIGTERM; its log is {}",
             self.log.display()
         )
     }
@@ -105,7 +105,7 @@ impl Process {
     }
 
     /// Waits for the program to exit, and fails unless its exit code is 0.
-    pub(crate) async fn succeed(mut self, timeout: Duration) -> anyhow::Result<()> {
+    pub(crate) async fn wait_for_success(mut self, timeout: Duration) -> anyhow::Result<()> {
         ensure!(
             self.wait(timeout).await?,
             "a child process exited with a failure status; its log is {}",
@@ -115,7 +115,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         // Errors are ignored, because the process may have exited already.
         let _ = self.child.kill();
@@ -165,7 +165,7 @@ pub(crate) fn program_version(program: &Path) -> anyhow::Result<String> {
 }
 
 /// Creates a directory for data and logs in the system's temporary directory.
-pub(crate) fn scratch_dir(purpose: &str) -> anyhow::Result<PathBuf> {
+pub(crate) fn create_scratch_dir(purpose: &str) -> anyhow::Result<PathBuf> {
     let name = format!("blockraft-{purpose}-{}", std::process::id());
     let dir = std::env::temp_dir().join(name);
     std::fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
@@ -173,7 +173,7 @@ pub(crate) fn scratch_dir(purpose: &str) -> anyhow::Result<PathBuf> {
 }
 
 /// Fails if a port is in use: the bench would then measure another program.
-pub(crate) fn ensure_free(port: u16) -> anyhow::Result<()> {
+pub(crate) fn ensure_port_free(port: u16) -> anyhow::Result<()> {
     std::net::TcpListener::bind(("127.0.0.1", port))
         .map(drop)
         .with_context(|| format!("port {port} is in use: choose another with --port"))

@@ -9,26 +9,26 @@ mod report;
 mod rows;
 
 use crate::{
-    generate::{GenArgs, Kind, generate},
-    output::Format,
-    process::{blockraft_binary, scratch_dir},
-    scenario::Scenario,
-    workload::Workload,
+    generate::{GenerateArgs, WorkloadKind, generate_workload},
+    output::BenchOutputFormat,
+    process::{blockraft_binary, create_scratch_dir},
+    scenario::ScenarioRunner,
+    workload::SignedWorkload,
 };
 use anyhow::Context;
 use clap::{Args, value_parser};
 use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
-use node::Node;
-use report::Report;
-use rows::{RARE, SPAN, UNUSED};
+use node::ReadBenchNode;
+use report::ReadCostReport;
+use rows::{ADDRESS_WITHOUT_LOGS, RANGE_QUERY_BLOCKS, RARE_LOG_EMITTER};
 use serde_json::json;
 use std::path::PathBuf;
 
 /// The name of anvil's column in the report.
-const ANVIL: &str = "anvil";
+const ANVIL_COLUMN_NAME: &str = "anvil";
 /// Maximum number of transactions per block at which anvil produces receipts and notifications
 /// within seconds. Its time for them is quadratic.
-const ANVIL_SIZE_MAX: usize = 500;
+const ANVIL_BLOCK_TX_COUNT_MAX: usize = 500;
 /// Number of blocks that are mined for each of the three kinds of subscription, and for the
 /// baseline without subscribers.
 const SUBSCRIBED_BLOCK_COUNT: usize = 3;
@@ -60,31 +60,32 @@ pub(crate) struct ReadsArgs {
 }
 
 /// Runs the command. A wrong response fails it, but the figures never do.
-pub(crate) async fn run(args: &ReadsArgs, format: Format) -> anyhow::Result<bool> {
+pub(crate) async fn run(args: &ReadsArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let tested = blockraft_binary(args.bin.as_deref())?;
     let (soft, hard) = getrlimit(RLIMIT_NOFILE)?;
     setrlimit(RLIMIT_NOFILE, soft.max(4 * u64::from(args.subscribers)).min(hard), hard)?;
-    let scenario = Scenario {
-        dir: scratch_dir("reads")?,
+    let scenario = ScenarioRunner {
+        dir: create_scratch_dir("reads")?,
         is_temporary: true,
-        report: args.report.clone(),
+        report_path: args.report.clone(),
         format,
     };
     let programs = [
         ("tested", Some(&tested)),
         ("baseline", args.baseline.as_ref()),
-        (ANVIL, args.anvil.as_ref()),
+        (ANVIL_COLUMN_NAME, args.anvil.as_ref()),
     ];
     let measurement = async {
-        let mut report = Report::default();
+        let mut report = ReadCostReport::default();
         for size in args.sizes.iter().copied().map(usize::from) {
-            let workload =
-                token_transfers(size * (block_count(size) + 1 + 4 * SUBSCRIBED_BLOCK_COUNT))?;
+            let workload = generate_token_transfers(
+                size * (blocks_to_read(size) + 1 + 4 * SUBSCRIBED_BLOCK_COUNT),
+            )?;
             for (name, path) in programs {
                 let Some(path) = path else { continue };
                 let run = format!("{name}, blocks of {size}");
-                format.note(&run);
-                let mut node = Node::start(
+                format.print_progress(&run);
+                let mut node = ReadBenchNode::start(
                     name,
                     path,
                     &scenario.dir.join(format!("{name}-{size}")),
@@ -92,7 +93,7 @@ pub(crate) async fn run(args: &ReadsArgs, format: Format) -> anyhow::Result<bool
                 )
                 .await?;
                 let measured =
-                    measure(&mut node, size, args.subscribers, &workload, &mut report).await;
+                    measure_reads(&mut node, size, args.subscribers, &workload, &mut report).await;
                 node.stop()?;
                 measured.context(run)?;
             }
@@ -102,34 +103,38 @@ pub(crate) async fn run(args: &ReadsArgs, format: Format) -> anyhow::Result<bool
     scenario.run(measurement).await
 }
 
-fn token_transfers(count: usize) -> anyhow::Result<Workload> {
-    generate(&GenArgs { count: count as u64, accounts: 10, ..GenArgs::of(Kind::Erc20) })
+fn generate_token_transfers(count: usize) -> anyhow::Result<SignedWorkload> {
+    generate_workload(&GenerateArgs {
+        count: count as u64,
+        accounts: 10,
+        ..GenerateArgs::with_defaults(WorkloadKind::Erc20)
+    })
 }
 
-/// Returns the number of blocks that are read, a multiple of [`SPAN`].
-fn block_count(size: usize) -> usize {
-    (3_000 / size).clamp(1, 16) * SPAN
+/// Returns the number of blocks that are read, a multiple of [`RANGE_QUERY_BLOCKS`].
+fn blocks_to_read(size: usize) -> usize {
+    (3_000 / size).clamp(1, 16) * RANGE_QUERY_BLOCKS
 }
 
 /// Builds the chain on a node, and measures every row.
-async fn measure(
-    node: &mut Node,
+async fn measure_reads(
+    node: &mut ReadBenchNode,
     size: usize,
     subscribers: u16,
-    workload: &Workload,
-    report: &mut Report,
+    workload: &SignedWorkload,
+    report: &mut ReadCostReport,
 ) -> anyhow::Result<()> {
-    node.set_up(&workload.setup).await?;
+    node.deploy_contracts(&workload.setup).await?;
     let mut batches = workload.measured.chunks(size - 1);
-    let blocks = node.mine_all(batches.by_ref().take(block_count(size))).await?;
+    let blocks = node.mine_batches(batches.by_ref().take(blocks_to_read(size))).await?;
     let name = node.name;
-    let is_slow = node.name == ANVIL && size > ANVIL_SIZE_MAX;
-    let state_cases = rows::of_state(&mut node.client, node.user, &blocks).await?;
-    let block_cases = rows::of_blocks(node.user, &blocks);
-    node.wait_for_disk().await?;
+    let is_slow = node.name == ANVIL_COLUMN_NAME && size > ANVIL_BLOCK_TX_COUNT_MAX;
+    let state_cases = rows::state_read_cases(&mut node.client, node.dev_account, &blocks).await?;
+    let block_cases = rows::block_read_cases(node.dev_account, &blocks);
+    node.wait_until_persisted().await?;
     for row in state_cases.iter().chain(&block_cases) {
         if !(is_slow && row.method == "eth_getBlockReceipts") {
-            report.add(row.label, name, size, node.cost_ms(row).await?);
+            report.add(row.label, name, size, node.read_cpu_ms(row).await?);
         }
     }
     if !is_slow {
@@ -138,16 +143,16 @@ async fn measure(
             "estimateGas, pending, after a send",
             name,
             size,
-            node.pending_cost_ms(pooled).await?,
+            node.pending_estimate_cpu_ms(pooled).await?,
         );
         let mut next = || batches.by_ref().take(SUBSCRIBED_BLOCK_COUNT).collect::<Vec<_>>();
-        let unsubscribed_cpu_ms = node.block_cost_ms(&next(), &[], 0, false).await?;
+        let unsubscribed_cpu_ms = node.mining_cpu_ms(&next(), &[], 0, false).await?;
         for (kind, params, is_notified) in [
             ("newHeads", vec![json!("newHeads")], true),
-            ("logs", vec![json!("logs"), json!({"address": RARE})], true),
-            ("other logs", vec![json!("logs"), json!({"address": UNUSED})], false),
+            ("logs", vec![json!("logs"), json!({"address": RARE_LOG_EMITTER})], true),
+            ("other logs", vec![json!("logs"), json!({"address": ADDRESS_WITHOUT_LOGS})], false),
         ] {
-            let cost = node.block_cost_ms(&next(), &params, subscribers, is_notified).await?
+            let cost = node.mining_cpu_ms(&next(), &params, subscribers, is_notified).await?
                 - unsubscribed_cpu_ms;
             report.add(
                 &format!("{subscribers} subscribers of {kind}, a block"),
@@ -158,10 +163,10 @@ async fn measure(
         }
     }
     // anvil keeps all blocks in memory.
-    if name != ANVIL {
-        node.seal().await?;
+    if name != ANVIL_COLUMN_NAME {
+        node.move_blocks_to_segment().await?;
         for row in &block_cases {
-            report.add(row.label, &format!("{name}, sealed"), size, node.cost_ms(row).await?);
+            report.add(row.label, &format!("{name}, sealed"), size, node.read_cpu_ms(row).await?);
         }
     }
     Ok(())

@@ -2,20 +2,21 @@
 //! one signature at a time. Both are measured in the same run.
 
 use crate::{
-    bounds::{FREE, at_least},
-    output::Format,
-    state::{Report, cpu},
+    bounds::{NO_BOUNDS, lower_bounds},
+    output::BenchOutputFormat,
+    state::{BoundCheckReport, min_thread_cpu_seconds},
 };
 use alloy_primitives::{B256, keccak256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::ensure;
-use blockraft_ecrecover::{Recoverer, SignedHash};
+use blockraft_ecrecover::{SignatureRecoverer, SignedHash};
 use clap::Args;
 use std::hint::black_box;
 
 /// The measured batch sizes in signatures, each with whether its speedup has a required bound.
-const BATCHES: [(usize, bool); 5] = [(4, false), (8, false), (16, false), (64, true), (256, false)];
+const SIGNATURE_BATCH_SIZES: [(usize, bool); 5] =
+    [(4, false), (8, false), (16, false), (64, true), (256, false)];
 
 /// `blockraft-bench recovery`
 #[derive(Debug, Args)]
@@ -26,37 +27,40 @@ pub(crate) struct RecoveryArgs {
 }
 
 /// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
-pub(crate) fn run(args: &RecoveryArgs, format: Format) -> anyhow::Result<bool> {
-    let recoverer = Recoverer::new(B256::ZERO);
+pub(crate) fn run(args: &RecoveryArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
+    let recoverer = SignatureRecoverer::new(B256::ZERO);
     ensure!(
-        recoverer.has_lanes(),
+        recoverer.uses_simd(),
         "cannot benchmark SIMD sender recovery: this processor does not support AVX2"
     );
-    let signed = (0..256).map(signed).collect::<anyhow::Result<Vec<SignedHash>>>()?;
+    let signed = (0..256).map(sample_signed_hash).collect::<anyhow::Result<Vec<SignedHash>>>()?;
     let mut one_by_one = f64::MAX;
-    let mut batched = [f64::MAX; BATCHES.len()];
+    let mut batched = [f64::MAX; SIGNATURE_BATCH_SIZES.len()];
     for _ in 0..args.repeats {
         // Alternate the two, so that a busy machine slows both equally.
-        let seconds = cpu(1, || signed[..64].iter().for_each(|one| _ = black_box(one.recover())));
+        let seconds = min_thread_cpu_seconds(1, || {
+            signed[..64].iter().for_each(|one| _ = black_box(one.recover_key()))
+        });
         one_by_one = one_by_one.min(seconds / 64.0);
-        for ((len, _), best) in BATCHES.into_iter().zip(&mut batched) {
-            let seconds = cpu(1, || _ = black_box(recoverer.keys(&signed[..len])));
+        for ((len, _), best) in SIGNATURE_BATCH_SIZES.into_iter().zip(&mut batched) {
+            let seconds =
+                min_thread_cpu_seconds(1, || _ = black_box(recoverer.recover_keys(&signed[..len])));
             *best = best.min(seconds / len as f64);
         }
     }
-    let mut report = Report::default();
-    for ((len, has_bound), batched) in BATCHES.into_iter().zip(batched) {
+    let mut report = BoundCheckReport::default();
+    for ((len, has_bound), batched) in SIGNATURE_BATCH_SIZES.into_iter().zip(batched) {
         let detail = format!("{:.1} us instead of {:.1}", batched * 1e6, one_by_one * 1e6);
-        let bounds = if has_bound { at_least(2.8, 3.5) } else { FREE };
+        let bounds = if has_bound { lower_bounds(2.8, 3.5) } else { NO_BOUNDS };
         let what = format!("recovery of batches of {len}, against libsecp256k1");
         report.add(what, one_by_one / batched, "x", detail, bounds);
     }
-    format.result(&report);
-    Ok(report.holds())
+    format.print_result(&report);
+    Ok(report.meets_required_bounds())
 }
 
 /// Returns a signed hash whose key and message are derived from `number`.
-pub(crate) fn signed(number: u64) -> anyhow::Result<SignedHash> {
+pub(crate) fn sample_signed_hash(number: u64) -> anyhow::Result<SignedHash> {
     let signer = PrivateKeySigner::from_bytes(&keccak256(number.to_be_bytes()))?;
     let hash = keccak256(signer.address());
     Ok(SignedHash::new(&signer.sign_hash_sync(&hash)?, hash))

@@ -4,11 +4,11 @@
 pub(crate) mod page;
 
 use crate::{
-    compare::{self, Comparison, PeerArgs},
+    compare::{self, AnvilComparisonReport, ComparedProgramArgs},
     engine::{self, EngineReport},
-    generate::{self, GenArgs, Kind},
-    output::Format,
-    process::scratch_dir,
+    generate::{self, GenerateArgs, WorkloadKind},
+    output::BenchOutputFormat,
+    process::create_scratch_dir,
 };
 use anyhow::Context;
 use clap::Args;
@@ -31,16 +31,16 @@ pub(crate) struct ReportArgs {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
     #[command(flatten)]
-    peers: PeerArgs,
+    peers: ComparedProgramArgs,
 }
 
 /// The measurements that the HTML comparison page shows, as written to `data.json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Data {
+struct ComparisonPageData {
     machine: String,
     command: String,
-    nodes: Comparison,
+    nodes: AnvilComparisonReport,
     engine: EngineReport,
 }
 
@@ -59,38 +59,46 @@ impl fmt::Display for ReportFiles {
 }
 
 /// Runs the command. Returns `false` if a run lost a transaction.
-pub(crate) async fn run(args: &ReportArgs, format: Format) -> anyhow::Result<bool> {
+pub(crate) async fn run(args: &ReportArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let page = args.out.join("index.html");
     let data = args.out.join("data.json");
     fs::create_dir_all(&args.out).with_context(|| args.out.display().to_string())?;
-    let dir = scratch_dir("report")?;
-    let files = workloads(args, &dir)?;
-    let nodes = compare::measure(&args.peers, &files, format).await?;
+    let dir = create_scratch_dir("report")?;
+    let files = write_workload_files(args, &dir)?;
+    let nodes = compare::measure_workload_files(&args.peers, &files, format).await?;
     fs::remove_dir_all(&dir)?;
-    format.note("measuring: the block engine");
-    let engine = engine::made_blocks(args.repeats as usize)?;
+    format.print_progress("measuring: the block engine");
+    let engine = engine::measure_synthetic_blocks(args.repeats as usize)?;
     let command = std::env::args().skip(1).collect::<Vec<_>>().join(" ");
-    let measured =
-        Data { machine: machine(), command: format!("blockraft-bench {command}"), nodes, engine };
+    let measured = ComparisonPageData {
+        machine: describe_machine(),
+        command: format!("blockraft-bench {command}"),
+        nodes,
+        engine,
+    };
     fs::write(&data, serde_json::to_string_pretty(&measured)?)?;
-    fs::write(&page, page::html(&measured))?;
-    format.result(&ReportFiles { page, data });
-    Ok(measured.nodes.is_clean())
+    fs::write(&page, page::render_html_page(&measured))?;
+    format.print_result(&ReportFiles { page, data });
+    Ok(measured.nodes.has_no_lost_transactions())
 }
 
 /// Writes one workload file of ether transfers and one of token transfers, and returns their paths.
-fn workloads(args: &ReportArgs, dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let kinds = [(Kind::Transfer, "transfers"), (Kind::Erc20, "token transfers")];
-    let write = |(workload, name): (Kind, &str)| {
+fn write_workload_files(args: &ReportArgs, dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let kinds = [(WorkloadKind::Transfer, "transfers"), (WorkloadKind::Erc20, "token transfers")];
+    let write = |(workload, name): (WorkloadKind, &str)| {
         let out = dir.join(name).with_extension("ndjson");
-        generate::write(&GenArgs { count: args.count, out: out.clone(), ..GenArgs::of(workload) })?;
+        generate::generate_workload_file(&GenerateArgs {
+            count: args.count,
+            out: out.clone(),
+            ..GenerateArgs::with_defaults(workload)
+        })?;
         Ok(out)
     };
     kinds.into_iter().map(write).collect()
 }
 
 /// Describes this machine's processor model, core count and memory.
-pub(crate) fn machine() -> String {
+pub(crate) fn describe_machine() -> String {
     let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = text.lines().find(|line| line.starts_with("model name"));
     let model = model.and_then(|line| line.split_once(": ")).map_or("processor", |(_, name)| name);

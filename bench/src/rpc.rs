@@ -1,7 +1,7 @@
 //! A JSON-RPC client for the requests that are not part of a load, such as status, heights and
 //! receipts.
 
-use crate::http::{Connection, Endpoint};
+use crate::http::{HttpConnection, HttpEndpoint};
 use anyhow::{Context, anyhow, ensure};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json, value::RawValue};
@@ -9,9 +9,9 @@ use std::time::Duration;
 
 mod error;
 
-pub(crate) use error::{ErrorKind, RpcError};
+pub(crate) use error::{JsonRpcError, JsonRpcErrorKind};
 
-/// Timeout of a request. Writes wait up to ten seconds for a leader (`LEADER_WAIT_MS`).
+/// Timeout of a request. Writes wait up to ten seconds for a leader (`NO_LEADER_TIMEOUT_MS`).
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Timeout for fetching a block's receipts. anvil's time is quadratic in the number of
@@ -21,7 +21,7 @@ const RECEIPTS_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A JSON-RPC response with an unparsed result.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Answer<'a> {
+pub(crate) struct RawRpcResponse<'a> {
     /// The request id; `None` if the node could not parse the request.
     #[serde(default)]
     pub(crate) id: Option<u64>,
@@ -30,11 +30,11 @@ pub(crate) struct Answer<'a> {
     pub(crate) result: Option<&'a RawValue>,
     /// The error of a failed call.
     #[serde(default)]
-    pub(crate) error: Option<RpcError>,
+    pub(crate) error: Option<JsonRpcError>,
 }
 
 /// Parses a body that holds a single response or a batch.
-pub(crate) fn parse_answers(body: &[u8]) -> serde_json::Result<Vec<Answer<'_>>> {
+pub(crate) fn parse_responses(body: &[u8]) -> serde_json::Result<Vec<RawRpcResponse<'_>>> {
     if body.trim_ascii_start().starts_with(b"[") {
         serde_json::from_slice(body)
     } else {
@@ -44,26 +44,26 @@ pub(crate) fn parse_answers(body: &[u8]) -> serde_json::Result<Vec<Answer<'_>>> 
 
 /// A JSON-RPC client for one node, which reconnects when necessary.
 #[derive(Debug)]
-pub(crate) struct Client {
-    endpoint: Endpoint,
-    header: &'static str,
-    connection: Option<Connection>,
+pub(crate) struct JsonRpcClient {
+    endpoint: HttpEndpoint,
+    extra_headers: &'static str,
+    connection: Option<HttpConnection>,
 }
 
-impl Client {
+impl JsonRpcClient {
     /// Creates a client, which connects on its first call.
-    pub(crate) fn new(endpoint: Endpoint) -> Self {
-        Self { endpoint, header: "", connection: None }
+    pub(crate) fn new(endpoint: HttpEndpoint) -> Self {
+        Self { endpoint, extra_headers: "", connection: None }
     }
 
     /// Adds HTTP header lines to every call. Each line must include its line ending.
-    pub(crate) fn with_header(mut self, lines: &'static str) -> Self {
-        self.header = lines;
+    pub(crate) fn with_extra_headers(mut self, lines: &'static str) -> Self {
+        self.extra_headers = lines;
         self
     }
 
     /// Returns the endpoint of the node.
-    pub(crate) fn endpoint(&self) -> &Endpoint {
+    pub(crate) fn endpoint(&self) -> &HttpEndpoint {
         &self.endpoint
     }
 
@@ -73,13 +73,13 @@ impl Client {
         method: &str,
         params: Value,
     ) -> anyhow::Result<T> {
-        let mut results = self.batch(method, vec![params]).await?;
+        let mut results = self.call_batch(method, vec![params]).await?;
         results.pop().with_context(|| format!("the node did not respond to the {method} request"))
     }
 
     /// Calls one method with many parameter lists in one request; results are in the order of
     /// `params`. Fails if any of the calls fails.
-    pub(crate) async fn batch<T: DeserializeOwned>(
+    pub(crate) async fn call_batch<T: DeserializeOwned>(
         &mut self,
         method: &str,
         params: Vec<Value>,
@@ -89,12 +89,12 @@ impl Client {
 
     /// Calls one method with many parameter lists in one request, and returns each result or error
     /// in the order of `params`.
-    pub(crate) async fn try_batch(
+    pub(crate) async fn try_call_batch(
         &mut self,
         method: &str,
         params: Vec<Value>,
-    ) -> anyhow::Result<Vec<Result<Value, RpcError>>> {
-        self.send(method, params, parse_outcomes).await
+    ) -> anyhow::Result<Vec<Result<Value, JsonRpcError>>> {
+        self.send(method, params, parse_results_or_errors).await
     }
 
     async fn send<T>(
@@ -115,7 +115,7 @@ impl Client {
         let call_description = format!("{method} at {}", self.endpoint);
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => Connection::open_with(&self.endpoint, self.header)
+            None => HttpConnection::open_with_headers(&self.endpoint, self.extra_headers)
                 .await
                 .with_context(|| call_description.clone())?,
         };
@@ -136,7 +136,7 @@ impl Client {
 
 fn parse_results<T: DeserializeOwned>(body: &[u8], count: usize) -> anyhow::Result<Vec<T>> {
     let mut results: Vec<Option<T>> = (0..count).map(|_| None).collect();
-    for response in parse_answers(body)? {
+    for response in parse_responses(body)? {
         if let Some(error) = response.error {
             return Err(error.into());
         }
@@ -149,15 +149,18 @@ fn parse_results<T: DeserializeOwned>(body: &[u8], count: usize) -> anyhow::Resu
     results.into_iter().map(|result| result.with_context(missing)).collect()
 }
 
-fn parse_outcomes(body: &[u8], count: usize) -> anyhow::Result<Vec<Result<Value, RpcError>>> {
-    let mut responses = parse_answers(body)?;
+fn parse_results_or_errors(
+    body: &[u8],
+    count: usize,
+) -> anyhow::Result<Vec<Result<Value, JsonRpcError>>> {
+    let mut responses = parse_responses(body)?;
     responses.sort_by_key(|response| response.id);
     let ids = responses.iter().map(|response| response.id);
     ensure!(
         ids.eq((0..count as u64).map(Some)),
         "the JSON-RPC responses do not match the requests in the batch"
     );
-    let outcome = |response: Answer<'_>| match response.error {
+    let outcome = |response: RawRpcResponse<'_>| match response.error {
         Some(error) => Ok(Err(error)),
         None => Ok(Ok(serde_json::from_str(response.result.map_or("null", RawValue::get))?)),
     };

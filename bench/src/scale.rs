@@ -6,23 +6,23 @@ mod workloads;
 
 use crate::{
     generate::traffic::GeneratedTraffic,
-    http::Endpoint,
-    output::Format,
+    http::HttpEndpoint,
+    output::BenchOutputFormat,
     scenario::{
-        QuotaArgs, Quotas, SETTLED_WITHIN, Scenario, TestCluster, cgroup::Group, check_agreement,
-        metrics,
+        CLUSTER_SETTLE_TIMEOUT, QuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,
+        cgroup::CpuCgroup, metrics, verify_chain_agreement,
     },
-    send::{SendOptions, drive},
-    state::seconds,
-    workload::Workload,
+    send::{SendOptions, send_workload},
+    state::clock_seconds,
+    workload::SignedWorkload,
 };
 use alloy_primitives::keccak256;
 use anyhow::{Context, ensure};
 use clap::Args;
 use nix::time::ClockId;
-use report::{Calibration, Run, Scale};
+use report::{CpuSpeedCalibration, ScaleReport, ScaleRunResult};
 use std::path::PathBuf;
-use workloads::{WorkloadChoice, WorkloadKind};
+use workloads::{ScaleWorkload, WorkloadChoice};
 
 /// Number of hashes in the calibration loop, which detects changes in machine speed.
 const CALIBRATION_HASHES: u32 = 200_000;
@@ -74,8 +74,8 @@ pub(crate) struct ScaleArgs {
 /// The configuration of one scaling run: a workload, a number of nodes, and each node's share of a
 /// core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Setup {
-    kind: WorkloadKind,
+struct ScaleRunConfig {
+    kind: ScaleWorkload,
     nodes: u16,
     /// CPU quota of each node, in percent of a core; 0 means no quota.
     quota: u64,
@@ -84,82 +84,87 @@ struct Setup {
 }
 
 impl ScaleArgs {
-    fn kinds(&self) -> impl Iterator<Item = WorkloadKind> {
-        self.workloads.iter().flat_map(|choice| choice.kinds())
+    fn workload_kinds(&self) -> impl Iterator<Item = ScaleWorkload> {
+        self.workloads.iter().flat_map(|choice| choice.workload_kinds())
     }
 }
 
 /// Runs the command. Fails or returns `false` if the nodes' chains differ from each other or from
 /// serial re-execution, or if a transaction was lost.
-pub(crate) async fn run(args: &ScaleArgs, format: Format) -> anyhow::Result<bool> {
+pub(crate) async fn run(args: &ScaleArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     ensure!(
         args.repeats > 0 && !args.nodes.is_empty(),
         "--repeats must be at least 1, and --nodes must not be empty"
     );
-    let scenario = Scenario::new("scale", &args.quotas, format)?;
-    scenario.run(measure(args, &scenario)).await
+    let scenario = ScenarioRunner::new("scale", &args.quotas, format)?;
+    scenario.run(measure_scaling(args, &scenario)).await
 }
 
-async fn measure(args: &ScaleArgs, scenario: &Scenario) -> anyhow::Result<Scale> {
-    let mut bench = Bench::new(args, scenario)?;
-    let setups = setups(args);
+async fn measure_scaling(
+    args: &ScaleArgs,
+    scenario: &ScenarioRunner,
+) -> anyhow::Result<ScaleReport> {
+    let mut bench = ScaleBenchmark::new(args, scenario)?;
+    let setups = run_configs(args);
     let mut runs = Vec::new();
     for repetition in 1..=args.repeats {
         for config in &setups {
-            let run = bench.run_setup(config).await.with_context(|| format!("{config:?}"))?;
-            scenario.format.note(format_args!("repetition {repetition}: {run}"));
+            let run = bench.run_config(config).await.with_context(|| format!("{config:?}"))?;
+            scenario.format.print_progress(format_args!("repetition {repetition}: {run}"));
             runs.push(run);
         }
     }
-    Ok(Scale::of(runs, bench.calibration))
+    Ok(ScaleReport::from_runs(runs, bench.calibration))
 }
 
 /// Returns the configurations to run: each cluster size with a per-node quota, the same without
 /// sharing, and then a single node with a whole cluster's quota.
-fn setups(args: &ScaleArgs) -> Vec<Setup> {
+fn run_configs(args: &ScaleArgs) -> Vec<ScaleRunConfig> {
     let mut setups = Vec::new();
-    for kind in args.kinds() {
-        let size = |&nodes: &u16| Setup { kind, nodes, quota: args.quota, is_sharing_off: false };
+    for kind in args.workload_kinds() {
+        let size =
+            |&nodes: &u16| ScaleRunConfig { kind, nodes, quota: args.quota, is_sharing_off: false };
         setups.extend(args.nodes.iter().map(size));
-        if matches!(kind, WorkloadKind::Real(_)) && !args.quotas.sets_distribution() {
+        if matches!(kind, ScaleWorkload::Real(_)) && !args.quotas.sets_distribution() {
             let clusters = args.nodes.iter().filter(|nodes| **nodes > 1).map(size);
-            setups.extend(clusters.map(|config| Setup { is_sharing_off: true, ..config }));
+            setups.extend(clusters.map(|config| ScaleRunConfig { is_sharing_off: true, ..config }));
         }
         if !args.no_whole && args.quota > 0 {
-            let whole = |nodes: &u16| Setup { quota: args.quota * u64::from(*nodes), ..size(&1) };
+            let whole =
+                |nodes: &u16| ScaleRunConfig { quota: args.quota * u64::from(*nodes), ..size(&1) };
             setups.extend(args.nodes.iter().filter(|nodes| **nodes > 1).map(whole));
         }
     }
     setups
 }
 
-struct Bench<'a> {
+struct ScaleBenchmark<'a> {
     args: &'a ScaleArgs,
-    scenario: &'a Scenario,
+    scenario: &'a ScenarioRunner,
     /// The CPU quotas; `None` if the run has none.
-    quotas: Option<Quotas>,
-    workloads: Vec<(WorkloadKind, GeneratedTraffic)>,
-    calibration: Calibration,
+    quotas: Option<ScenarioCpuQuotas>,
+    workloads: Vec<(ScaleWorkload, GeneratedTraffic)>,
+    calibration: CpuSpeedCalibration,
     /// Sequence number of the current run.
-    run: u32,
+    run_number: u32,
 }
 
-impl<'a> Bench<'a> {
-    fn new(args: &'a ScaleArgs, scenario: &'a Scenario) -> anyhow::Result<Self> {
-        let quotas = (args.quota > 0).then(|| Quotas::new(&args.quotas)).transpose()?;
-        let sign = |kind: WorkloadKind| {
+impl<'a> ScaleBenchmark<'a> {
+    fn new(args: &'a ScaleArgs, scenario: &'a ScenarioRunner) -> anyhow::Result<Self> {
+        let quotas = (args.quota > 0).then(|| ScenarioCpuQuotas::new(&args.quotas)).transpose()?;
+        let sign = |kind: ScaleWorkload| {
             Ok((kind, kind.generate(args.count, args.accounts, scenario.format)?))
         };
-        let workloads = args.kinds().map(sign).collect::<anyhow::Result<_>>()?;
-        let calibration = Calibration::default();
-        Ok(Self { args, scenario, quotas, workloads, calibration, run: 0 })
+        let workloads = args.workload_kinds().map(sign).collect::<anyhow::Result<_>>()?;
+        let calibration = CpuSpeedCalibration::default();
+        Ok(Self { args, scenario, quotas, workloads, calibration, run_number: 0 })
     }
 
     /// Sends one workload to a new cluster, and verifies the resulting chain.
-    async fn run_setup(&mut self, config: &Setup) -> anyhow::Result<Run> {
-        self.calibration.add(hashes_per_ms());
-        self.run += 1;
-        let dir = self.scenario.dir.join(format!("run{}", self.run));
+    async fn run_config(&mut self, config: &ScaleRunConfig) -> anyhow::Result<ScaleRunResult> {
+        self.calibration.record_hash_rate(hashes_per_ms());
+        self.run_number += 1;
+        let dir = self.scenario.dir.join(format!("run{}", self.run_number));
         std::fs::create_dir(&dir)?;
         let cores = config.quota.div_ceil(100).max(1);
         let traffic = self.workloads.iter().find(|(kind, _)| *kind == config.kind);
@@ -171,7 +176,7 @@ impl<'a> Bench<'a> {
             &self.args.quotas
         };
         let quotas = self.quotas.as_mut();
-        let mut nodes = TestCluster::start_with(
+        let mut nodes = ScenarioCluster::start_with_contracts(
             args,
             quotas,
             dir.clone(),
@@ -180,20 +185,20 @@ impl<'a> Bench<'a> {
             &traffic.contracts,
         )
         .await?;
-        let run = self.load(config, &traffic.workload, &mut nodes).await?;
-        nodes.stop_and_replay(u64::from(config.nodes), self.quotas.as_mut())?;
+        let run = self.measure_load(config, &traffic.workload, &mut nodes).await?;
+        nodes.stop_and_reexecute_chain(u64::from(config.nodes), self.quotas.as_mut())?;
         std::fs::remove_dir_all(&dir)?;
         Ok(run)
     }
 
-    async fn load(
+    async fn measure_load(
         &self,
-        config: &Setup,
-        workload: &Workload,
-        nodes: &mut TestCluster,
-    ) -> anyhow::Result<Run> {
+        config: &ScaleRunConfig,
+        workload: &SignedWorkload,
+        nodes: &mut ScenarioCluster,
+    ) -> anyhow::Result<ScaleRunResult> {
         let cluster = &mut nodes.cluster;
-        let (leader, _) = cluster.wait_for_leader(SETTLED_WITHIN).await?;
+        let (leader, _) = cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
         let endpoints = cluster.endpoints();
         let gateways = if self.args.one_gateway { &endpoints[..1] } else { &endpoints[..] };
         let options = SendOptions {
@@ -205,33 +210,43 @@ impl<'a> Bench<'a> {
             poll_ms: 50,
         };
         // The setup transactions run without quotas, and are not measured.
-        let Workload { setup: deployment, measured } = workload.clone();
-        drive(Workload { setup: deployment, measured: Vec::new() }, gateways, &options, &[])
-            .await?;
-        let head_before = cluster.highest_head().await;
-        check_agreement(cluster, head_before).await?;
-        let before = self.read_counts(config, &endpoints, leader).await?;
-        nodes.limit(Some(config.quota))?;
+        let SignedWorkload { setup: deployment, measured } = workload.clone();
+        send_workload(
+            SignedWorkload { setup: deployment, measured: Vec::new() },
+            gateways,
+            &options,
+            &[],
+        )
+        .await?;
+        let head_before = cluster.highest_head_number().await;
+        verify_chain_agreement(cluster, head_before).await?;
+        let before = self.read_counters(config, &endpoints, leader).await?;
+        nodes.set_cpu_quota(Some(config.quota))?;
         if let Some(quotas) = &self.quotas {
-            quotas.begin_load()?;
+            quotas.enter_load_generator_cgroup()?;
         }
-        let measured = Workload { setup: Vec::new(), measured };
-        let send_result = drive(measured, gateways, &options, &nodes.cluster.pids()).await;
-        nodes.limit(None)?;
-        let throttled = nodes.groups.iter().map(Group::throttled).collect::<Result<Vec<_>, _>>()?;
-        let loader_throttled = self.quotas.as_ref().map_or(Ok(0), Quotas::end_load)?;
+        let measured = SignedWorkload { setup: Vec::new(), measured };
+        let send_result = send_workload(measured, gateways, &options, &nodes.cluster.pids()).await;
+        nodes.set_cpu_quota(None)?;
+        let throttled = nodes
+            .cgroups
+            .iter()
+            .map(CpuCgroup::throttled_periods)
+            .collect::<Result<Vec<_>, _>>()?;
+        let loader_throttled =
+            self.quotas.as_ref().map_or(Ok(0), ScenarioCpuQuotas::leave_load_generator_cgroup)?;
         let sent = send_result?;
         let cluster = &mut nodes.cluster;
-        let (leader_after, _) = cluster.wait_for_leader(SETTLED_WITHIN).await?;
+        let (leader_after, _) = cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
         if leader_after != leader {
             let note = format!("the leader changed from {leader} to {leader_after}");
-            self.scenario.format.note(note);
+            self.scenario.format.print_progress(note);
         }
-        let head = cluster.highest_head().await;
-        check_agreement(cluster, head).await?;
-        let counts = self.read_counts(config, &endpoints, leader).await?;
+        let head = cluster.highest_head_number().await;
+        verify_chain_agreement(cluster, head).await?;
+        let counts = self.read_counters(config, &endpoints, leader).await?;
         let raw = workload.measured.iter().map(|tx| (tx.raw.len() as u64 - 2) / 2);
-        Ok(Run {
+        Ok(ScaleRunResult {
             workload: config.kind.to_string(),
             nodes: config.nodes,
             quota: config.quota,
@@ -244,32 +259,33 @@ impl<'a> Bench<'a> {
             loader_throttled,
             log_bytes: counts.log_bytes - before.log_bytes,
             wire_bytes: counts.wire_bytes - before.wire_bytes,
-            shared: counts.shared - before.shared,
+            shared: counts.kept_follower_outcomes - before.kept_follower_outcomes,
             raw_bytes: raw.sum(),
             transactions: workload.measured.len() as u64,
             blocks: head - head_before,
-            clean: sent.is_clean(),
+            clean: sent.all_succeeded_once(),
         })
     }
 
-    async fn read_counts(
+    async fn read_counters(
         &self,
-        config: &Setup,
-        endpoints: &[Endpoint],
+        config: &ScaleRunConfig,
+        endpoints: &[HttpEndpoint],
         leader: u64,
-    ) -> anyhow::Result<Counts> {
-        let mut counts = Counts::default();
+    ) -> anyhow::Result<ClusterCounters> {
+        let mut counts = ClusterCounters::default();
         for (id, endpoint) in (1..).zip(endpoints) {
-            let metrics = metrics::read(endpoint).await?;
+            let metrics = metrics::fetch_metrics(endpoint).await?;
             if let Some(dir) = &self.args.keep_metrics {
                 std::fs::create_dir_all(dir)?;
-                let name = format!("run{}-{}-node{id}.txt", self.run, config.kind);
+                let name = format!("run{}-{}-node{id}.txt", self.run_number, config.kind);
                 std::fs::write(dir.join(name), metrics.text())?;
             }
-            counts.wire_bytes += metrics.sum("blockraft_network_sent_bytes_total");
-            counts.shared += metrics.sum("blockraft_execution_seeds_kept_total");
+            counts.wire_bytes += metrics.sum_over_labels("blockraft_network_sent_bytes_total");
+            counts.kept_follower_outcomes +=
+                metrics.sum_over_labels("blockraft_execution_seeds_kept_total");
             if id == leader {
-                counts.log_bytes = metrics.sum("blockraft_raft_wal_bytes_total");
+                counts.log_bytes = metrics.sum_over_labels("blockraft_raft_wal_bytes_total");
             }
         }
         Ok(counts)
@@ -278,36 +294,36 @@ impl<'a> Bench<'a> {
 
 /// Counters from the nodes' metrics, summed over the cluster.
 #[derive(Default)]
-struct Counts {
+struct ClusterCounters {
     /// Bytes written to the leader's Raft log.
     log_bytes: u64,
     /// Bytes that all nodes sent to each other.
     wire_bytes: u64,
     /// Number of transactions that a follower executed and whose outcome the leader kept.
-    shared: u64,
+    kept_follower_outcomes: u64,
 }
 
 /// Measures the current speed of a core in hashes per millisecond. It uses CPU time, so throttling
 /// by this process's quota does not count.
 fn hashes_per_ms() -> f64 {
-    let start = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
+    let start = clock_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
     let mut hash = keccak256([]);
     for _ in 0..CALIBRATION_HASHES {
         hash = keccak256(hash);
     }
     std::hint::black_box(hash);
-    let elapsed = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID) - start;
+    let elapsed = clock_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID) - start;
     f64::from(CALIBRATION_HASHES) / (elapsed * 1e3)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::generate::Kind;
+    use crate::generate::WorkloadKind;
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct ScaleTestCli {
         #[command(flatten)]
         args: ScaleArgs,
     }
@@ -317,7 +333,7 @@ mod tests {
         for (setting, off_count) in [("threads = 1", 7), ("distribution = 'always'", 0)] {
             let line =
                 ["scale", "--nodes", "1,3", "--workloads", "real,heavy", "--setting", setting];
-            let all = setups(&Line::parse_from(line).args);
+            let all = run_configs(&ScaleTestCli::parse_from(line).args);
             let off: Vec<_> = all.iter().filter(|config| config.is_sharing_off).collect();
             assert_eq!((all.len(), off.len()), (3 * 8 + off_count, off_count));
             assert!(off.iter().all(|config| config.nodes == 3));
@@ -326,15 +342,16 @@ mod tests {
 
     #[test]
     fn each_cluster_size_gets_a_single_node_baseline_with_equal_cpu_quota() {
-        let Line { args } = Line::parse_from(["scale", "--nodes", "1,3", "--workloads", "erc20"]);
-        let config = |nodes, quota| Setup {
-            kind: WorkloadKind::Synthetic(Kind::Erc20),
+        let ScaleTestCli { args } =
+            ScaleTestCli::parse_from(["scale", "--nodes", "1,3", "--workloads", "erc20"]);
+        let config = |nodes, quota| ScaleRunConfig {
+            kind: ScaleWorkload::Synthetic(WorkloadKind::Erc20),
             nodes,
             quota,
             is_sharing_off: false,
         };
-        assert_eq!(setups(&args), [config(1, 20), config(3, 20), config(1, 60)]);
+        assert_eq!(run_configs(&args), [config(1, 20), config(3, 20), config(1, 60)]);
         let without = ScaleArgs { quota: 0, ..args };
-        assert_eq!(setups(&without), [config(1, 0), config(3, 0)]);
+        assert_eq!(run_configs(&without), [config(1, 0), config(3, 0)]);
     }
 }

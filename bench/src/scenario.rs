@@ -8,15 +8,15 @@ mod replay;
 
 use crate::{
     agreement,
-    cluster::{Cluster, ClusterPlan},
-    genesis::without_blobs,
-    output::Format,
+    cluster::{LocalCluster, LocalClusterConfig},
+    genesis::genesis_without_blobs,
+    output::BenchOutputFormat,
     process::blockraft_binary,
 };
 use alloy_genesis::GenesisAccount;
 use alloy_primitives::Address;
 use anyhow::{Context, bail};
-use cgroup::{Group, Groups};
+use cgroup::{CgroupTree, CpuCgroup};
 use clap::Args;
 use serde::Serialize;
 use std::{
@@ -28,9 +28,10 @@ use std::{
 
 /// Raft settings for nodes with a small CPU quota, so that a throttled node that responds late is
 /// not taken for dead.
-pub(crate) const SETTINGS: &str = "raft-heartbeat-ms = 250\nraft-election-ms = 2500\n";
+pub(crate) const SLOW_ELECTION_SETTINGS: &str =
+    "raft-heartbeat-ms = 250\nraft-election-ms = 2500\n";
 /// How long a cluster may take to agree on a leader, and a member to catch up.
-pub(crate) const SETTLED_WITHIN: Duration = Duration::from_secs(120);
+pub(crate) const CLUSTER_SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options of the scenarios whose nodes have a share of a core each.
 #[derive(Args, Clone, Debug)]
@@ -83,19 +84,23 @@ pub(crate) trait ScenarioReport: Serialize + fmt::Display {
 
 /// Runs a benchmark scenario in a working directory, and outputs its report.
 #[derive(Debug)]
-pub(crate) struct Scenario {
+pub(crate) struct ScenarioRunner {
     /// Directory for the data and logs of all nodes.
     pub(crate) dir: PathBuf,
     /// Whether the directory is removed after success.
     pub(crate) is_temporary: bool,
     /// File for the report as JSON.
-    pub(crate) report: Option<PathBuf>,
-    pub(crate) format: Format,
+    pub(crate) report_path: Option<PathBuf>,
+    pub(crate) format: BenchOutputFormat,
 }
 
-impl Scenario {
+impl ScenarioRunner {
     /// Creates the folder of a scenario with quotas.
-    pub(crate) fn new(name: &str, args: &QuotaArgs, format: Format) -> anyhow::Result<Self> {
+    pub(crate) fn new(
+        name: &str,
+        args: &QuotaArgs,
+        format: BenchOutputFormat,
+    ) -> anyhow::Result<Self> {
         let memory = Path::new("/dev/shm");
         let parent = match &args.dir {
             Some(dir) => dir.clone(),
@@ -104,7 +109,7 @@ impl Scenario {
         };
         let dir = parent.join(format!("blockraft-{name}-{}", std::process::id()));
         fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        Ok(Self { dir, is_temporary: true, report: args.report.clone(), format })
+        Ok(Self { dir, is_temporary: true, report_path: args.report.clone(), format })
     }
 
     /// Runs the measurement and prints its report. Returns whether it passed. After a failure, the
@@ -113,7 +118,7 @@ impl Scenario {
         &self,
         measurement: impl Future<Output = anyhow::Result<R>>,
     ) -> anyhow::Result<bool> {
-        self.format.note(format_args!("data and logs: {}", self.dir.display()));
+        self.format.print_progress(format_args!("data and logs: {}", self.dir.display()));
         let report = tokio::select! {
             report = measurement => report?,
             // This drops the measurement, which ends its processes.
@@ -122,10 +127,10 @@ impl Scenario {
                 bail!("interrupted")
             }
         };
-        if let Some(path) = &self.report {
+        if let Some(path) = &self.report_path {
             fs::write(path, serde_json::to_string_pretty(&report)?)?;
         }
-        self.format.result(&report);
+        self.format.print_result(&report);
         if report.is_passed() {
             self.remove_dir()?;
         }
@@ -142,114 +147,114 @@ impl Scenario {
 
 /// The control groups of a scenario: one for the load generator, and one for each node.
 #[derive(Debug)]
-pub(crate) struct Quotas {
-    groups: Groups,
-    loader: Group,
+pub(crate) struct ScenarioCpuQuotas {
+    cgroups: CgroupTree,
+    load_generator_cgroup: CpuCgroup,
 }
 
-impl Quotas {
+impl ScenarioCpuQuotas {
     /// Creates the group of the load generator.
     pub(crate) fn new(args: &QuotaArgs) -> anyhow::Result<Self> {
-        let mut groups = Groups::new()?;
-        let loader = groups.make("loader")?;
-        loader.limit(Some(args.loader_quota))?;
-        Ok(Self { groups, loader })
+        let mut cgroups = CgroupTree::new()?;
+        let load_generator_cgroup = cgroups.create_child("loader")?;
+        load_generator_cgroup.set_cpu_quota(Some(args.loader_quota))?;
+        Ok(Self { cgroups, load_generator_cgroup })
     }
 
     /// Moves this process into the load generator's control group.
-    pub(crate) fn begin_load(&self) -> anyhow::Result<()> {
-        self.groups.enter(&self.loader)
+    pub(crate) fn enter_load_generator_cgroup(&self) -> anyhow::Result<()> {
+        self.cgroups.enter(&self.load_generator_cgroup)
     }
 
     /// Moves this process back to its original control group. Returns the number of periods in
     /// which the load generator was throttled.
-    pub(crate) fn end_load(&self) -> anyhow::Result<u64> {
-        self.groups.leave()?;
-        self.loader.throttled()
+    pub(crate) fn leave_load_generator_cgroup(&self) -> anyhow::Result<u64> {
+        self.cgroups.leave()?;
+        self.load_generator_cgroup.throttled_periods()
     }
 }
 
 /// A cluster on a genesis with many funded accounts. Its nodes may have a share of a core each.
 #[derive(Debug)]
-pub(crate) struct TestCluster {
-    pub(crate) cluster: Cluster,
+pub(crate) struct ScenarioCluster {
+    pub(crate) cluster: LocalCluster,
     /// The control group of each node, in the order of node ids; empty without quotas.
-    pub(crate) groups: Vec<Group>,
+    pub(crate) cgroups: Vec<CpuCgroup>,
     dir: PathBuf,
 }
 
-impl TestCluster {
+impl ScenarioCluster {
     /// Starts `count` nodes with their data in `dir`. Each sizes its thread pools for `cores`
     /// cores.
     pub(crate) async fn start(
         args: &QuotaArgs,
-        quotas: Option<&mut Quotas>,
+        quotas: Option<&mut ScenarioCpuQuotas>,
         dir: PathBuf,
         count: u16,
         cores: u64,
     ) -> anyhow::Result<Self> {
-        Self::start_with(args, quotas, dir, count, cores, &BTreeMap::new()).await
+        Self::start_with_contracts(args, quotas, dir, count, cores, &BTreeMap::new()).await
     }
 
     /// Starts the nodes as [`Self::start`] does, with `contracts` added to the genesis.
-    pub(crate) async fn start_with(
+    pub(crate) async fn start_with_contracts(
         args: &QuotaArgs,
-        quotas: Option<&mut Quotas>,
+        quotas: Option<&mut ScenarioCpuQuotas>,
         dir: PathBuf,
-        count: u16,
+        voter_count: u16,
         cores: u64,
         contracts: &BTreeMap<Address, GenesisAccount>,
     ) -> anyhow::Result<Self> {
-        let groups: Vec<Group> = match quotas {
-            Some(quotas) => (1..=count)
-                .map(|node| quotas.groups.make(&format!("node{node}")))
+        let cgroups: Vec<CpuCgroup> = match quotas {
+            Some(quotas) => (1..=voter_count)
+                .map(|node| quotas.cgroups.create_child(&format!("node{node}")))
                 .collect::<anyhow::Result<_>>()?,
             None => Vec::new(),
         };
         // A node makes as many threads as it has cores when it starts.
-        groups.iter().try_for_each(|group| group.limit(Some(100 * cores)))?;
+        cgroups.iter().try_for_each(|group| group.set_cpu_quota(Some(100 * cores)))?;
         let genesis = dir.join("genesis.json");
-        let mut genesis_json = without_blobs(include_str!("../../genesis/stress-10k.json"));
+        let mut genesis_json = genesis_without_blobs(include_str!("../../genesis/stress-10k.json"));
         for (address, account) in contracts {
             genesis_json["alloc"][format!("{address:#x}")] = serde_json::to_value(account)?;
         }
         fs::write(&genesis, genesis_json.to_string())?;
-        let mut settings = format!("{SETTINGS}block-time = {:?}\n", args.block_time);
+        let mut settings = format!("{SLOW_ELECTION_SETTINGS}block-time = {:?}\n", args.block_time);
         args.setting.iter().for_each(|line| settings.extend([line.as_str(), "\n"]));
-        let cluster = Cluster::start(&ClusterPlan {
+        let cluster = LocalCluster::start(&LocalClusterConfig {
             binary: &blockraft_binary(args.bin.as_deref())?,
             genesis: &genesis,
             dir: &dir,
-            count,
-            port: args.port,
-            raft_proxy: None,
-            env: Vec::new(),
-            settings: &settings,
-            join: groups.iter().map(|group| vec![group.procs()]).collect(),
+            voter_count,
+            first_rpc_port: args.port,
+            first_raft_proxy_port: None,
+            member_envs: Vec::new(),
+            extra_settings: &settings,
+            cgroup_files: cgroups.iter().map(|group| vec![group.procs_file()]).collect(),
         })
         .await?;
-        Ok(Self { cluster, groups, dir })
+        Ok(Self { cluster, cgroups, dir })
     }
 
     /// Sets every node's share of a core, in percent; `None` removes the limit.
-    pub(crate) fn limit(&self, percent: Option<u64>) -> anyhow::Result<()> {
-        self.groups.iter().try_for_each(|group| group.limit(percent))
+    pub(crate) fn set_cpu_quota(&self, percent: Option<u64>) -> anyhow::Result<()> {
+        self.cgroups.iter().try_for_each(|group| group.set_cpu_quota(percent))
     }
 
     /// Stops all nodes and verifies one node's chain by serial re-execution.
-    pub(crate) fn stop_and_replay(
+    pub(crate) fn stop_and_reexecute_chain(
         self,
         node: u64,
-        quotas: Option<&mut Quotas>,
+        quotas: Option<&mut ScenarioCpuQuotas>,
     ) -> anyhow::Result<()> {
-        let Self { mut cluster, groups, dir } = self;
+        let Self { mut cluster, cgroups, dir } = self;
         cluster.terminate()?;
         drop(cluster);
-        replay::replay(&dir.join(format!("node{node}"))).with_context(|| {
+        replay::reexecute_stored_chain(&dir.join(format!("node{node}"))).with_context(|| {
             format!("serial re-execution of the chain of node {node} in {} failed", dir.display())
         })?;
         match quotas {
-            Some(quotas) => groups.iter().try_for_each(|group| quotas.groups.remove(group)),
+            Some(quotas) => cgroups.iter().try_for_each(|group| quotas.cgroups.remove(group)),
             None => Ok(()),
         }
     }
@@ -257,9 +262,12 @@ impl TestCluster {
 
 /// Waits until all running members have `head`, and checks that every block up to it is the same on
 /// all.
-pub(crate) async fn check_agreement(cluster: &mut Cluster, head: u64) -> anyhow::Result<()> {
-    for id in cluster.running() {
-        cluster.wait_for_member(id, head, SETTLED_WITHIN).await?;
+pub(crate) async fn verify_chain_agreement(
+    cluster: &mut LocalCluster,
+    head: u64,
+) -> anyhow::Result<()> {
+    for id in cluster.running_member_ids() {
+        cluster.wait_for_member_height(id, head, CLUSTER_SETTLE_TIMEOUT).await?;
     }
     agreement::ensure_same_chain(&cluster.endpoints(), head).await
 }

@@ -6,16 +6,19 @@ pub(crate) mod watch;
 
 use crate::{
     cpu::process_cpu_ms,
-    http::Endpoint,
-    output::Format,
-    stats::Spread,
-    workload::{SignedTx, Workload},
+    http::HttpEndpoint,
+    output::BenchOutputFormat,
+    stats::SampleSpread,
+    workload::{SignedTx, SignedWorkload},
 };
 use alloy_primitives::U64;
 use anyhow::{Context, ensure};
 use clap::Args;
-use lane::{Load, Sender, SenderReport, SentTransaction, Verdict, split};
-use report::{Blocks, Cpu, Latency, Report};
+use lane::{
+    ConnectionWorker, SentTransaction, SubmissionLog, SubmissionOutcome, TransactionLoad,
+    assign_to_connections,
+};
+use report::{BlockProductionStats, LatencyPercentiles, ProcessCpuUsage, SendReport};
 use serde_json::json;
 use std::{
     path::PathBuf,
@@ -23,10 +26,12 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::{sync::watch as watch_channel, task::JoinSet};
-use watch::{AnyNode, ReceiptSummary, Receipts, SeenBlock, inclusion_latencies, watch_blocks};
+use watch::{
+    CollectedReceipts, FailoverClient, ReceiptSummary, SeenBlock, inclusion_latencies, watch_blocks,
+};
 
 /// Maximum number of error messages of refused transactions that a report includes.
-const REFUSALS_QUOTED: usize = 5;
+const QUOTED_REFUSALS_MAX: usize = 5;
 
 /// Sends a workload, waits for every receipt, and prints what it took.
 #[derive(Args, Clone, Debug)]
@@ -36,7 +41,7 @@ pub(crate) struct SendArgs {
     file: PathBuf,
     /// Where to send; repeat it to spread the load over nodes.
     #[arg(long, default_value = "http://127.0.0.1:8545")]
-    rpc_url: Vec<Endpoint>,
+    rpc_url: Vec<HttpEndpoint>,
     #[command(flatten)]
     options: SendOptions,
     /// A process under test, whose CPU time is reported; may be repeated.
@@ -72,37 +77,40 @@ pub(crate) struct SendOptions {
 }
 
 /// Runs the command. Returns `false` if a transaction was lost or failed.
-pub(crate) async fn run(args: &SendArgs, format: Format) -> anyhow::Result<bool> {
-    let workload = Workload::read(&args.file)?;
-    let report = drive(workload, &args.rpc_url, &args.options, &args.pid).await?;
+pub(crate) async fn run(args: &SendArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
+    let workload = SignedWorkload::read(&args.file)?;
+    let report = send_workload(workload, &args.rpc_url, &args.options, &args.pid).await?;
     if let Some(path) = &args.report {
         let text = serde_json::to_string_pretty(&report)?;
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    format.result(&report);
-    Ok(report.is_clean())
+    format.print_result(&report);
+    Ok(report.all_succeeded_once())
 }
 
 /// Sends a workload and measures it.
-pub(crate) async fn drive(
-    workload: Workload,
-    endpoints: &[Endpoint],
+pub(crate) async fn send_workload(
+    workload: SignedWorkload,
+    endpoints: &[HttpEndpoint],
     options: &SendOptions,
     pids: &[u32],
-) -> anyhow::Result<Report> {
+) -> anyhow::Result<SendReport> {
     ensure!(
         options.connections > 0 && options.batch > 0,
         "--connections and --batch must be at least 1"
     );
     ensure!(options.tps.is_none_or(|tps| tps > 0.0), "--tps must be above 0");
-    let mut node = AnyNode::new(endpoints);
-    let client: String = node.client().call("web3_clientVersion", json!([])).await?;
-    check_nonces(&mut node, &workload).await?;
+    let mut node = FailoverClient::new(endpoints);
+    let client: String = node.current_client().call("web3_clientVersion", json!([])).await?;
+    verify_first_nonces(&mut node, &workload).await?;
     let unthrottled = SendOptions { tps: None, ..options.clone() };
     let setup = run_phase(workload.setup, endpoints, &unthrottled, &[])
         .await
         .context("cannot send the workload's setup transactions")?;
-    ensure!(setup.is_clean(), "the workload's setup transactions did not succeed:\n{setup}");
+    ensure!(
+        setup.all_succeeded_once(),
+        "the workload's setup transactions did not succeed:\n{setup}"
+    );
     let mut report = run_phase(workload.measured, endpoints, options, pids).await?;
     report.client = client;
     Ok(report)
@@ -110,11 +118,15 @@ pub(crate) async fn drive(
 
 /// Checks the senders' first nonces against the chain. A workload that already ran there cannot be
 /// included again.
-async fn check_nonces(node: &mut AnyNode, workload: &Workload) -> anyhow::Result<()> {
+async fn verify_first_nonces(
+    node: &mut FailoverClient,
+    workload: &SignedWorkload,
+) -> anyhow::Result<()> {
     let first: Vec<_> = workload.first_nonces().into_iter().collect();
     for group in first.chunks(500) {
         let params = group.iter().map(|(sender, _)| json!([sender, "latest"])).collect();
-        let nonces: Vec<U64> = node.client().batch("eth_getTransactionCount", params).await?;
+        let nonces: Vec<U64> =
+            node.current_client().call_batch("eth_getTransactionCount", params).await?;
         for ((sender, expected), nonce) in group.iter().zip(nonces) {
             ensure!(
                 nonce == U64::from(*expected),
@@ -127,71 +139,76 @@ async fn check_nonces(node: &mut AnyNode, workload: &Workload) -> anyhow::Result
 }
 
 /// The raw data from sending one phase of a workload: submissions, observed blocks and receipts.
-struct Run {
-    load: Arc<Load>,
-    lanes: SenderReport,
-    seen: Vec<SeenBlock>,
-    receipts: Receipts,
+struct PhaseObservations {
+    load: Arc<TransactionLoad>,
+    submissions: SubmissionLog,
+    seen_blocks: Vec<SeenBlock>,
+    receipts: CollectedReceipts,
 }
 
 async fn run_phase(
     txs: Vec<SignedTx>,
-    endpoints: &[Endpoint],
+    endpoints: &[HttpEndpoint],
     options: &SendOptions,
     pids: &[u32],
-) -> anyhow::Result<Report> {
+) -> anyhow::Result<SendReport> {
     if txs.is_empty() {
-        return Ok(Report::default());
+        return Ok(SendReport::default());
     }
-    let mut node = AnyNode::new(endpoints);
-    let before = node.head().await?;
+    let mut node = FailoverClient::new(endpoints);
+    let before = node.head_number().await?;
     let cpu_pids: Vec<u32> = pids.iter().copied().chain([std::process::id()]).collect();
-    let cpu_before = cpu_readings(&cpu_pids)?;
-    let start = Instant::now();
-    let load = Arc::new(Load {
+    let cpu_before = read_cpu_times_ms(&cpu_pids)?;
+    let started_at = Instant::now();
+    let load = Arc::new(TransactionLoad {
         txs,
         endpoints: endpoints.to_vec(),
-        batch: options.batch,
+        batch_len_max: options.batch,
         tps: options.tps,
-        start,
-        deadline: start + Duration::from_secs(options.timeout),
-        stop: AtomicBool::new(false),
+        started_at,
+        deadline: started_at + Duration::from_secs(options.timeout),
+        stop_requested: AtomicBool::new(false),
     });
     let (expected, expected_receiver) = watch_channel::channel(None);
     let poll_interval = Duration::from_millis(options.poll_ms);
     let mut watcher = JoinSet::new();
     watcher.spawn(watch_blocks(Arc::clone(&load), before, poll_interval, expected_receiver));
-    let submissions = run_lanes(&load, options.connections).await;
-    expected.send_replace(Some(expected_hashes(&load, &submissions.sent).len() as u64));
-    let seen = watcher.join_next().await.expect("one task was spawned")?;
-    let cpu_after = cpu_readings(&cpu_pids)?;
+    let submissions = submit_load(&load, options.connections).await;
+    expected.send_replace(Some(accepted_tx_hashes(&load, &submissions.sent).len() as u64));
+    let seen_blocks = watcher.join_next().await.expect("one task was spawned")?;
+    let cpu_after = read_cpu_times_ms(&cpu_pids)?;
     let receipts =
         wait_for_receipts(&mut node, &load, &submissions.sent, before, options.sample).await?;
-    let mut report = summarize(&Run { load, lanes: submissions, seen, receipts });
+    let mut report =
+        summarize_phase(&PhaseObservations { load, submissions, seen_blocks, receipts });
     report.cpu = cpu_pids
         .iter()
         .zip(cpu_before.iter().zip(cpu_after))
         .map(|(pid, (before, after))| {
             let ms = after - before;
-            Cpu { pid: *pid, ms, ms_per_tx: ms as f64 / (report.succeeded as f64).max(1.0) }
+            ProcessCpuUsage {
+                pid: *pid,
+                ms,
+                ms_per_tx: ms as f64 / (report.succeeded as f64).max(1.0),
+            }
         })
         .collect();
     report.own_cpu = report.cpu.pop();
     Ok(report)
 }
 
-fn cpu_readings(pids: &[u32]) -> anyhow::Result<Vec<u64>> {
+fn read_cpu_times_ms(pids: &[u32]) -> anyhow::Result<Vec<u64>> {
     pids.iter().map(|pid| process_cpu_ms(*pid)).collect()
 }
 
 /// Sends a load with one worker per connection, and merges the workers' records.
-pub(crate) async fn run_lanes(load: &Arc<Load>, connections: usize) -> SenderReport {
+pub(crate) async fn submit_load(load: &Arc<TransactionLoad>, connections: usize) -> SubmissionLog {
     let mut tasks = JoinSet::new();
-    for (number, queue) in split(&load.txs, connections).into_iter().enumerate() {
-        tasks.spawn(Sender::new(Arc::clone(load), queue, number).run());
+    for (number, queue) in assign_to_connections(&load.txs, connections).into_iter().enumerate() {
+        tasks.spawn(ConnectionWorker::new(Arc::clone(load), queue, number).run());
     }
-    let mut all = SenderReport::default();
-    for SenderReport { sent, requests, retries } in tasks.join_all().await {
+    let mut all = SubmissionLog::default();
+    for SubmissionLog { sent, requests, retries } in tasks.join_all().await {
         all.sent.extend(sent);
         all.requests += requests;
         all.retries += retries;
@@ -202,12 +219,12 @@ pub(crate) async fn run_lanes(load: &Arc<Load>, connections: usize) -> SenderRep
 
 /// Returns the hashes of the transactions that must have a receipt: those that a node acknowledged,
 /// or already knew on a retry.
-pub(crate) fn expected_hashes(
-    load: &Load,
+pub(crate) fn accepted_tx_hashes(
+    load: &TransactionLoad,
     sent: &[SentTransaction],
 ) -> Vec<alloy_primitives::B256> {
     sent.iter()
-        .filter(|sent| matches!(sent.verdict, Verdict::Acked | Verdict::Known))
+        .filter(|sent| matches!(sent.outcome, SubmissionOutcome::Acked | SubmissionOutcome::Known))
         .map(|sent| load.txs[sent.index].hash)
         .collect()
 }
@@ -215,51 +232,56 @@ pub(crate) fn expected_hashes(
 /// Polls receipts until all are present or the timeout expires. The first poll may be too early,
 /// because unrelated transactions may have been counted as part of the load.
 async fn wait_for_receipts(
-    node: &mut AnyNode,
-    load: &Load,
+    node: &mut FailoverClient,
+    load: &TransactionLoad,
     sent: &[SentTransaction],
     before: u64,
     sample: Option<usize>,
-) -> anyhow::Result<Receipts> {
-    let hashes = expected_hashes(load, sent);
+) -> anyhow::Result<CollectedReceipts> {
+    let hashes = accepted_tx_hashes(load, sent);
     loop {
-        let read = match node.head().await {
+        let read = match node.head_number().await {
             Ok(head) => match sample {
-                Some(sample) => Receipts::read_some(node, before + 1, head, sample).await,
-                None => Receipts::read(node, before + 1, head).await,
+                Some(sample) => {
+                    CollectedReceipts::fetch_sample(node, before + 1, head, sample).await
+                }
+                None => CollectedReceipts::fetch_all(node, before + 1, head).await,
             },
             Err(error) => Err(error),
         };
         let is_last = Instant::now() >= load.deadline;
         match read {
-            Ok(receipts) if is_last || receipts.check(&hashes).lost.is_empty() => {
+            Ok(receipts) if is_last || receipts.summarize(&hashes).lost.is_empty() => {
                 return Ok(receipts);
             }
             Err(error) if is_last => return Err(error),
             Ok(_) => {}
-            Err(_) => node.rotate(),
+            Err(_) => node.fail_over(),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-fn summarize(run: &Run) -> Report {
-    let Run { load, lanes: submissions, seen, receipts } = run;
+fn summarize_phase(run: &PhaseObservations) -> SendReport {
+    let PhaseObservations { load, submissions, seen_blocks, receipts } = run;
     let sent = &submissions.sent;
-    let count = |wanted: fn(&Verdict) -> bool| sent.iter().filter(|s| wanted(&s.verdict)).count();
-    let acked = count(|verdict| *verdict == Verdict::Acked);
-    let known = count(|verdict| *verdict == Verdict::Known);
-    let refusals: Vec<_> = sent.iter().filter_map(refusal).collect();
-    let ReceiptSummary { succeeded, failed, lost } = receipts.check(&expected_hashes(load, sent));
-    let first_us = sent.iter().map(|sent| sent.from_us).min().unwrap_or(0);
-    let acks = || sent.iter().filter(|sent| sent.verdict == Verdict::Acked);
-    let last_ack_us = acks().map(|sent| sent.until_us).max().unwrap_or(0);
-    let last_block_us = seen.iter().rev().find(|block| block.tx_count > 0).map_or(0, |b| b.seen_us);
+    let count =
+        |wanted: fn(&SubmissionOutcome) -> bool| sent.iter().filter(|s| wanted(&s.outcome)).count();
+    let acked = count(|verdict| *verdict == SubmissionOutcome::Acked);
+    let known = count(|verdict| *verdict == SubmissionOutcome::Known);
+    let refusals: Vec<_> = sent.iter().filter_map(describe_refusal).collect();
+    let ReceiptSummary { succeeded, failed, lost } =
+        receipts.summarize(&accepted_tx_hashes(load, sent));
+    let first_us = sent.iter().map(|sent| sent.started_us).min().unwrap_or(0);
+    let acks = || sent.iter().filter(|sent| sent.outcome == SubmissionOutcome::Acked);
+    let last_ack_us = acks().map(|sent| sent.finished_us).max().unwrap_or(0);
+    let last_block_us =
+        seen_blocks.iter().rev().find(|block| block.tx_count > 0).map_or(0, |b| b.seen_us);
     let seconds = |until_us: u64| until_us.saturating_sub(first_us) as f64 / 1e6;
     let rate = |count: f64, seconds: f64| if seconds > 0.0 { count / seconds } else { 0.0 };
     let submit_s = seconds(last_ack_us);
     let include_s = seconds(last_block_us);
-    Report {
+    SendReport {
         client: String::new(),
         count: load.txs.len(),
         acked,
@@ -270,14 +292,21 @@ fn summarize(run: &Run) -> Report {
         failed: failed.len(),
         lost: lost.len(),
         duplicated: receipts.duplicates.len(),
-        refusals: refusals.into_iter().take(REFUSALS_QUOTED).collect(),
+        refusals: refusals.into_iter().take(QUOTED_REFUSALS_MAX).collect(),
         submit_s,
         include_s,
         submitted_per_s: rate(acked as f64, submit_s),
         included_per_s: rate(succeeded as f64, include_s),
-        ack: Latency::of(acks().map(|sent| sent.until_us.saturating_sub(sent.from_us))),
-        inclusion: Latency::of(inclusion_latencies(load, sent, receipts, seen)),
-        blocks: summarize_blocks(seen, receipts),
+        ack: LatencyPercentiles::from_micros(
+            acks().map(|sent| sent.finished_us.saturating_sub(sent.started_us)),
+        ),
+        inclusion: LatencyPercentiles::from_micros(inclusion_latencies(
+            load,
+            sent,
+            receipts,
+            seen_blocks,
+        )),
+        blocks: summarize_blocks(seen_blocks, receipts),
         requests: submissions.requests,
         retries: submissions.retries,
         cpu: Vec::new(),
@@ -285,26 +314,28 @@ fn summarize(run: &Run) -> Report {
     }
 }
 
-fn refusal(sent: &SentTransaction) -> Option<String> {
-    match &sent.verdict {
-        Verdict::Rejected(text) => Some(format!("line {}: {text}", sent.index + 1)),
+fn describe_refusal(sent: &SentTransaction) -> Option<String> {
+    match &sent.outcome {
+        SubmissionOutcome::Rejected(text) => Some(format!("line {}: {text}", sent.index + 1)),
         _ => None,
     }
 }
 
-fn summarize_blocks(seen: &[SeenBlock], receipts: &Receipts) -> Blocks {
+fn summarize_blocks(seen: &[SeenBlock], receipts: &CollectedReceipts) -> BlockProductionStats {
     let full: Vec<_> = seen.iter().filter(|block| block.tx_count > 0).collect();
     let (Some(first), Some(last)) = (full.first(), full.last()) else {
-        return Blocks::default();
+        return BlockProductionStats::default();
     };
-    let counts = Spread::of(full.iter().map(|block| block.tx_count as f64));
-    Blocks {
+    let counts = SampleSpread::from_values(full.iter().map(|block| block.tx_count as f64));
+    BlockProductionStats {
         first: first.number,
         last: last.number,
         count: full.len(),
         tx_max: counts.max as u64,
         tx_p50: counts.value.round() as u64,
-        interval: Latency::of(full.windows(2).map(|pair| pair[1].seen_us - pair[0].seen_us)),
+        interval: LatencyPercentiles::from_micros(
+            full.windows(2).map(|pair| pair[1].seen_us - pair[0].seen_us),
+        ),
         gas_total: receipts.by_hash.values().map(|receipt| receipt.gas_used.to::<u64>()).sum(),
     }
 }

@@ -6,17 +6,17 @@ mod report;
 
 use crate::{
     agreement,
-    cluster::{Cluster, ClusterPlan},
-    generate::{GenArgs, HEAVY_HASHES, Kind, generate},
-    http::Endpoint,
-    output::Format,
-    process::{blockraft_binary, scratch_dir},
+    cluster::{LocalCluster, LocalClusterConfig},
+    generate::{GenerateArgs, HASHES_PER_HEAVY_CALL, WorkloadKind, generate_workload},
+    http::HttpEndpoint,
+    output::BenchOutputFormat,
+    process::{blockraft_binary, create_scratch_dir},
     scenario::metrics,
-    send::{SendOptions, drive},
+    send::{SendOptions, send_workload},
 };
 use anyhow::{Context, ensure};
 use clap::{Args, value_parser};
-use report::{Sample, Soak};
+use report::{ClusterResourceSample, SoakReport};
 use std::{
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -24,14 +24,14 @@ use std::{
 use tokio::task::JoinSet;
 
 /// How long a cluster may take to have a leader.
-const SETTLED_WITHIN: Duration = Duration::from_secs(60);
+const CLUSTER_SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Additional seconds after the planned duration within which the last transactions must be
 /// included.
-const PATIENCE_S: u64 = 60;
+const INCLUSION_GRACE_SECONDS: u64 = 60;
 /// Number of resource usage samples, evenly spaced over the run.
-const SAMPLE_COUNT: u32 = 120;
+const RESOURCE_SAMPLE_COUNT: u32 = 120;
 /// Number of resource usage samples between two progress lines.
-const SAMPLES_PER_LINE: u32 = 10;
+const SAMPLES_PER_PROGRESS_LINE: u32 = 10;
 
 /// Runs a cluster under a light load for long, and looks whether its processes grow.
 #[derive(Args, Clone, Debug)]
@@ -47,7 +47,7 @@ pub(crate) struct SoakArgs {
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..=1_000))]
     batch: u16,
     /// Hashes that each transaction computes. A low weight permits a high rate.
-    #[arg(long, default_value_t = HEAVY_HASHES, value_parser = value_parser!(u64).range(1..=HEAVY_HASHES))]
+    #[arg(long, default_value_t = HASHES_PER_HEAVY_CALL, value_parser = value_parser!(u64).range(1..=HASHES_PER_HEAVY_CALL))]
     weight: u64,
     /// Members.
     #[arg(long, default_value_t = 3)]
@@ -73,12 +73,12 @@ pub(crate) struct SoakArgs {
 
 /// Runs the command. Fails or returns `false` if a transaction or a notification was lost, or a
 /// member's resource usage keeps growing.
-pub(crate) async fn run(args: &SoakArgs, format: Format) -> anyhow::Result<bool> {
+pub(crate) async fn run(args: &SoakArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     ensure!(args.minutes > 0.0 && args.tps > 0.0, "--minutes and --tps must be above 0");
-    let dir = scratch_dir("soak")?;
-    format.note(format_args!("data and logs: {}", dir.display()));
+    let dir = create_scratch_dir("soak")?;
+    format.print_progress(format_args!("data and logs: {}", dir.display()));
     let report = tokio::select! {
-        report = measure(args, &dir, format) => report?,
+        report = run_soak_test(args, &dir, format) => report?,
         _ = tokio::signal::ctrl_c() => {
             std::fs::remove_dir_all(&dir)?;
             anyhow::bail!("interrupted")
@@ -88,57 +88,62 @@ pub(crate) async fn run(args: &SoakArgs, format: Format) -> anyhow::Result<bool>
     if let Some(path) = &args.report {
         std::fs::write(path, serde_json::to_string_pretty(&report)?)?;
     }
-    format.result(&report);
-    Ok(report.holds())
+    format.print_result(&report);
+    Ok(report.is_passed())
 }
 
-async fn measure(args: &SoakArgs, dir: &Path, format: Format) -> anyhow::Result<Soak> {
+async fn run_soak_test(
+    args: &SoakArgs,
+    dir: &Path,
+    format: BenchOutputFormat,
+) -> anyhow::Result<SoakReport> {
     let seconds = args.minutes * 60.0;
     // The transactions only change existing slots, so any growth is not due to the state.
-    let mut calls = GenArgs {
+    let mut calls = GenerateArgs {
         count: (args.tps * seconds).ceil() as u64,
         accounts: 200,
-        ..GenArgs::of(Kind::Heavy)
+        ..GenerateArgs::with_defaults(WorkloadKind::Heavy)
     };
     calls.conflicts.weight = Some(args.weight);
-    format.note(format_args!("signing {} transactions", calls.count));
-    let workload = generate(&calls)?;
+    format.print_progress(format_args!("signing {} transactions", calls.count));
+    let workload = generate_workload(&calls)?;
     let genesis = dir.join("genesis.json");
     std::fs::write(&genesis, include_str!("../../genesis/stress-10k.json"))?;
-    let mut cluster = Cluster::start(&ClusterPlan {
+    let mut cluster = LocalCluster::start(&LocalClusterConfig {
         binary: &blockraft_binary(args.bin.as_deref())?,
         genesis: &genesis,
         dir,
-        count: args.nodes,
-        port: args.port,
-        raft_proxy: None,
-        env: Vec::new(),
-        settings: "block-time = 0.25\n",
-        join: Vec::new(),
+        voter_count: args.nodes,
+        first_rpc_port: args.port,
+        first_raft_proxy_port: None,
+        member_envs: Vec::new(),
+        extra_settings: "block-time = 0.25\n",
+        cgroup_files: Vec::new(),
     })
     .await?;
-    cluster.wait_for_leader(SETTLED_WITHIN).await?;
+    cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
     let endpoints = cluster.endpoints();
     let pids = cluster.pids();
 
     let mut clients = JoinSet::new();
     for endpoint in &endpoints {
         (0..args.subscribers)
-            .for_each(|_| drop(clients.spawn(clients::subscribe(endpoint.clone()))));
+            .for_each(|_| drop(clients.spawn(clients::run_subscriber(endpoint.clone()))));
         (0..args.pollers)
-            .for_each(|_| drop(clients.spawn(clients::poll_filters(endpoint.clone()))));
-        (0..args.pollers).for_each(|_| drop(clients.spawn(clients::read(endpoint.clone()))));
+            .for_each(|_| drop(clients.spawn(clients::run_filter_poller(endpoint.clone()))));
+        (0..args.pollers).for_each(|_| drop(clients.spawn(clients::run_reader(endpoint.clone()))));
     }
     let options = SendOptions {
         connections: 8 * endpoints.len(),
         batch: args.batch.into(),
         tps: Some(args.tps),
-        timeout: seconds as u64 + PATIENCE_S,
+        timeout: seconds as u64 + INCLUSION_GRACE_SECONDS,
         sample: Some(2_000),
         poll_ms: 250,
     };
-    let sending = drive(workload, &endpoints, &options, &[]);
-    let sampling = sample(&pids, &endpoints, dir, Duration::from_secs_f64(seconds), format);
+    let sending = send_workload(workload, &endpoints, &options, &[]);
+    let sampling =
+        sample_resource_usage(&pids, &endpoints, dir, Duration::from_secs_f64(seconds), format);
     let (sent, samples) = tokio::select! {
         both = async { tokio::try_join!(sending, sampling) } => both?,
         Some(ended) = clients.join_next() => {
@@ -147,39 +152,45 @@ async fn measure(args: &SoakArgs, dir: &Path, format: Format) -> anyhow::Result<
         }
     };
     clients.shutdown().await;
-    check_chain(&mut cluster, &endpoints).await?;
+    verify_chain_agreement(&mut cluster, &endpoints).await?;
     cluster.terminate()?;
-    Ok(Soak::of(args.minutes, &sent, samples))
+    Ok(SoakReport::new(args.minutes, &sent, samples))
 }
 
-async fn check_chain(cluster: &mut Cluster, endpoints: &[Endpoint]) -> anyhow::Result<()> {
-    let head = cluster.highest_head().await;
-    for id in cluster.running() {
-        cluster.wait_for_member(id, head, SETTLED_WITHIN).await?;
+async fn verify_chain_agreement(
+    cluster: &mut LocalCluster,
+    endpoints: &[HttpEndpoint],
+) -> anyhow::Result<()> {
+    let head = cluster.highest_head_number().await;
+    for id in cluster.running_member_ids() {
+        cluster.wait_for_member_height(id, head, CLUSTER_SETTLE_TIMEOUT).await?;
     }
     agreement::ensure_same_chain(endpoints, head).await
 }
 
 /// Samples the members' resource usage at regular intervals for `duration`.
-async fn sample(
+async fn sample_resource_usage(
     pids: &[u32],
-    endpoints: &[Endpoint],
+    endpoints: &[HttpEndpoint],
     dir: &Path,
     duration: Duration,
-    format: Format,
-) -> anyhow::Result<Vec<Sample>> {
+    format: BenchOutputFormat,
+) -> anyhow::Result<Vec<ClusterResourceSample>> {
     let start = Instant::now();
     let mut samples = Vec::new();
-    for number in 1..=SAMPLE_COUNT {
-        tokio::time::sleep_until((start + duration * number / SAMPLE_COUNT).into()).await;
+    for number in 1..=RESOURCE_SAMPLE_COUNT {
+        tokio::time::sleep_until((start + duration * number / RESOURCE_SAMPLE_COUNT).into()).await;
         let mut members = Vec::new();
         for (pid, endpoint) in pids.iter().zip(endpoints) {
-            members.push((*pid, metrics::read(endpoint).await?.sum("blockraft_cache_bytes")));
+            members.push((
+                *pid,
+                metrics::fetch_metrics(endpoint).await?.sum_over_labels("blockraft_cache_bytes"),
+            ));
         }
-        let sample = Sample::take(start.elapsed(), &members, dir)
+        let sample = ClusterResourceSample::collect(start.elapsed(), &members, dir)
             .context("cannot read the members' resource usage")?;
-        if number % SAMPLES_PER_LINE == 0 {
-            format.note(&sample);
+        if number % SAMPLES_PER_PROGRESS_LINE == 0 {
+            format.print_progress(&sample);
         }
         samples.push(sample);
     }

@@ -8,17 +8,17 @@ mod report;
 mod requests;
 
 use crate::{
-    generate::Kind,
-    genesis::without_blobs,
-    output::Format,
-    process::{blockraft_binary, scratch_dir},
-    scenario::Scenario,
-    workload::Workload,
+    generate::WorkloadKind,
+    genesis::genesis_without_blobs,
+    output::BenchOutputFormat,
+    process::{blockraft_binary, create_scratch_dir},
+    scenario::ScenarioRunner,
+    workload::SignedWorkload,
 };
 use anyhow::Context;
 use clap::{Args, ValueEnum, value_parser};
-use nodes::{Program, Role};
-use report::{Outcome, Report, Sample, Summary};
+use nodes::{ComparedProgram, ProgramRole};
+use report::{MeasurementOutcome, SpeedReport, SpeedSample, SpeedSummary};
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
 
@@ -41,7 +41,7 @@ pub(crate) struct SpeedArgs {
     anvil: Option<PathBuf>,
     /// Rows to measure; all when absent.
     #[arg(long, value_name = "ROW", value_enum, value_delimiter = ',')]
-    only: Vec<Row>,
+    only: Vec<SpeedMeasurement>,
     /// Repetitions of each row. Each runs both programs, in alternating order.
     #[arg(long, default_value_t = 3, default_value_if("short", "true", "1"), value_parser = value_parser!(u32).range(1..))]
     repeats: u32,
@@ -70,7 +70,7 @@ pub(crate) struct SpeedArgs {
 
 /// A measurement of the `speed` command, which is one row of its report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Row {
+enum SpeedMeasurement {
     /// Serial time of a transfer on `dev`, by stage, and the throughput ceiling that follows from
     /// it.
     SerialTransfer,
@@ -100,7 +100,7 @@ enum Row {
     ColdSlots,
 }
 
-impl Row {
+impl SpeedMeasurement {
     /// Returns the name that `--only` takes.
     fn name(self) -> String {
         self.to_possible_value().expect("no row is hidden").get_name().to_owned()
@@ -122,76 +122,97 @@ impl Row {
     }
 
     /// Returns the program that the row compares with.
-    const fn reference(self) -> Option<Role> {
+    const fn reference_role(self) -> Option<ProgramRole> {
         match self {
             Self::SerialTransfer | Self::SerialToken => None,
-            Self::OneConnection | Self::SetBalance | Self::SnapshotRevert => Some(Role::Anvil),
-            _ => Some(Role::Baseline),
+            Self::OneConnection | Self::SetBalance | Self::SnapshotRevert => {
+                Some(ProgramRole::Anvil)
+            }
+            _ => Some(ProgramRole::Baseline),
         }
     }
 }
 
 /// A run of the `speed` command: the compared programs, and the inputs that its measurements share.
-struct Bench<'a> {
+struct SpeedBenchmark<'a> {
     args: &'a SpeedArgs,
-    scenario: &'a Scenario,
-    programs: Vec<Program>,
+    scenario: &'a ScenarioRunner,
+    programs: Vec<ComparedProgram>,
     /// Signed workloads, by kind, number of transactions and number of senders.
-    workloads: Vec<((Kind, u64, usize), Workload)>,
+    workloads: Vec<((WorkloadKind, u64, usize), SignedWorkload)>,
     /// The prefilled chain, which the first cold-cache measurement creates.
-    filled: Option<cold::Filled>,
+    filled_chain: Option<cold::ColdCacheChain>,
 }
 
 /// Runs the command. Returns false if a row failed; the figures themselves never fail it.
-pub(crate) async fn run(args: &SpeedArgs, format: Format) -> anyhow::Result<bool> {
-    let tested = Program { role: Role::Tested, path: blockraft_binary(args.bin.as_deref())? };
-    let others = [(Role::Baseline, &args.baseline), (Role::Anvil, &args.anvil)];
-    let others = others.map(|(role, path)| path.clone().map(|path| Program { role, path }));
+pub(crate) async fn run(args: &SpeedArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
+    let tested =
+        ComparedProgram { role: ProgramRole::Tested, path: blockraft_binary(args.bin.as_deref())? };
+    let others = [(ProgramRole::Baseline, &args.baseline), (ProgramRole::Anvil, &args.anvil)];
+    let others = others.map(|(role, path)| path.clone().map(|path| ComparedProgram { role, path }));
     let programs = others.into_iter().flatten().chain([tested]).collect();
-    let dir = scratch_dir("speed")?;
-    let report = args.report.clone();
-    let scenario = Scenario { dir, is_temporary: true, report, format };
-    let bench = Bench { args, scenario: &scenario, programs, workloads: Vec::new(), filled: None };
+    let dir = create_scratch_dir("speed")?;
+    let report_path = args.report.clone();
+    let scenario = ScenarioRunner { dir, is_temporary: true, report_path, format };
+    let bench = SpeedBenchmark {
+        args,
+        scenario: &scenario,
+        programs,
+        workloads: Vec::new(),
+        filled_chain: None,
+    };
     scenario.run(bench.measure_all()).await
 }
 
 /// Returns the stress-test genesis with the counter contracts of the cold-cache measurements. Its
 /// last hardfork is Shanghai, so that no node loads the KZG setup.
-fn genesis() -> Value {
-    let mut genesis = without_blobs(include_str!("../../genesis/stress-10k.json"));
-    for address in (0..cold::COUNTER_COUNT).map(cold::counter_address) {
-        genesis["alloc"][address.to_string()] = json!({"balance": "0x0", "code": cold::COUNTER});
+fn speed_genesis() -> Value {
+    let mut genesis = genesis_without_blobs(include_str!("../../genesis/stress-10k.json"));
+    for address in (0..cold::COUNTER_CONTRACT_COUNT).map(cold::counter_address) {
+        genesis["alloc"][address.to_string()] =
+            json!({"balance": "0x0", "code": cold::COUNTER_CONTRACT_CODE});
     }
     genesis
 }
 
-impl Bench<'_> {
+impl SpeedBenchmark<'_> {
     /// Measures the selected rows. A row that fails is reported, and the others still run.
-    async fn measure_all(mut self) -> anyhow::Result<Report> {
-        fs::write(self.genesis_path(), genesis().to_string())?;
+    async fn measure_all(mut self) -> anyhow::Result<SpeedReport> {
+        fs::write(self.genesis_path(), speed_genesis().to_string())?;
         let only = &self.args.only;
-        let mut report = Report::default();
-        for &row in Row::value_variants().iter().filter(|r| only.is_empty() || only.contains(r)) {
+        let mut report = SpeedReport::default();
+        for &row in SpeedMeasurement::value_variants()
+            .iter()
+            .filter(|r| only.is_empty() || only.contains(r))
+        {
             let outcome = self.measure(row).await;
-            let outcome = outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}")));
-            self.scenario.format.note(report.add(row, outcome));
+            let outcome =
+                outcome.unwrap_or_else(|error| MeasurementOutcome::Failed(format!("{error:#}")));
+            self.scenario.format.print_progress(report.add(row, outcome));
         }
         Ok(report)
     }
 
-    async fn measure(&mut self, row: Row) -> anyhow::Result<Outcome> {
+    async fn measure(&mut self, row: SpeedMeasurement) -> anyhow::Result<MeasurementOutcome> {
         let mut sides = Vec::new();
-        for role in [Role::Tested].into_iter().chain(row.reference()) {
+        for role in [ProgramRole::Tested].into_iter().chain(row.reference_role()) {
             match self.program(role) {
                 Some(program) => sides.push((program.clone(), Vec::new())),
-                None => return Ok(Outcome::Skipped(format!("needs --{role} PROGRAM"))),
+                None => return Ok(MeasurementOutcome::Skipped(format!("needs --{role} PROGRAM"))),
             }
         }
-        if matches!(row, Row::Backup | Row::Scrub | Row::ColdSlots) {
-            if !cold::can_evict(&self.scenario.dir)? {
-                return Ok(Outcome::Skipped("needs Linux, and TMPDIR on a disk".to_owned()));
+        if matches!(
+            row,
+            SpeedMeasurement::Backup | SpeedMeasurement::Scrub | SpeedMeasurement::ColdSlots
+        ) {
+            if !cold::can_evict_page_cache(&self.scenario.dir)? {
+                return Ok(MeasurementOutcome::Skipped(
+                    "needs Linux, and TMPDIR on a disk".to_owned(),
+                ));
             }
-            self.fill().await.context("cannot fill the data directory with test data")?;
+            self.prefill_datadirs()
+                .await
+                .context("cannot fill the data directory with test data")?;
         }
         let name = row.name();
         let unit = row.unit();
@@ -201,38 +222,55 @@ impl Bench<'_> {
                 let index = (repetition as usize + offset) % sides.len();
                 let (program, samples) = &mut sides[index];
                 let label = format!("{name}, repetition {repetition} of {repeats}, {program}");
-                let sample = self.sample(row, program).await.with_context(|| label.clone())?;
-                self.scenario.format.note(format_args!("  {label}: {:.1} {unit}", sample.value));
+                let sample =
+                    self.measure_once(row, program).await.with_context(|| label.clone())?;
+                self.scenario
+                    .format
+                    .print_progress(format_args!("  {label}: {:.1} {unit}", sample.value));
                 samples.push(sample);
             }
         }
         let reference = sides.get(1).map(|(_, samples)| samples.as_slice());
-        Ok(Outcome::Measured(Summary::of(&sides[0].1, reference)))
+        Ok(MeasurementOutcome::Measured(SpeedSummary::from_samples(&sides[0].1, reference)))
     }
 
     /// Measures one program once, in a folder of its own that is kept only after a failure.
-    async fn sample(&mut self, row: Row, program: &Program) -> anyhow::Result<Sample> {
+    async fn measure_once(
+        &mut self,
+        row: SpeedMeasurement,
+        program: &ComparedProgram,
+    ) -> anyhow::Result<SpeedSample> {
         let dir = &self.scenario.dir.join(row.name());
         fs::create_dir(dir)?;
         let sample = match row {
-            Row::SerialTransfer => self.serial_time(program, dir, Kind::Transfer).await?,
-            Row::SerialToken => self.serial_time(program, dir, Kind::Erc20).await?,
-            Row::Batches => self.batch_cpu(program, dir).await?.into(),
-            Row::LoneCluster => self.lone_cluster_cpu(program, dir).await?.into(),
-            Row::LoneDev => self.lone_dev_cpu(program, dir).await?.into(),
-            Row::InstantCluster => self.instant_latency(program, dir).await?.into(),
-            Row::OneConnection => self.one_connection_rate(program, dir).await?.into(),
-            Row::SetBalance => self.set_balance_cpu(program, dir).await?.into(),
-            Row::SnapshotRevert => self.snapshot_revert_cpu(program, dir).await?.into(),
-            Row::Backup => self.backup_rate(program, dir).await?.into(),
-            Row::Scrub => self.scrub_rate(program, dir).await?.into(),
-            Row::ColdSlots => self.cold_slot_rate(program).await?.into(),
+            SpeedMeasurement::SerialTransfer => {
+                self.serial_time_per_tx(program, dir, WorkloadKind::Transfer).await?
+            }
+            SpeedMeasurement::SerialToken => {
+                self.serial_time_per_tx(program, dir, WorkloadKind::Erc20).await?
+            }
+            SpeedMeasurement::Batches => self.batched_transfer_cpu_us(program, dir).await?.into(),
+            SpeedMeasurement::LoneCluster => {
+                self.cluster_admission_cpu_us(program, dir).await?.into()
+            }
+            SpeedMeasurement::LoneDev => self.dev_admission_cpu_us(program, dir).await?.into(),
+            SpeedMeasurement::InstantCluster => {
+                self.instant_block_latency_us(program, dir).await?.into()
+            }
+            SpeedMeasurement::OneConnection => self.one_connection_rate(program, dir).await?.into(),
+            SpeedMeasurement::SetBalance => self.set_balance_cpu_us(program, dir).await?.into(),
+            SpeedMeasurement::SnapshotRevert => {
+                self.snapshot_revert_cpu_us(program, dir).await?.into()
+            }
+            SpeedMeasurement::Backup => self.backup_rate(program, dir).await?.into(),
+            SpeedMeasurement::Scrub => self.scrub_rate(program, dir).await?.into(),
+            SpeedMeasurement::ColdSlots => self.cold_slot_rate(program).await?.into(),
         };
         fs::remove_dir_all(dir)?;
         Ok(sample)
     }
 
-    fn program(&self, role: Role) -> Option<&Program> {
+    fn program(&self, role: ProgramRole) -> Option<&ComparedProgram> {
         self.programs.iter().find(|program| program.role == role)
     }
 

@@ -10,7 +10,7 @@ mod history;
 mod storage;
 mod trie;
 
-use crate::{bounds::Bounds, output::Format, table::TableLayout};
+use crate::{bounds::RequiredAndTargetBounds, output::BenchOutputFormat, table::TableLayout};
 use clap::{Args, ValueEnum};
 use nix::time::{ClockId, clock_gettime};
 use serde::Serialize;
@@ -27,7 +27,7 @@ pub(crate) struct StateArgs {
     blocks: u32,
     /// Measure these parts only.
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Part>,
+    only: Vec<StateBenchSection>,
     /// Where databases are made, and removed again.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     dir: PathBuf,
@@ -35,7 +35,7 @@ pub(crate) struct StateArgs {
 
 /// A group of measurements of the `state` command, which `--only` selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Part {
+enum StateBenchSection {
     /// The trie in memory.
     Trie,
     /// From memory to disk.
@@ -49,7 +49,7 @@ enum Part {
 /// A report row: one measured value, its bounds, and whether it meets the required one.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Row {
+struct BoundCheckRow {
     /// Name of the measurement.
     what: String,
     /// The ratio or size.
@@ -59,7 +59,7 @@ struct Row {
     /// The figures from which the value was derived.
     detail: String,
     #[serde(flatten)]
-    bounds: Bounds,
+    bounds: RequiredAndTargetBounds,
     /// Whether the value meets the required bound.
     holds: bool,
 }
@@ -67,81 +67,81 @@ struct Row {
 /// A table of measured values that are checked against bounds, as printed by the `state` and
 /// `recovery` commands.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Report {
-    rows: Vec<Row>,
+pub(crate) struct BoundCheckReport {
+    rows: Vec<BoundCheckRow>,
 }
 
-impl Report {
+impl BoundCheckReport {
     pub(crate) fn add(
         &mut self,
         what: impl Into<String>,
         value: f64,
         unit: &'static str,
         detail: impl Into<String>,
-        bounds: Bounds,
+        bounds: RequiredAndTargetBounds,
     ) {
         let holds = bounds.are_met_by(value);
         let what = what.into();
         let detail = detail.into();
-        self.rows.push(Row { what, value, unit, detail, bounds, holds });
+        self.rows.push(BoundCheckRow { what, value, unit, detail, bounds, holds });
     }
 
     /// Returns whether every row meets its required bound.
-    pub(crate) fn holds(&self) -> bool {
+    pub(crate) fn meets_required_bounds(&self) -> bool {
         self.rows.iter().all(|row| row.holds)
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for BoundCheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let table = TableLayout::Markdown(&["what", "got", "must", "reach for", "holds"]);
-        writeln!(f, "{}", table.header())?;
-        for Row { what, value, unit, detail, bounds, .. } in &self.rows {
+        writeln!(f, "{}", table.format_header())?;
+        for BoundCheckRow { what, value, unit, detail, bounds, .. } in &self.rows {
             let [must, reach, holds] = bounds.table_cells(*value, unit);
             let decimals = if matches!(*unit, "x" | "us") { 2 } else { 0 };
             let measured = format!("{value:.decimals$}{unit} ({detail})");
-            writeln!(f, "{}", table.row(&[what, &measured, &must, &reach, &holds]))?;
+            writeln!(f, "{}", table.format_row(&[what, &measured, &must, &reach, &holds]))?;
         }
         Ok(())
     }
 }
 
 /// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
-pub(crate) fn run(args: &StateArgs, format: Format) -> anyhow::Result<bool> {
-    let mut report = Report::default();
+pub(crate) fn run(args: &StateArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
+    let mut report = BoundCheckReport::default();
     let wanted = |part| args.only.is_empty() || args.only.contains(&part);
-    if wanted(Part::Trie) {
-        trie::measure(args.accounts as usize, &mut report)?;
+    if wanted(StateBenchSection::Trie) {
+        trie::measure_trie(args.accounts as usize, &mut report)?;
     }
-    if wanted(Part::Persistence) {
-        storage::measure(&args.dir, args.accounts as usize, &mut report)?;
+    if wanted(StateBenchSection::Persistence) {
+        storage::measure_persistence(&args.dir, args.accounts as usize, &mut report)?;
     }
-    if wanted(Part::Blocks) {
-        blocks::measure(&args.dir, &mut report)?;
+    if wanted(StateBenchSection::Blocks) {
+        blocks::measure_block_storage(&args.dir, &mut report)?;
     }
-    if wanted(Part::History) {
-        history::measure(&args.dir, u64::from(args.blocks), &mut report)?;
+    if wanted(StateBenchSection::History) {
+        history::measure_history_reads(&args.dir, u64::from(args.blocks), &mut report)?;
     }
-    format.result(&report);
-    Ok(report.holds())
+    format.print_result(&report);
+    Ok(report.meets_required_bounds())
 }
 
 /// Returns the current reading of a clock, in seconds.
-pub(crate) fn seconds(clock: ClockId) -> f64 {
+pub(crate) fn clock_seconds(clock: ClockId) -> f64 {
     let time = clock_gettime(clock).expect("the clock exists");
     time.tv_sec() as f64 + time.tv_nsec() as f64 / 1e9
 }
 
 /// Calls `run` several times, and returns the minimum CPU time of this thread in seconds.
-pub(crate) fn cpu(runs: usize, mut run: impl FnMut()) -> f64 {
-    least(ClockId::CLOCK_THREAD_CPUTIME_ID, runs, &mut run)
+pub(crate) fn min_thread_cpu_seconds(runs: usize, mut run: impl FnMut()) -> f64 {
+    min_elapsed_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID, runs, &mut run)
 }
 
-fn least(clock: ClockId, runs: usize, run: &mut dyn FnMut()) -> f64 {
+fn min_elapsed_seconds(clock: ClockId, runs: usize, run: &mut dyn FnMut()) -> f64 {
     let times = (0..runs).map(|_| {
-        let start = seconds(clock);
+        let start = clock_seconds(clock);
         run();
-        seconds(clock) - start
+        clock_seconds(clock) - start
     });
     times.fold(f64::MAX, f64::min)
 }

@@ -14,16 +14,16 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
 
 /// The range and the representative value of repeated measurements.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Spread {
+pub(crate) struct SampleSpread {
     pub(crate) min: f64,
     /// The median, unless the constructor says otherwise.
     pub(crate) value: f64,
     pub(crate) max: f64,
 }
 
-impl Spread {
+impl SampleSpread {
     /// Summarizes values by their [`median`]. Without a value, every field is NaN.
-    pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Self {
+    pub(crate) fn from_values(values: impl IntoIterator<Item = f64>) -> Self {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);
         let (Some(&min), Some(&max)) = (values.first(), values.last()) else {
@@ -34,8 +34,8 @@ impl Spread {
 
     /// Summarizes absolute values by their minimum, because other programs on the processor can
     /// double a repetition's time, even in CPU time.
-    pub(crate) fn of_absolute(values: impl IntoIterator<Item = f64>) -> Self {
-        let spread = Self::of(values);
+    pub(crate) fn from_values_using_min(values: impl IntoIterator<Item = f64>) -> Self {
+        let spread = Self::from_values(values);
         Self { value: spread.min, ..spread }
     }
 }
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn spread_of_an_even_sample_count_has_the_mean_of_the_middle_two() {
-        let Spread { min, value, max } = Spread::of([4.0, 1.0, 2.0, 3.0]);
+        let SampleSpread { min, value, max } = SampleSpread::from_values([4.0, 1.0, 2.0, 3.0]);
         assert_eq!([min, value, max], [1.0, 2.5, 4.0]);
     }
 }

@@ -3,21 +3,22 @@
 mod report;
 
 use crate::{
-    generate::{GenArgs, Kind, generate},
-    http::Endpoint,
-    output::Format,
+    generate::{GenerateArgs, WorkloadKind, generate_workload},
+    http::HttpEndpoint,
+    output::BenchOutputFormat,
     scenario::{
-        QuotaArgs, Quotas, SETTLED_WITHIN, Scenario, TestCluster, check_agreement, metrics,
+        CLUSTER_SETTLE_TIMEOUT, QuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,
+        metrics, verify_chain_agreement,
     },
-    send::{SendOptions, drive},
-    workload::Workload,
+    send::{SendOptions, send_workload},
+    workload::SignedWorkload,
 };
 use anyhow::{Context, ensure};
 use clap::Args;
-use report::{Phase, PhaseReport, Straggler, Units};
+use report::{StragglerPhase, StragglerPhaseReport, StragglerReport, WorkUnitCounts};
 
 /// Seconds by which a phase may exceed its planned duration before it times out.
-const EXTRA_TIME_S: u64 = 60;
+const PHASE_GRACE_SECONDS: u64 = 60;
 
 /// Measures how long blocks take while one member is slow, and while it is stopped.
 #[derive(Args, Clone, Debug)]
@@ -26,8 +27,8 @@ pub(crate) struct StragglerArgs {
     #[arg(long, default_value_t = 3)]
     nodes: u16,
     /// Kind of transactions to send.
-    #[arg(long, value_enum, default_value_t = Kind::Heavy)]
-    workload: Kind,
+    #[arg(long, value_enum, default_value_t = WorkloadKind::Heavy)]
+    workload: WorkloadKind,
     /// Transactions a second, to the members that stay as they are.
     #[arg(long, default_value_t = 350.0)]
     tps: f64,
@@ -51,7 +52,7 @@ pub(crate) struct StragglerArgs {
 }
 
 /// Runs the command. Returns false if something was lost or a block took too long.
-pub(crate) async fn run(args: &StragglerArgs, format: Format) -> anyhow::Result<bool> {
+pub(crate) async fn run(args: &StragglerArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     ensure!(
         args.nodes >= 3,
         "--nodes must be at least 3, so that a majority remains when one member is stopped"
@@ -60,116 +61,134 @@ pub(crate) async fn run(args: &StragglerArgs, format: Format) -> anyhow::Result<
         args.slower >= 1 && args.slower <= args.quota,
         "--slower must be between 1 and --quota, so that the slow member keeps at least 1 % of a core"
     );
-    let scenario = Scenario::new("straggler", &args.quotas, format)?;
-    scenario.run(measure(args, &scenario)).await
+    let scenario = ScenarioRunner::new("straggler", &args.quotas, format)?;
+    scenario.run(measure_straggler(args, &scenario)).await
 }
 
-async fn measure(args: &StragglerArgs, scenario: &Scenario) -> anyhow::Result<Straggler> {
-    let mut quotas = Quotas::new(&args.quotas)?;
+async fn measure_straggler(
+    args: &StragglerArgs,
+    scenario: &ScenarioRunner,
+) -> anyhow::Result<StragglerReport> {
+    let mut quotas = ScenarioCpuQuotas::new(&args.quotas)?;
     let dir = scenario.dir.clone();
     let cores = 1;
     let mut nodes =
-        TestCluster::start(&args.quotas, Some(&mut quotas), dir, args.nodes, cores).await?;
-    let (leader, _) = nodes.cluster.wait_for_leader(SETTLED_WITHIN).await?;
+        ScenarioCluster::start(&args.quotas, Some(&mut quotas), dir, args.nodes, cores).await?;
+    let (leader, _) = nodes.cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
     let straggler = (1..=u64::from(args.nodes)).rev().find(|id| *id != leader);
     let straggler = straggler.context("the cluster has no follower to slow down")?;
-    nodes.limit(Some(args.quota))?;
-    quotas.begin_load()?;
-    let mut bench = Bench { args, nodes, leader, straggler };
+    nodes.set_cpu_quota(Some(args.quota))?;
+    quotas.enter_load_generator_cgroup()?;
+    let mut bench = StragglerBenchmark { args, nodes, leader, straggler };
     let mut reports = Vec::new();
-    for (phase, workload) in phases(args)? {
+    for (phase, workload) in phase_workloads(args)? {
         let report = bench.run_phase(phase, workload).await;
         let report = report.with_context(|| format!("{phase:?}"))?;
-        scenario.format.note(format_args!("{report}"));
+        scenario.format.print_progress(format_args!("{report}"));
         reports.push(report);
     }
     let mut nodes = bench.nodes;
-    quotas.end_load()?;
-    nodes.limit(None)?;
-    let head = nodes.cluster.highest_head().await;
-    check_agreement(&mut nodes.cluster, head).await?;
-    nodes.stop_and_replay(straggler, Some(&mut quotas))?;
-    Ok(Straggler::of(reports))
+    quotas.leave_load_generator_cgroup()?;
+    nodes.set_cpu_quota(None)?;
+    let head = nodes.cluster.highest_head_number().await;
+    verify_chain_agreement(&mut nodes.cluster, head).await?;
+    nodes.stop_and_reexecute_chain(straggler, Some(&mut quotas))?;
+    Ok(StragglerReport::from_phases(reports))
 }
 
 /// Returns the benchmark's phases in order, each with its transactions.
-fn phases(args: &StragglerArgs) -> anyhow::Result<Vec<(Phase, Workload)>> {
-    let mut order = vec![Phase::WarmUp];
+fn phase_workloads(args: &StragglerArgs) -> anyhow::Result<Vec<(StragglerPhase, SignedWorkload)>> {
+    let mut order = vec![StragglerPhase::WarmUp];
     for _ in 0..args.repeats {
-        order.extend([Phase::Healthy, Phase::Slow, Phase::Healthy, Phase::Stopped]);
+        order.extend([
+            StragglerPhase::Healthy,
+            StragglerPhase::Slow,
+            StragglerPhase::Healthy,
+            StragglerPhase::Stopped,
+        ]);
     }
     // Use whole rounds of senders, so that each sender's nonces continue in the next phase.
     let rounds = (args.tps * args.seconds as f64 / args.accounts as f64).ceil() as usize;
     let txs_per_phase = rounds.max(1) * args.accounts;
-    let all = generate(&GenArgs {
+    let all = generate_workload(&GenerateArgs {
         count: (txs_per_phase * order.len()) as u64,
         accounts: args.accounts,
-        ..GenArgs::of(args.workload)
+        ..GenerateArgs::with_defaults(args.workload)
     })?;
-    let Workload { mut setup, measured } = all;
+    let SignedWorkload { mut setup, measured } = all;
     let parts = measured.chunks(txs_per_phase).map(<[_]>::to_vec);
-    let parts = parts.map(|measured| Workload { setup: std::mem::take(&mut setup), measured });
+    let parts =
+        parts.map(|measured| SignedWorkload { setup: std::mem::take(&mut setup), measured });
     Ok(order.into_iter().zip(parts).collect())
 }
 
 /// The cluster of the straggler benchmark, with the ids of its leader and of the impaired member.
-struct Bench<'a> {
+struct StragglerBenchmark<'a> {
     args: &'a StragglerArgs,
-    nodes: TestCluster,
+    nodes: ScenarioCluster,
     leader: u64,
     straggler: u64,
 }
 
-impl Bench<'_> {
-    async fn run_phase(&mut self, phase: Phase, workload: Workload) -> anyhow::Result<PhaseReport> {
+impl StragglerBenchmark<'_> {
+    async fn run_phase(
+        &mut self,
+        phase: StragglerPhase,
+        workload: SignedWorkload,
+    ) -> anyhow::Result<StragglerPhaseReport> {
         let endpoints = self.nodes.cluster.endpoints();
         let healthy_endpoints = (1..).zip(&endpoints).filter(|(id, _)| *id != self.straggler);
-        let healthy_endpoints: Vec<Endpoint> =
+        let healthy_endpoints: Vec<HttpEndpoint> =
             healthy_endpoints.map(|(_, endpoint)| endpoint.clone()).collect();
         let options = SendOptions {
             connections: 8 * healthy_endpoints.len(),
             batch: 10,
             tps: Some(self.args.tps),
-            timeout: self.args.seconds + EXTRA_TIME_S,
+            timeout: self.args.seconds + PHASE_GRACE_SECONDS,
             sample: None,
             poll_ms: 10,
         };
         let leader = &endpoints[self.leader as usize - 1];
-        let before = Units::of(&metrics::read(leader).await?);
-        self.impair(phase)?;
-        let sent = drive(workload, &healthy_endpoints, &options, &[]).await;
-        self.repair(phase)?;
+        let before = WorkUnitCounts::from_metrics(&metrics::fetch_metrics(leader).await?);
+        self.impair_straggler(phase)?;
+        let sent = send_workload(workload, &healthy_endpoints, &options, &[]).await;
+        self.restore_straggler(phase)?;
         let sent = sent?;
-        let (current_leader, _) = self.nodes.cluster.wait_for_leader(SETTLED_WITHIN).await?;
+        let (current_leader, _) =
+            self.nodes.cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
         ensure!(
             current_leader == self.leader,
             "the leader changed during the measurement: node {current_leader} replaced node {}",
             self.leader
         );
-        let units = Units::of(&metrics::read(leader).await?).since(&before);
-        let head = self.nodes.cluster.highest_head().await;
-        self.nodes.cluster.wait_for_member(self.straggler, head, SETTLED_WITHIN).await?;
-        Ok(PhaseReport::of(phase, &sent, units))
+        let units =
+            WorkUnitCounts::from_metrics(&metrics::fetch_metrics(leader).await?).since(&before);
+        let head = self.nodes.cluster.highest_head_number().await;
+        self.nodes
+            .cluster
+            .wait_for_member_height(self.straggler, head, CLUSTER_SETTLE_TIMEOUT)
+            .await?;
+        Ok(StragglerPhaseReport::new(phase, &sent, units))
     }
 
-    fn impair(&self, phase: Phase) -> anyhow::Result<()> {
+    fn impair_straggler(&self, phase: StragglerPhase) -> anyhow::Result<()> {
         match phase {
-            Phase::WarmUp | Phase::Healthy => Ok(()),
-            Phase::Slow => self.limit(self.args.quota / self.args.slower),
-            Phase::Stopped => self.nodes.cluster.signal_member(self.straggler, "STOP"),
+            StragglerPhase::WarmUp | StragglerPhase::Healthy => Ok(()),
+            StragglerPhase::Slow => self.set_straggler_quota(self.args.quota / self.args.slower),
+            StragglerPhase::Stopped => self.nodes.cluster.signal_member(self.straggler, "STOP"),
         }
     }
 
-    fn repair(&self, phase: Phase) -> anyhow::Result<()> {
+    fn restore_straggler(&self, phase: StragglerPhase) -> anyhow::Result<()> {
         match phase {
-            Phase::WarmUp | Phase::Healthy => Ok(()),
-            Phase::Slow => self.limit(self.args.quota),
-            Phase::Stopped => self.nodes.cluster.signal_member(self.straggler, "CONT"),
+            StragglerPhase::WarmUp | StragglerPhase::Healthy => Ok(()),
+            StragglerPhase::Slow => self.set_straggler_quota(self.args.quota),
+            StragglerPhase::Stopped => self.nodes.cluster.signal_member(self.straggler, "CONT"),
         }
     }
 
-    fn limit(&self, percent: u64) -> anyhow::Result<()> {
-        self.nodes.groups[self.straggler as usize - 1].limit(Some(percent))
+    fn set_straggler_quota(&self, percent: u64) -> anyhow::Result<()> {
+        self.nodes.cgroups[self.straggler as usize - 1].set_cpu_quota(Some(percent))
     }
 }
 
@@ -179,7 +198,7 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct StragglerTestCli {
         #[command(flatten)]
         args: StragglerArgs,
     }
@@ -187,12 +206,22 @@ mod tests {
     #[test]
     fn slow_node_benchmark_generates_one_valid_transaction_sequence_across_its_phases() {
         let line = ["straggler", "--tps", "10", "--seconds", "1", "--accounts", "4"];
-        let phases = phases(&Line::parse_from(line).args).unwrap();
-        let order: Vec<Phase> = phases.iter().map(|(phase, _)| *phase).collect();
-        let healthy = Phase::Healthy;
-        assert_eq!(order, [Phase::WarmUp, healthy, Phase::Slow, healthy, Phase::Stopped]);
+        let phases = phase_workloads(&StragglerTestCli::parse_from(line).args).unwrap();
+        let order: Vec<StragglerPhase> = phases.iter().map(|(phase, _)| *phase).collect();
+        let healthy = StragglerPhase::Healthy;
+        assert_eq!(
+            order,
+            [
+                StragglerPhase::WarmUp,
+                healthy,
+                StragglerPhase::Slow,
+                healthy,
+                StragglerPhase::Stopped
+            ]
+        );
         assert!(!phases[0].1.setup.is_empty() && phases[1].1.setup.is_empty());
-        let lines = phases.iter().flat_map(|(_, workload)| workload.lines().cloned()).collect();
-        assert_eq!(Workload::new(lines).unwrap().measured.len(), 5 * 12);
+        let lines =
+            phases.iter().flat_map(|(_, workload)| workload.transactions().cloned()).collect();
+        assert_eq!(SignedWorkload::new(lines).unwrap().measured.len(), 5 * 12);
     }
 }

@@ -6,12 +6,12 @@ pub(crate) enum TableLayout<'a> {
     /// A Markdown table with these headings.
     Markdown(&'a [&'a str]),
     /// Columns that are padded with spaces. A cell that is too wide is never truncated.
-    FixedWidth(&'a [Column]),
+    FixedWidth(&'a [TableColumn]),
 }
 
 /// The heading, alignment and width in characters of a column in a fixed-width table.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Column {
+pub(crate) enum TableColumn {
     Left(&'static str, usize),
     Right(&'static str, usize),
     /// A last column of any width, two spaces after the previous one.
@@ -20,10 +20,10 @@ pub(crate) enum Column {
 
 impl TableLayout<'_> {
     /// Formats the headings, followed in Markdown by the delimiter line.
-    pub(crate) fn header(self) -> String {
+    pub(crate) fn format_header(self) -> String {
         match self {
             Self::Markdown(headings) => {
-                format!("{}\n{}|", self.row(headings), "|---".repeat(headings.len()))
+                format!("{}\n{}|", self.format_row(headings), "|---".repeat(headings.len()))
             }
             Self::FixedWidth(columns) => {
                 columns.iter().map(|column| column.pad(column.heading())).collect()
@@ -32,7 +32,7 @@ impl TableLayout<'_> {
     }
 
     /// Formats a row, which may have fewer cells than the table has columns.
-    pub(crate) fn row(self, cells: &[&str]) -> String {
+    pub(crate) fn format_row(self, cells: &[&str]) -> String {
         match self {
             Self::Markdown(_) => format!("| {} |", cells.join(" | ")),
             Self::FixedWidth(columns) => {
@@ -42,7 +42,7 @@ impl TableLayout<'_> {
     }
 }
 
-impl Column {
+impl TableColumn {
     const fn heading(self) -> &'static str {
         let (Self::Left(heading, _) | Self::Right(heading, _) | Self::Trailing(heading)) = self;
         heading
@@ -64,16 +64,20 @@ mod tests {
     #[test]
     fn markdown_table_has_a_delimiter_for_each_column() {
         let table = TableLayout::Markdown(&["what", "holds"]);
-        assert_eq!(table.header(), "| what | holds |\n|---|---|");
-        assert_eq!(table.row(&["", "yes"]), "|  | yes |");
+        assert_eq!(table.format_header(), "| what | holds |\n|---|---|");
+        assert_eq!(table.format_row(&["", "yes"]), "|  | yes |");
     }
 
     #[test]
     fn fixed_width_table_pads_cells_and_never_truncates_them() {
-        let columns = [Column::Left("row", 5), Column::Right("µs", 4), Column::Trailing("note")];
+        let columns = [
+            TableColumn::Left("row", 5),
+            TableColumn::Right("µs", 4),
+            TableColumn::Trailing("note"),
+        ];
         let table = TableLayout::FixedWidth(&columns);
-        assert_eq!(table.header(), "row    µs  note");
-        assert_eq!(table.row(&["a", "12345", "b"]), "a    12345  b");
-        assert_eq!(table.row(&["a", "1"]), "a       1");
+        assert_eq!(table.format_header(), "row    µs  note");
+        assert_eq!(table.format_row(&["a", "12345", "b"]), "a    12345  b");
+        assert_eq!(table.format_row(&["a", "1"]), "a       1");
     }
 }

@@ -2,7 +2,7 @@
 
 use alloy_primitives::{Address, B256};
 use anyhow::{Context, ensure};
-use blockraft_primitives::text_reader;
+use blockraft_primitives::decoding_text_reader;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -26,13 +26,13 @@ pub(crate) struct SignedTx {
     /// `setup` for a transaction that must be included before the rest is sent, and that is not
     /// measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) phase: Option<Phase>,
+    pub(crate) phase: Option<WorkloadPhase>,
 }
 
 /// A phase of a workload that is excluded from the measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Phase {
+pub(crate) enum WorkloadPhase {
     /// Deployments and funding.
     Setup,
 }
@@ -40,14 +40,14 @@ pub(crate) enum Phase {
 /// The signed transactions of a workload file. Every sender's nonces are consecutive and in order,
 /// setup first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Workload {
+pub(crate) struct SignedWorkload {
     /// The setup transactions, which are included before any measured transaction is sent.
     pub(crate) setup: Vec<SignedTx>,
     /// The transactions that are measured.
     pub(crate) measured: Vec<SignedTx>,
 }
 
-impl Workload {
+impl SignedWorkload {
     /// Splits lines by phase. Fails if a sender's nonces have a gap or run backwards, or if a setup
     /// transaction follows a measured one, because later transactions could then never be included.
     pub(crate) fn new(lines: Vec<SignedTx>) -> anyhow::Result<Self> {
@@ -65,7 +65,7 @@ impl Workload {
             *next += 1;
             match tx.phase {
                 None => workload.measured.push(tx),
-                Some(Phase::Setup) => {
+                Some(WorkloadPhase::Setup) => {
                     ensure!(
                         workload.measured.is_empty(),
                         "invalid workload: setup transaction {} must come before the measured transactions",
@@ -81,7 +81,7 @@ impl Workload {
     /// Reads a file in UTF-8 or UTF-16, and skips its blank lines.
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         let cannot_open = || format!("cannot open {}", path.display());
-        let text = File::open(path).and_then(text_reader).with_context(cannot_open)?;
+        let text = File::open(path).and_then(decoding_text_reader).with_context(cannot_open)?;
         let mut lines = Vec::new();
         for (index, line) in BufReader::new(text).lines().enumerate() {
             let location = || format!("{}:{}", path.display(), index + 1);
@@ -94,7 +94,7 @@ impl Workload {
     }
 
     /// Returns all transactions in file order.
-    pub(crate) fn lines(&self) -> impl Iterator<Item = &SignedTx> {
+    pub(crate) fn transactions(&self) -> impl Iterator<Item = &SignedTx> {
         self.setup.iter().chain(&self.measured)
     }
 
@@ -103,7 +103,7 @@ impl Workload {
         let file =
             File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
         let mut out = BufWriter::new(file);
-        for tx in self.lines() {
+        for tx in self.transactions() {
             serde_json::to_writer(&mut out, tx)?;
             out.write_all(b"\n")?;
         }
@@ -114,7 +114,7 @@ impl Workload {
     /// Returns the nonce that each sender must have on the chain before the first line is sent.
     pub(crate) fn first_nonces(&self) -> BTreeMap<Address, u64> {
         let mut first = BTreeMap::new();
-        for tx in self.lines() {
+        for tx in self.transactions() {
             first.entry(tx.from).or_insert(tx.nonce);
         }
         first
@@ -125,21 +125,21 @@ impl Workload {
 mod tests {
     use super::*;
 
-    fn tx(from: u8, nonce: u64, phase: Option<Phase>) -> SignedTx {
+    fn tx(from: u8, nonce: u64, phase: Option<WorkloadPhase>) -> SignedTx {
         let hash = B256::with_last_byte(nonce as u8);
         SignedTx { raw: "0x".into(), hash, from: Address::repeat_byte(from), nonce, phase }
     }
 
     #[test]
     fn misordered_workload_lines_are_rejected() {
-        let setup = Some(Phase::Setup);
+        let setup = Some(WorkloadPhase::Setup);
         for (lines, accepted) in [
             (vec![tx(1, 0, setup), tx(1, 1, None), tx(2, 5, None), tx(2, 6, None)], true),
             (vec![tx(1, 0, None), tx(1, 2, None)], false),
             (vec![tx(1, 1, None), tx(1, 0, None)], false),
             (vec![tx(1, 0, None), tx(1, 1, setup)], false),
         ] {
-            assert_eq!(Workload::new(lines.clone()).is_ok(), accepted, "{lines:?}");
+            assert_eq!(SignedWorkload::new(lines.clone()).is_ok(), accepted, "{lines:?}");
         }
     }
 
@@ -150,20 +150,20 @@ mod tests {
         let text = format!("\u{feff}{first}\r\n \t\r\n{second}\n\n");
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let file = tempfile::NamedTempFile::new().unwrap();
-        let expected = Workload::new(lines).unwrap();
+        let expected = SignedWorkload::new(lines).unwrap();
         for bytes in [text.into_bytes(), utf16] {
             std::fs::write(file.path(), bytes).unwrap();
-            assert_eq!(Workload::read(file.path()).unwrap(), expected);
+            assert_eq!(SignedWorkload::read(file.path()).unwrap(), expected);
         }
     }
 
     #[test]
     fn workload_file_round_trips() {
-        let lines = vec![tx(1, 3, Some(Phase::Setup)), tx(1, 4, None), tx(2, 0, None)];
-        let workload = Workload::new(lines).unwrap();
+        let lines = vec![tx(1, 3, Some(WorkloadPhase::Setup)), tx(1, 4, None), tx(2, 0, None)];
+        let workload = SignedWorkload::new(lines).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         workload.write(file.path()).unwrap();
-        assert_eq!(Workload::read(file.path()).unwrap(), workload);
+        assert_eq!(SignedWorkload::read(file.path()).unwrap(), workload);
         let expected = [(Address::repeat_byte(1), 3), (Address::repeat_byte(2), 0)];
         assert_eq!(workload.first_nonces(), expected.into());
     }

@@ -2,10 +2,10 @@
 
 use crate::{
     cluster::RAFT_PORT_OFFSET,
-    launcher::{NodeLauncher, ReadinessProbe, RunningNode},
+    launcher::{LaunchedNode, NodeLauncher, ReadinessProbe},
     send::{self, SendOptions},
     stats::median,
-    workload::{SignedTx, Workload},
+    workload::{SignedTx, SignedWorkload},
 };
 use anyhow::{Context, ensure};
 use serde_json::Value;
@@ -25,60 +25,60 @@ const STARTUP_PROBE: ReadinessProbe = ReadinessProbe {
     timeout: Duration::from_secs(1800),
 };
 /// Delay after a load, during which the node persists its last blocks.
-const SETTLE: Duration = Duration::from_millis(1500);
+const PERSIST_DELAY: Duration = Duration::from_millis(1500);
 
 /// The settings with which the measured node is started.
 #[derive(Clone, Debug)]
-pub(super) struct NodePlan {
+pub(super) struct MeasuredNodeConfig {
     pub(super) binary: PathBuf,
     pub(super) datadir: PathBuf,
     pub(super) port: u16,
     /// The value of `--trie-memory`, in MiB.
-    pub(super) trie_memory: Option<u32>,
+    pub(super) trie_memory_mib: Option<u32>,
 }
 
 /// A running node whose resource use is measured.
-pub(super) struct Node {
-    running: RunningNode,
+pub(super) struct MeasuredNode {
+    running: LaunchedNode,
 }
 
 /// Throughput, CPU time and disk writes of a node while it processes a transaction load.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Cost {
-    pub(super) per_second: f64,
+pub(super) struct TransactionLoadCost {
+    pub(super) txs_per_second: f64,
     pub(super) cpu_us_per_tx: f64,
     pub(super) written_bytes_per_tx: f64,
 }
 
-impl NodePlan {
-    pub(super) async fn start(&self) -> anyhow::Result<Node> {
+impl MeasuredNodeConfig {
+    pub(super) async fn start(&self) -> anyhow::Result<MeasuredNode> {
         let [rpc, raft] =
             [0, RAFT_PORT_OFFSET].map(|offset| format!("127.0.0.1:{}", self.port + offset));
         let mut command = Command::new(&self.binary);
         command.args(["node", "--exit-with-parent", "--rpc-addr", &rpc, "--raft-addr", &raft]);
         command.args(["--members", &format!("1={raft}/{rpc}"), "--datadir"]).arg(&self.datadir);
-        if let Some(mib) = self.trie_memory {
+        if let Some(mib) = self.trie_memory_mib {
             command.args(["--trie-memory", &mib.to_string()]);
         }
         let launcher = NodeLauncher::new(command, self.port).with_probe(STARTUP_PROBE);
-        Ok(Node { running: launcher.launch(&self.datadir.with_extension("log")).await? })
+        Ok(MeasuredNode { running: launcher.launch(&self.datadir.with_extension("log")).await? })
     }
 
     /// Adds to the running node's incremental backup, and returns the bytes of the new files.
-    pub(super) fn back_up(&self) -> anyhow::Result<u64> {
+    pub(super) fn save_incremental_backup(&self) -> anyhow::Result<u64> {
         let folder = self.datadir.with_extension("backup");
-        let before = files(&folder).unwrap_or_default();
+        let before = list_file_sizes(&folder).unwrap_or_default();
         let mut save = Command::new(&self.binary);
         save.args(["snapshot", "save", "--incremental"]).arg(&folder);
         let output = save.arg("--datadir").arg(&self.datadir).output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Ok(files(&folder)?.difference(&before).map(|(_, bytes)| bytes).sum())
+        Ok(list_file_sizes(&folder)?.difference(&before).map(|(_, bytes)| bytes).sum())
     }
 }
 
-impl Node {
+impl MeasuredNode {
     /// Returns the time from the start of the process to its first response.
-    pub(super) fn start_seconds(&self) -> f64 {
+    pub(super) fn startup_seconds(&self) -> f64 {
         self.running.startup_time.as_secs_f64()
     }
 
@@ -95,11 +95,15 @@ impl Node {
     }
 
     /// Sends transactions in batches and waits until they are on the node's disk.
-    pub(super) async fn load(&mut self, transactions: Vec<SignedTx>) -> anyhow::Result<Cost> {
+    pub(super) async fn measure_load(
+        &mut self,
+        transactions: Vec<SignedTx>,
+    ) -> anyhow::Result<TransactionLoadCost> {
         let pid = self.running.process.pid();
         let count = transactions.len() as f64;
-        let resource_usage =
-            || anyhow::Ok((crate::cpu::process_cpu_ms(pid)?, proc_field(pid, "io", "wchar:")?));
+        let resource_usage = || {
+            anyhow::Ok((crate::cpu::process_cpu_ms(pid)?, read_proc_field(pid, "io", "wchar:")?))
+        };
         let options = SendOptions {
             connections: 20,
             batch: 100,
@@ -110,19 +114,22 @@ impl Node {
         };
         let endpoints = [self.running.client.endpoint().clone()];
         let before = resource_usage()?;
-        let report = send::drive(Workload::new(transactions)?, &endpoints, &options, &[]).await?;
-        ensure!(report.is_clean(), "the load test did not succeed:\n{report}");
-        tokio::time::sleep(SETTLE).await;
+        let report =
+            send::send_workload(SignedWorkload::new(transactions)?, &endpoints, &options, &[])
+                .await?;
+        ensure!(report.all_succeeded_once(), "the load test did not succeed:\n{report}");
+        tokio::time::sleep(PERSIST_DELAY).await;
         let after = resource_usage()?;
-        Ok(Cost {
-            per_second: report.included_per_s,
+        Ok(TransactionLoadCost {
+            txs_per_second: report.included_per_s,
             cpu_us_per_tx: (after.0 - before.0) as f64 * 1e3 / count,
             written_bytes_per_tx: (after.1 - before.1) as f64 / count,
         })
     }
 
-    /// Returns the median latency of RPC calls, in milliseconds. `is_expected` checks each result.
-    pub(super) async fn median_ms(
+    /// Returns the median latency of RPC calls, in milliseconds. `is_expected_exception` checks
+    /// each result.
+    pub(super) async fn median_call_ms(
         &mut self,
         method: &str,
         calls: impl IntoIterator<Item = Value>,
@@ -140,17 +147,17 @@ impl Node {
 
     /// Returns the node's resident memory without memory-mapped files, in MiB.
     pub(super) fn memory_mib(&self) -> anyhow::Result<f64> {
-        Ok(proc_field(self.running.process.pid(), "status", "RssAnon:")? as f64 / 1024.0)
+        Ok(read_proc_field(self.running.process.pid(), "status", "RssAnon:")? as f64 / 1024.0)
     }
 }
 
 /// Returns the files in a folder and below it, with their sizes.
-fn files(folder: &Path) -> anyhow::Result<BTreeSet<(PathBuf, u64)>> {
+fn list_file_sizes(folder: &Path) -> anyhow::Result<BTreeSet<(PathBuf, u64)>> {
     let mut all = BTreeSet::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
         if path.is_dir() {
-            all.extend(files(&path)?)
+            all.extend(list_file_sizes(&path)?)
         } else {
             all.extend([(path.clone(), path.metadata()?.len())])
         }
@@ -159,7 +166,7 @@ fn files(folder: &Path) -> anyhow::Result<BTreeSet<(PathBuf, u64)>> {
 }
 
 /// Reads a number from a file of `/proc/PID`.
-fn proc_field(pid: u32, file: &str, name: &str) -> anyhow::Result<u64> {
+fn read_proc_field(pid: u32, file: &str, name: &str) -> anyhow::Result<u64> {
     let path = Path::new("/proc").join(pid.to_string()).join(file);
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());

@@ -7,7 +7,7 @@ use std::fmt;
 /// The bound that a measurement must meet.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) enum Limit {
+pub(super) enum AgeMeasurementLimit {
     None,
     /// An upper bound on the measurement of the older or larger chain.
     AtMost(f64),
@@ -19,62 +19,66 @@ pub(super) enum Limit {
 /// One measurement, taken on a chain and on one that is ten times as old or as large.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Row {
+pub(super) struct AgeReportRow {
     what: String,
     small: Option<f64>,
     large: f64,
-    limit: Limit,
+    limit: AgeMeasurementLimit,
     holds: bool,
 }
 
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Report {
-    rows: Vec<Row>,
+pub(super) struct AgeReport {
+    rows: Vec<AgeReportRow>,
 }
 
-impl Report {
+impl AgeReport {
     /// Adds a row and returns whether it meets its limit.
-    pub(super) fn add(
+    pub(super) fn add_row(
         &mut self,
         what: impl ToString,
         small: Option<f64>,
         large: f64,
-        limit: Limit,
+        limit: AgeMeasurementLimit,
     ) -> bool {
         let ratio = large / small.unwrap_or(large);
         let holds = match limit {
-            Limit::None => true,
-            Limit::AtMost(upper_bound) => large <= upper_bound,
-            Limit::RatioAtMost(upper_bound) => ratio <= upper_bound,
-            Limit::RatioAtLeast(lower_bound) => ratio >= lower_bound,
+            AgeMeasurementLimit::None => true,
+            AgeMeasurementLimit::AtMost(upper_bound) => large <= upper_bound,
+            AgeMeasurementLimit::RatioAtMost(upper_bound) => ratio <= upper_bound,
+            AgeMeasurementLimit::RatioAtLeast(lower_bound) => ratio >= lower_bound,
         };
-        self.rows.push(Row { what: what.to_string(), small, large, limit, holds });
+        self.rows.push(AgeReportRow { what: what.to_string(), small, large, limit, holds });
         holds
     }
 
-    pub(super) fn holds(&self) -> bool {
+    pub(super) fn meets_all_limits(&self) -> bool {
         self.rows.iter().all(|row| row.holds)
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for AgeReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let table =
             TableLayout::Markdown(&["what", "a tenth", "the whole", "ratio", "must", "holds"]);
-        writeln!(f, "{}", table.header())?;
+        writeln!(f, "{}", table.format_header())?;
         let format_value = |value: f64| format!("{value:.*}", if value < 100.0 { 2 } else { 0 });
-        for Row { what, small, large, limit, holds } in &self.rows {
+        for AgeReportRow { what, small, large, limit, holds } in &self.rows {
             let ratio = small.map(|small| format!("{:.2}", large / small)).unwrap_or_default();
             let must = match limit {
-                Limit::None => String::new(),
-                Limit::AtMost(upper_bound) => format!("at most {upper_bound}"),
-                Limit::RatioAtMost(upper_bound) => format!("ratio at most {upper_bound}"),
-                Limit::RatioAtLeast(lower_bound) => format!("ratio at least {lower_bound}"),
+                AgeMeasurementLimit::None => String::new(),
+                AgeMeasurementLimit::AtMost(upper_bound) => format!("at most {upper_bound}"),
+                AgeMeasurementLimit::RatioAtMost(upper_bound) => {
+                    format!("ratio at most {upper_bound}")
+                }
+                AgeMeasurementLimit::RatioAtLeast(lower_bound) => {
+                    format!("ratio at least {lower_bound}")
+                }
             };
             let small = small.map(format_value).unwrap_or_default();
             let large = format_value(*large);
             let holds = if *holds { "yes" } else { "NO" };
-            writeln!(f, "{}", table.row(&[what, &small, &large, &ratio, &must, holds]))?;
+            writeln!(f, "{}", table.format_row(&[what, &small, &large, &ratio, &must, holds]))?;
         }
         Ok(())
     }

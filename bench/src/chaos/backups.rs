@@ -2,14 +2,14 @@
 
 use crate::{
     cluster::RAFT_PORT_OFFSET,
-    launcher::{NodeLauncher, ReadinessProbe, RunningNode},
-    process::Process,
+    launcher::{LaunchedNode, NodeLauncher, ReadinessProbe},
+    process::ChildProcess,
 };
 use serde::Serialize;
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 /// How long a save or a restore may take.
-const DONE_WITHIN: Duration = Duration::from_secs(120);
+const BACKUP_COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Counts of the backups that were saved, restored and refused during a chaos run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -27,16 +27,16 @@ pub(crate) struct BackupReport {
 /// Saves backups of members and checks that they can be restored. It uses one backup folder per
 /// member, and one directory to restore into.
 #[derive(Debug)]
-pub(crate) struct Backups {
+pub(crate) struct BackupChecker {
     pub(crate) binary: PathBuf,
     /// The parent folder of the members' data directories.
     pub(crate) dir: PathBuf,
     /// The RPC port of the restored node.
-    pub(crate) port: u16,
+    pub(crate) restored_rpc_port: u16,
     pub(crate) report: BackupReport,
 }
 
-impl Backups {
+impl BackupChecker {
     /// Adds to a member's backup and restores it. Returns whether both succeeded.
     pub(crate) async fn save_and_restore(&mut self, id: u64) -> anyhow::Result<bool> {
         let folder = self.dir.join(format!("node{id}.backup"));
@@ -44,45 +44,56 @@ impl Backups {
         let mut save = Command::new(&self.binary);
         save.args(["snapshot", "save", "--incremental"]).arg(&folder);
         save.arg("--datadir").arg(self.dir.join(format!("node{id}")));
-        if !Process::start(&mut save, &log)?.wait(DONE_WITHIN).await? {
+        if !ChildProcess::start(&mut save, &log)?.wait(BACKUP_COMMAND_TIMEOUT).await? {
             self.report.backups_refused += 1;
             return Ok(false);
         }
         self.report.backups_saved += 1;
-        if self.restored().exists() {
-            fs::remove_dir_all(self.restored())?;
+        if self.restored_datadir().exists() {
+            fs::remove_dir_all(self.restored_datadir())?;
         }
         let mut restore = Command::new(&self.binary);
         restore.args(["snapshot", "restore", "--cluster-name", "restored"]).arg(&folder);
-        restore.args(["--member", &self.member(), "--genesis"]).arg(self.dir.join("genesis.json"));
-        restore.arg("--datadir").arg(self.restored());
-        let is_restored = Process::start(&mut restore, &log)?.wait(DONE_WITHIN).await?;
+        restore
+            .args(["--member", &self.member_argument(), "--genesis"])
+            .arg(self.dir.join("genesis.json"));
+        restore.arg("--datadir").arg(self.restored_datadir());
+        let is_restored =
+            ChildProcess::start(&mut restore, &log)?.wait(BACKUP_COMMAND_TIMEOUT).await?;
         self.report.backups_restored += u64::from(is_restored);
         Ok(is_restored)
     }
 
     /// Starts an archive node on the most recently restored data directory.
-    pub(crate) async fn start_restored(&self) -> anyhow::Result<RunningNode> {
-        let [rpc, raft] = self.addresses();
+    pub(crate) async fn start_restored_node(&self) -> anyhow::Result<LaunchedNode> {
+        let [rpc, raft] = self.rpc_and_raft_addresses();
         let mut node = Command::new(&self.binary);
-        node.args(["node", "--exit-with-parent", "--history", "full", "--members", &self.member()]);
-        node.args(["--rpc-addr", &rpc, "--raft-addr", &raft, "--datadir"]).arg(self.restored());
-        NodeLauncher::new(node, self.port)
+        node.args([
+            "node",
+            "--exit-with-parent",
+            "--history",
+            "full",
+            "--members",
+            &self.member_argument(),
+        ]);
+        node.args(["--rpc-addr", &rpc, "--raft-addr", &raft, "--datadir"])
+            .arg(self.restored_datadir());
+        NodeLauncher::new(node, self.restored_rpc_port)
             .with_probe(ReadinessProbe::new("eth_blockNumber"))
             .launch(&self.dir.join("restored.log"))
             .await
     }
 
-    fn restored(&self) -> PathBuf {
+    fn restored_datadir(&self) -> PathBuf {
         self.dir.join("restored")
     }
 
-    fn addresses(&self) -> [String; 2] {
-        [0, RAFT_PORT_OFFSET].map(|offset| format!("127.0.0.1:{}", self.port + offset))
+    fn rpc_and_raft_addresses(&self) -> [String; 2] {
+        [0, RAFT_PORT_OFFSET].map(|offset| format!("127.0.0.1:{}", self.restored_rpc_port + offset))
     }
 
-    fn member(&self) -> String {
-        let [rpc, raft] = self.addresses();
+    fn member_argument(&self) -> String {
+        let [rpc, raft] = self.rpc_and_raft_addresses();
         format!("1={raft}/{rpc}")
     }
 }

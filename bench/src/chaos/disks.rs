@@ -10,43 +10,43 @@ use std::{
     process::Command,
 };
 
-const SIZE: &str = "size=2g";
+const TMPFS_SIZE_OPTION: &str = "size=2g";
 /// Free space that remains on a disk after it is shrunk, in bytes.
-const SPARE_BYTES: u64 = 4 << 20;
-const FILLER: &str = "filler";
+const SHRUNK_DISK_FREE_BYTES: u64 = 4 << 20;
+const FILLER_FILE_NAME: &str = "filler";
 const POWER_CUT_SCRIPT: &str = include_str!("../../assets/power_cut.py");
 /// Exit code of the power cut script if it cannot mount an image.
 const EXIT_UNSUPPORTED: i32 = 77;
 /// Arguments of the power cut script that select which unflushed data survives.
-const SURVIVING_DATA: [&str; 3] = ["nothing", "names", "pages"];
+const POWER_CUT_SURVIVAL_MODES: [&str; 3] = ["nothing", "names", "pages"];
 
 /// The file systems that hold the members' data directories. They are unmounted on drop.
 #[derive(Debug)]
-pub(crate) struct Disks {
-    paths: Vec<PathBuf>,
-    are_images: bool,
+pub(crate) struct MemberFileSystems {
+    mount_points: Vec<PathBuf>,
+    are_ext4_images: bool,
 }
 
-impl Disks {
+impl MemberFileSystems {
     /// Mounts a tmpfs at each path. Returns `None` if this process is not permitted to mount.
-    pub(crate) fn mount(paths: &[PathBuf]) -> anyhow::Result<Option<Self>> {
-        let mut disks = Self { paths: Vec::new(), are_images: false };
+    pub(crate) fn mount_tmpfs(paths: &[PathBuf]) -> anyhow::Result<Option<Self>> {
+        let mut disks = Self { mount_points: Vec::new(), are_ext4_images: false };
         for path in paths {
             fs::create_dir_all(path)?;
             let mut mount = Command::new("mount");
-            mount.args(["-t", "tmpfs", "-o", SIZE, "blockraft-chaos"]).arg(path);
+            mount.args(["-t", "tmpfs", "-o", TMPFS_SIZE_OPTION, "blockraft-chaos"]).arg(path);
             if !mount.output().is_ok_and(|output| output.status.success()) {
                 return Ok(None);
             }
-            disks.paths.push(path.clone());
+            disks.mount_points.push(path.clone());
         }
         Ok(Some(disks))
     }
 
     /// Mounts an ext4 image at each path, and checks that a power cut drops its unflushed writes.
     /// Returns `None` where this process may not mount them.
-    pub(crate) fn mount_images(paths: &[PathBuf]) -> anyhow::Result<Option<Self>> {
-        let mut disks = Self { paths: Vec::new(), are_images: true };
+    pub(crate) fn mount_ext4_images(paths: &[PathBuf]) -> anyhow::Result<Option<Self>> {
+        let mut disks = Self { mount_points: Vec::new(), are_ext4_images: true };
         for path in paths {
             let output = power_cut_script("create", path).output().ok();
             let Some(output) =
@@ -54,7 +54,7 @@ impl Disks {
             else {
                 return Ok(None);
             };
-            disks.paths.push(path.clone());
+            disks.mount_points.push(path.clone());
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         }
         Ok(Some(disks))
@@ -62,14 +62,15 @@ impl Disks {
 
     /// Returns whether [`Self::cut_power`] is possible.
     pub(crate) fn can_lose_power(&self) -> bool {
-        self.are_images
+        self.are_ext4_images
     }
 
     /// Drops unflushed writes from the disks of killed members. `seed` selects those that survive.
     pub(crate) async fn cut_power(&self, ids: &[u64], seed: u64) -> anyhow::Result<()> {
-        let survival_mode = SURVIVING_DATA[seed as usize % SURVIVING_DATA.len()];
+        let survival_mode =
+            POWER_CUT_SURVIVAL_MODES[seed as usize % POWER_CUT_SURVIVAL_MODES.len()];
         let cuts = ids.iter().map(|id| {
-            let mut script = power_cut_script("cut", self.path(*id));
+            let mut script = power_cut_script("cut", self.mount_point(*id));
             script.arg(survival_mode).arg(seed.to_string());
             tokio::task::spawn_blocking(move || script.output())
         });
@@ -82,46 +83,49 @@ impl Disks {
     }
 
     /// Fills a member's disk.
-    pub(crate) async fn fill(&self, id: u64) -> anyhow::Result<()> {
-        let space = disk_space(self.path(id))?;
-        let path = self.path(id).join(FILLER);
+    pub(crate) async fn fill_disk(&self, id: u64) -> anyhow::Result<()> {
+        let space = disk_space(self.mount_point(id))?;
+        let path = self.mount_point(id).join(FILLER_FILE_NAME);
         let file = fs::File::options().create(true).append(true).open(&path);
         let mut file = file.with_context(|| path.display().to_string())?;
         // Allocating or shrinking saves writing gigabytes. If it fails because the member has just
         // used the space, filling takes longer.
-        if self.are_images {
-            let length = space.free.saturating_sub(SPARE_BYTES).to_string();
+        if self.are_ext4_images {
+            let length = space.free_bytes.saturating_sub(SHRUNK_DISK_FREE_BYTES).to_string();
             let _ = Command::new("fallocate").args(["--length", &length]).arg(&path).output();
         } else {
-            self.resize(id, &format!("size={}", space.total - space.free + SPARE_BYTES));
+            self.resize(
+                id,
+                &format!("size={}", space.total_bytes - space.free_bytes + SHRUNK_DISK_FREE_BYTES),
+            );
         }
         let block = vec![7; 1 << 20];
         // The loop ends with "no space left on device".
         Ok(tokio::task::spawn_blocking(move || while file.write_all(&block).is_ok() {}).await?)
     }
 
-    /// Frees the space that [`Self::fill`] used up.
-    pub(crate) fn free(&self, id: u64) -> anyhow::Result<()> {
+    /// Frees the space that [`Self::fill_disk`] used up.
+    pub(crate) fn free_filled_space(&self, id: u64) -> anyhow::Result<()> {
         ensure!(
-            self.are_images || self.resize(id, SIZE),
+            self.are_ext4_images || self.resize(id, TMPFS_SIZE_OPTION),
             "cannot resize the test file system mounted at {}",
-            self.path(id).display()
+            self.mount_point(id).display()
         );
-        let path = self.path(id).join(FILLER);
+        let path = self.mount_point(id).join(FILLER_FILE_NAME);
         fs::remove_file(&path).with_context(|| path.display().to_string())?;
         // A power cut must not bring the file back.
-        Ok(sync_dir(self.path(id))?)
+        Ok(sync_dir(self.mount_point(id))?)
     }
 
     /// Changes the size of a disk. Returns whether that succeeded.
     fn resize(&self, id: u64, size: &str) -> bool {
         let mut mount = Command::new("mount");
-        mount.arg("-o").arg(format!("remount,{size}")).arg(self.path(id));
+        mount.arg("-o").arg(format!("remount,{size}")).arg(self.mount_point(id));
         mount.output().is_ok_and(|output| output.status.success())
     }
 
-    fn path(&self, id: u64) -> &Path {
-        &self.paths[id as usize - 1]
+    fn mount_point(&self, id: u64) -> &Path {
+        &self.mount_points[id as usize - 1]
     }
 }
 
@@ -132,9 +136,9 @@ fn power_cut_script(action: &str, path: &Path) -> Command {
     python
 }
 
-impl Drop for Disks {
+impl Drop for MemberFileSystems {
     fn drop(&mut self) {
-        for path in &self.paths {
+        for path in &self.mount_points {
             // A mount that remains disappears at the next reboot.
             let _ = Command::new("umount").arg("-l").arg(path).status();
         }

@@ -1,86 +1,96 @@
 //! Injects the faults of a plan into a running cluster, and removes them again.
 
 use super::{
-    backups::Backups,
-    clocks::{Clocks, remove_shared_memory},
-    directories::copy,
-    disks::Disks,
-    features::Features,
-    flushes::Flushes,
-    plan::{Fault, Step},
-    proxies::{Conditions, Proxies},
+    backups::BackupChecker,
+    clocks::{FakeWallClocks, remove_faketime_shared_memory},
+    directories::replace_dir_contents,
+    disks::MemberFileSystems,
+    features::ChaosClusterFeatures,
+    flushes::FlushDelayInjector,
+    plan::{FaultPlanStep, InjectedFault},
+    proxies::{NetworkConditions, NetworkFaultProxies},
 };
 use crate::{
-    cluster::{Cluster, Environment},
-    process::Process,
-    scenario::SETTLED_WITHIN,
+    cluster::{EnvVariables, LocalCluster},
+    process::ChildProcess,
+    scenario::CLUSTER_SETTLE_TIMEOUT,
 };
 use anyhow::Context;
-use blockraft_storage::{list_retired, remove_retired};
+use blockraft_storage::{list_retired_generations, remove_retired_generation};
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 /// The time that a member with an empty disk has to pull the state and to get its vote back.
-const REJOINED_WITHIN: Duration = Duration::from_secs(60);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Injects faults into a cluster's processes, network, disks and clocks.
 #[derive(Debug)]
-pub(crate) struct Injector {
-    pub(crate) cluster: Cluster,
-    pub(crate) features: Features,
-    pub(crate) backups: Backups,
-    pub(crate) proxies: Proxies,
-    pub(crate) disks: Option<Disks>,
-    pub(crate) clocks: Option<Clocks>,
-    pub(crate) flushes: Option<Flushes>,
+pub(crate) struct FaultInjector {
+    pub(crate) cluster: LocalCluster,
+    pub(crate) features: ChaosClusterFeatures,
+    pub(crate) backups: BackupChecker,
+    pub(crate) proxies: NetworkFaultProxies,
+    pub(crate) disks: Option<MemberFileSystems>,
+    pub(crate) clocks: Option<FakeWallClocks>,
+    pub(crate) flush_delays: Option<FlushDelayInjector>,
     /// The program that members are upgraded to.
     pub(crate) binary: PathBuf,
     /// The older program that members are upgraded from.
-    pub(crate) earlier_binary: Option<PathBuf>,
+    pub(crate) old_binary: Option<PathBuf>,
     /// The parent folder of the members' data directories.
     pub(crate) dir: PathBuf,
     /// Environment variables that shorten the Raft log. Members get them once all are upgraded.
-    pub(crate) short_log: Environment,
+    pub(crate) short_raft_log_env: EnvVariables,
     /// Members that have lost their disk, and with it their Raft id; one entry for each loss.
-    pub(crate) wiped: Vec<u64>,
+    pub(crate) wiped_members: Vec<u64>,
 }
 
-impl Injector {
+impl FaultInjector {
     /// Whether the fault is possible on this machine.
-    pub(crate) fn supports(&self, fault: &Fault) -> bool {
+    pub(crate) fn supports(&self, fault: &InjectedFault) -> bool {
         match fault {
-            Fault::FullDisk(_) => self.disks.is_some(),
-            Fault::PowerCut { .. } => self.disks.as_ref().is_some_and(Disks::can_lose_power),
-            Fault::ClockJump { .. } => self.clocks.is_some(),
-            Fault::SlowDisk { .. } | Fault::HangingDisk(_) => self.flushes.is_some(),
+            InjectedFault::FullDisk(_) => self.disks.is_some(),
+            InjectedFault::PowerCut { .. } => {
+                self.disks.as_ref().is_some_and(MemberFileSystems::can_lose_power)
+            }
+            InjectedFault::ClockJump { .. } => self.clocks.is_some(),
+            InjectedFault::SlowDisk { .. } | InjectedFault::HangingDisk(_) => {
+                self.flush_delays.is_some()
+            }
             _ => true,
         }
     }
 
     /// Injects the faults of a step in order, waits for the step's duration, and then removes them.
     /// All faults must be supported.
-    pub(crate) async fn run(&mut self, step: &Step) -> anyhow::Result<()> {
+    pub(crate) async fn run_step(&mut self, step: &FaultPlanStep) -> anyhow::Result<()> {
         self.remove_retired_archives()?;
-        let members = self.cluster.running();
+        let members = self.cluster.running_member_ids();
         let mut exited_pids = self.cluster.pids();
-        let mut network = Conditions::default();
+        let mut network = NetworkConditions::default();
         for fault in &step.faults {
             self.cluster.ensure_running()?;
             match fault {
-                Fault::Undialable(id) => _ = network.undialable.insert(*id),
-                Fault::Delay(ms) => network.round_trip = Duration::from_millis(*ms),
-                _ => network.cut.extend(fault.links(&members)),
+                InjectedFault::InboundBlocked(id) => {
+                    _ = network.inbound_blocked_members.insert(*id)
+                }
+                InjectedFault::NetworkDelay(ms) => {
+                    network.round_trip_delay = Duration::from_millis(*ms)
+                }
+                _ => network.blocked_links.extend(fault.blocked_links(&members)),
             }
-            self.proxies.set(network.clone());
-            self.begin(fault).await?;
-            tokio::time::sleep(step.gap).await;
+            self.proxies.set_conditions(network.clone());
+            self.inject_fault(fault).await?;
+            tokio::time::sleep(step.delay_between_faults).await;
         }
-        tokio::time::sleep(step.length).await;
+        tokio::time::sleep(step.duration).await;
         exited_pids.retain(|pid| !self.cluster.pids().contains(pid));
-        exited_pids.into_iter().for_each(remove_shared_memory);
-        self.proxies.set(Conditions::default());
-        step.faults.iter().try_for_each(|fault| self.end(fault))?;
-        if let [Fault::Wipe(id) | Fault::ShortLog { id, .. }] = step.faults[..] {
-            self.cluster.wait_until_it_votes(id, REJOINED_WITHIN).await?;
+        exited_pids.into_iter().for_each(remove_faketime_shared_memory);
+        self.proxies.set_conditions(NetworkConditions::default());
+        step.faults.iter().try_for_each(|fault| self.remove_fault(fault))?;
+        if let [InjectedFault::DiskWipe(id) | InjectedFault::TruncatedLog { id, .. }] =
+            step.faults[..]
+        {
+            self.cluster.wait_until_voter(id, REJOIN_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -89,109 +99,117 @@ impl Injector {
     /// operator would. Otherwise these members would reach the limit of retired databases and never
     /// become ready.
     pub(crate) fn remove_retired_archives(&self) -> anyhow::Result<()> {
-        for datadir in self.cluster.running().into_iter().map(|id| self.datadir(id)) {
+        for datadir in self.cluster.running_member_ids().into_iter().map(|id| self.datadir(id)) {
             // The listing fails while a member initialises its directory or retires a database.
-            let retired_databases = list_retired(&datadir).unwrap_or_default();
+            let retired_databases = list_retired_generations(&datadir).unwrap_or_default();
             for retired in retired_databases {
-                if retired.chain().is_some_and(|chain| chain.reason.ends_with("no divergence")) {
-                    remove_retired(&datadir, &retired.name)?;
+                if retired.chain_info().is_some_and(|chain| chain.reason.ends_with("no divergence"))
+                {
+                    remove_retired_generation(&datadir, &retired.name)?;
                 }
             }
         }
         Ok(())
     }
 
-    async fn begin(&mut self, fault: &Fault) -> anyhow::Result<()> {
+    async fn inject_fault(&mut self, fault: &InjectedFault) -> anyhow::Result<()> {
         match fault {
-            Fault::Crash(ids) => ids.iter().try_for_each(|id| self.cluster.kill_member(*id)),
-            Fault::PowerCut { ids, seed } => {
+            InjectedFault::Crash(ids) => {
+                ids.iter().try_for_each(|id| self.cluster.kill_member(*id))
+            }
+            InjectedFault::PowerCut { ids, seed } => {
                 ids.iter().try_for_each(|id| self.cluster.kill_member(*id))?;
                 self.disks().cut_power(ids, *seed).await
             }
-            Fault::Wipe(id) => {
-                self.wiped.push(*id);
+            InjectedFault::DiskWipe(id) => {
+                self.wiped_members.push(*id);
                 self.cluster.wipe_member(*id)
             }
-            Fault::ShortLog { id, kept_percent } => {
-                self.wiped.push(*id);
+            InjectedFault::TruncatedLog { id, retained_percent } => {
+                self.wiped_members.push(*id);
                 // A clean stop persists every applied entry, so the log is truncated below the
                 // persisted index.
                 self.wait_until_caught_up(*id).await?;
                 self.cluster.stop_member(*id).await?;
-                self.shorten_log(*id, *kept_percent)
+                self.truncate_raft_log(*id, *retained_percent)
             }
-            Fault::Absence(id) => {
+            InjectedFault::LongAbsence(id) => {
                 self.cluster.kill_member(*id)?;
-                let (leader, _) = self.cluster.wait_for_leader(SETTLED_WITHIN).await?;
-                self.restart(leader).await
+                let (leader, _) = self.cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
+                self.restart_member(leader).await
             }
-            Fault::Compaction(id) => {
+            InjectedFault::Compaction(id) => {
                 self.cluster.stop_member(*id).await?;
                 let mut compact = Command::new(&self.binary);
                 compact.args(["db", "compact", "--datadir"]).arg(self.datadir(*id));
                 let log = self.dir.join("compactions.log");
-                Process::start(&mut compact, &log)?.succeed(SETTLED_WITHIN).await?;
+                ChildProcess::start(&mut compact, &log)?
+                    .wait_for_success(CLUSTER_SETTLE_TIMEOUT)
+                    .await?;
                 self.cluster.start_member(*id)
             }
-            Fault::Backup(id) => self.backups.save_and_restore(*id).await.map(drop),
-            Fault::Restart(id) => self.restart(*id).await,
-            Fault::Upgrade(id) => {
+            InjectedFault::Backup(id) => self.backups.save_and_restore(*id).await.map(drop),
+            InjectedFault::Restart(id) => self.restart_member(*id).await,
+            InjectedFault::Upgrade(id) => {
                 self.cluster.stop_member(*id).await?;
-                copy(&self.datadir(*id), &self.image_before_upgrade(*id))?;
+                replace_dir_contents(&self.datadir(*id), &self.pre_upgrade_datadir(*id))?;
                 self.cluster.set_binary(*id, &self.binary);
-                self.cluster.add_member_env(*id, self.features.voters[*id as usize - 1].env());
+                self.cluster.add_member_env(*id, self.features.voters[*id as usize - 1].to_env());
                 self.cluster.start_member(*id)
             }
-            Fault::Pause(id) => self.cluster.signal_member(*id, "STOP"),
-            Fault::FullDisk(id) => {
+            InjectedFault::Pause(id) => self.cluster.signal_member(*id, "STOP"),
+            InjectedFault::FullDisk(id) => {
                 // A node refuses to start on a full disk.
                 self.cluster.wait_until_started(*id).await?;
-                self.disks().fill(*id).await
+                self.disks().fill_disk(*id).await
             }
-            Fault::ClockJump { id, ahead_s } => self.clocks().set(*id, *ahead_s),
-            Fault::SlowDisk { id, ms } => self.flushes().delay(*id, *ms),
-            Fault::HangingDisk(id) => self.flushes().delay(*id, 0),
-            Fault::Partition(_) | Fault::OneWay(..) | Fault::Undialable(_) | Fault::Delay(_) => {
-                Ok(())
-            }
+            InjectedFault::ClockJump { id, ahead_s } => self.clocks().set_offset(*id, *ahead_s),
+            InjectedFault::SlowDisk { id, ms } => self.flush_delays().set_delay(*id, *ms),
+            InjectedFault::HangingDisk(id) => self.flush_delays().set_delay(*id, 0),
+            InjectedFault::NetworkPartition(_)
+            | InjectedFault::OneWayPartition(..)
+            | InjectedFault::InboundBlocked(_)
+            | InjectedFault::NetworkDelay(_) => Ok(()),
         }
     }
 
-    fn end(&mut self, fault: &Fault) -> anyhow::Result<()> {
+    fn remove_fault(&mut self, fault: &InjectedFault) -> anyhow::Result<()> {
         match fault {
-            Fault::Crash(ids) | Fault::PowerCut { ids, .. } => {
+            InjectedFault::Crash(ids) | InjectedFault::PowerCut { ids, .. } => {
                 ids.iter().try_for_each(|id| self.cluster.start_member(*id))
             }
-            Fault::Wipe(id) | Fault::ShortLog { id, .. } | Fault::Absence(id) => {
-                self.cluster.start_member(*id)
+            InjectedFault::DiskWipe(id)
+            | InjectedFault::TruncatedLog { id, .. }
+            | InjectedFault::LongAbsence(id) => self.cluster.start_member(*id),
+            InjectedFault::Pause(id) => self.cluster.signal_member(*id, "CONT"),
+            InjectedFault::FullDisk(id) => self.disks().free_filled_space(*id),
+            InjectedFault::ClockJump { id, .. } => self.clocks().set_offset(*id, 0),
+            InjectedFault::SlowDisk { id, .. } | InjectedFault::HangingDisk(id) => {
+                self.flush_delays().clear_delay(*id)
             }
-            Fault::Pause(id) => self.cluster.signal_member(*id, "CONT"),
-            Fault::FullDisk(id) => self.disks().free(*id),
-            Fault::ClockJump { id, .. } => self.clocks().set(*id, 0),
-            Fault::SlowDisk { id, .. } | Fault::HangingDisk(id) => self.flushes().release(*id),
-            Fault::Restart(_)
-            | Fault::Compaction(_)
-            | Fault::Backup(_)
-            | Fault::Upgrade(_)
-            | Fault::Partition(_)
-            | Fault::OneWay(..)
-            | Fault::Undialable(_)
-            | Fault::Delay(_) => Ok(()),
+            InjectedFault::Restart(_)
+            | InjectedFault::Compaction(_)
+            | InjectedFault::Backup(_)
+            | InjectedFault::Upgrade(_)
+            | InjectedFault::NetworkPartition(_)
+            | InjectedFault::OneWayPartition(..)
+            | InjectedFault::InboundBlocked(_)
+            | InjectedFault::NetworkDelay(_) => Ok(()),
         }
     }
 
-    async fn restart(&mut self, id: u64) -> anyhow::Result<()> {
+    async fn restart_member(&mut self, id: u64) -> anyhow::Result<()> {
         self.cluster.stop_member(id).await?;
         self.cluster.start_member(id)
     }
 
     async fn wait_until_caught_up(&mut self, id: u64) -> anyhow::Result<()> {
-        let height = self.cluster.highest_head().await + 5;
-        self.cluster.wait_for_member(id, height, SETTLED_WITHIN).await
+        let height = self.cluster.highest_head_number().await + 5;
+        self.cluster.wait_for_member_height(id, height, CLUSTER_SETTLE_TIMEOUT).await
     }
 
     /// Truncates a stopped member's last Raft log file to a percentage of its used bytes.
-    fn shorten_log(&self, id: u64, kept_percent: u64) -> anyhow::Result<()> {
+    fn truncate_raft_log(&self, id: u64, kept_percent: u64) -> anyhow::Result<()> {
         let files = fs::read_dir(self.datadir(id).join("log"))?.map(|entry| Ok(entry?.path()));
         let mut files = files.collect::<anyhow::Result<Vec<_>>>()?;
         files.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
@@ -206,19 +224,19 @@ impl Injector {
     }
 
     /// Returns the path of the copy of a member's data directory that was taken before its upgrade.
-    pub(crate) fn image_before_upgrade(&self, id: u64) -> PathBuf {
+    pub(crate) fn pre_upgrade_datadir(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node{id}.before-upgrade"))
     }
 
-    fn flushes(&self) -> &Flushes {
-        self.flushes.as_ref().expect("the fault is supported")
+    fn flush_delays(&self) -> &FlushDelayInjector {
+        self.flush_delays.as_ref().expect("the fault is supported")
     }
 
-    fn disks(&self) -> &Disks {
+    fn disks(&self) -> &MemberFileSystems {
         self.disks.as_ref().expect("the fault is supported")
     }
 
-    fn clocks(&self) -> &Clocks {
+    fn clocks(&self) -> &FakeWallClocks {
         self.clocks.as_ref().expect("the fault is supported")
     }
 }

@@ -7,17 +7,17 @@
 //! hashes at one height.
 
 use super::{
-    directories::{copy, empty},
-    injector::Injector,
-    report::{ABANDONED, MistakeReport, PANIC},
+    directories::{ensure_empty_dir, replace_dir_contents},
+    injector::FaultInjector,
+    report::{CHAIN_ABANDONED_LOG_TEXT, DataLossReport, PANIC_LOG_TEXT},
 };
 use crate::{
     accounts::dev_accounts,
     cluster,
-    generate::{GenArgs, Kind, generate},
-    output::Format,
-    rpc::{Client, ErrorKind, RpcError},
-    scenario::SETTLED_WITHIN,
+    generate::{GenerateArgs, WorkloadKind, generate_workload},
+    output::BenchOutputFormat,
+    rpc::{JsonRpcClient, JsonRpcError, JsonRpcErrorKind},
+    scenario::CLUSTER_SETTLE_TIMEOUT,
 };
 use alloy_primitives::{B256, U64, hex, keccak256};
 use anyhow::{Context, ensure};
@@ -39,167 +39,187 @@ use std::{
 
 /// The number of transactions that are committed by a bare majority before one of its members is
 /// rolled back.
-const TX_COUNT: u64 = 5;
+const TRANSFERS_PER_SCENARIO: u64 = 5;
 /// How long the cluster is observed while a faulty member is running.
-const WATCHED_FOR: Duration = Duration::from_secs(3);
+const OBSERVATION_DURATION: Duration = Duration::from_secs(3);
 /// Number of chain reverts in each round, on a development chain.
-const REVERT_COUNT: u64 = 3;
-const POLL: Duration = Duration::from_millis(50);
+const REVERTS_PER_ROUND: u64 = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Length of the prefix of a file in which a bit may be flipped.
-const FLIPPED_BYTES_MAX: u64 = 4 << 20;
+const BIT_FLIP_OFFSET_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Status {
+struct MemberReadinessStatus {
     leader: Option<u64>,
     fault: Option<Value>,
     syncing: Option<Value>,
     block_number: u64,
-    members: Vec<Member>,
+    members: Vec<MembershipEntry>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Member {
+struct MembershipEntry {
     voter: bool,
 }
 
 #[derive(Debug, Deserialize)]
-struct Block {
+struct BlockHashResponse {
     hash: B256,
 }
 
 /// Runs the data loss scenarios on a cluster that is not under load.
-struct Mistakes<'a> {
-    injector: &'a mut Injector,
+struct DataLossScenarios<'a> {
+    injector: &'a mut FaultInjector,
     /// Ids of the voters.
-    ids: Vec<u64>,
+    voters: Vec<u64>,
     replicas: Vec<u64>,
     rng: SmallRng,
-    report: MistakeReport,
+    report: DataLossReport,
 }
 
 /// Runs each data loss scenario `rounds` times. An earlier release is started only where the
 /// cluster was upgraded from one.
 pub(crate) async fn run(
-    injector: &mut Injector,
+    injector: &mut FaultInjector,
     seed: u64,
     rounds: u64,
-    format: Format,
-) -> anyhow::Result<MistakeReport> {
+    format: BenchOutputFormat,
+) -> anyhow::Result<DataLossReport> {
     let has_reverts = injector.features.has_reverts;
-    let mut mistakes = Mistakes::new(injector, seed);
+    let mut mistakes = DataLossScenarios::new(injector, seed);
     for round in 1..=rounds {
         mistakes.injector.remove_retired_archives()?;
-        for _ in (0..REVERT_COUNT).filter(|_| has_reverts) {
-            format.note(format_args!("round {round}: reverting the chain"));
-            mistakes.revert().await.context("the chain revert scenario failed")?;
+        for _ in (0..REVERTS_PER_ROUND).filter(|_| has_reverts) {
+            format.print_progress(format_args!("round {round}: reverting the chain"));
+            mistakes.revert_chain().await.context("the chain revert scenario failed")?;
         }
-        if let Some(old_binary) = mistakes.injector.earlier_binary.clone() {
-            format.note(format_args!("round {round}: downgrading a member to the earlier release"));
-            mistakes.earlier_release(&old_binary).await.context("the downgrade scenario failed")?;
+        if let Some(old_binary) = mistakes.injector.old_binary.clone() {
+            format.print_progress(format_args!(
+                "round {round}: downgrading a member to the earlier release"
+            ));
+            mistakes
+                .downgrade_member(&old_binary)
+                .await
+                .context("the downgrade scenario failed")?;
         }
-        format.note(format_args!("round {round}: replacing a data directory with an older copy"));
+        format.print_progress(format_args!(
+            "round {round}: replacing a data directory with an older copy"
+        ));
         mistakes
-            .older_directory()
+            .restore_outdated_datadirs()
             .await
             .context("the scenario with an outdated data directory failed")?;
-        format.note(format_args!("round {round}: flipping a bit in a member's data"));
-        mistakes.flipped_bit().await.context("the bit flip scenario failed")?;
+        format.print_progress(format_args!("round {round}: flipping a bit in a member's data"));
+        mistakes.corrupt_member_data().await.context("the bit flip scenario failed")?;
     }
     Ok(mistakes.report)
 }
 
 /// Waits until all members are ready, and all voters vote. Returns the time until a majority of the
 /// voters was ready.
-pub(crate) async fn settle(injector: &mut Injector) -> anyhow::Result<Duration> {
-    Mistakes::new(injector, 0).settle().await
+pub(crate) async fn wait_until_cluster_settles(
+    injector: &mut FaultInjector,
+) -> anyhow::Result<Duration> {
+    DataLossScenarios::new(injector, 0).wait_until_settled().await
 }
 
-impl<'a> Mistakes<'a> {
-    fn new(injector: &'a mut Injector, seed: u64) -> Self {
-        let archive = injector.features.archive();
-        let (ids, replicas) = injector.cluster.running().into_iter().partition(|id| *id < archive);
+impl<'a> DataLossScenarios<'a> {
+    fn new(injector: &'a mut FaultInjector, seed: u64) -> Self {
+        let archive = injector.features.archive_replica_id();
+        let (voters, replicas) =
+            injector.cluster.running_member_ids().into_iter().partition(|id| *id < archive);
         let rng = SmallRng::seed_from_u64(seed);
-        Self { injector, ids, replicas, rng, report: MistakeReport::default() }
+        Self { injector, voters, replicas, rng, report: DataLossReport::default() }
     }
 
     /// Reverts the chain to a snapshot taken before some transfers and blocks. In half of the
     /// cases, one member is down during the revert.
-    async fn revert(&mut self) -> anyhow::Result<()> {
-        let mut ids = self.injector.cluster.running();
+    async fn revert_chain(&mut self) -> anyhow::Result<()> {
+        let mut ids = self.injector.cluster.running_member_ids();
         ids.shuffle(&mut self.rng);
         let rpc_member = ids[0];
         let absent = self.rng.random::<bool>().then_some(ids[1]);
-        let snapshot: Value = self.call(rpc_member, "evm_snapshot", json!([])).await?;
-        let sent = self.send(rpc_member).await?;
+        let snapshot: Value = self.call_member(rpc_member, "evm_snapshot", json!([])).await?;
+        let sent = self.send_transfers(rpc_member).await?;
         absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
-        let height = self.injector.cluster.highest_head().await + self.rng.random_range(10..40);
-        self.injector.cluster.wait_for_member(rpc_member, height, SETTLED_WITHIN).await?;
-        let (leader, _) = self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
-        let is_reverted = match self.call::<bool>(leader, "evm_revert", json!([snapshot])).await {
-            // The snapshot is older than the retained history.
-            Err(error)
-                if error.downcast_ref().map(RpcError::kind) == Some(ErrorKind::InvalidParams) =>
-            {
-                false
-            }
-            reverted => reverted?,
-        };
+        let height =
+            self.injector.cluster.highest_head_number().await + self.rng.random_range(10..40);
+        self.injector
+            .cluster
+            .wait_for_member_height(rpc_member, height, CLUSTER_SETTLE_TIMEOUT)
+            .await?;
+        let (leader, _) = self.injector.cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
+        let is_reverted =
+            match self.call_member::<bool>(leader, "evm_revert", json!([snapshot])).await {
+                // The snapshot is older than the retained history.
+                Err(error)
+                    if error.downcast_ref().map(JsonRpcError::kind)
+                        == Some(JsonRpcErrorKind::InvalidParams) =>
+                {
+                    false
+                }
+                reverted => reverted?,
+            };
         self.report.reverts += u64::from(is_reverted);
         self.report.refused_reverts += u64::from(!is_reverted);
         absent.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
         // Until the chain has grown beyond the old head, ready members may be on either side of the
         // revert.
-        let height = self.injector.cluster.highest_head().await.max(height) + 10;
+        let height = self.injector.cluster.highest_head_number().await.max(height) + 10;
         for id in ids {
-            self.injector.cluster.wait_for_member(id, height, SETTLED_WITHIN).await?;
+            self.injector
+                .cluster
+                .wait_for_member_height(id, height, CLUSTER_SETTLE_TIMEOUT)
+                .await?;
             let receipt: Value =
-                self.call(id, "eth_getTransactionReceipt", json!([sent[0]])).await?;
+                self.call_member(id, "eth_getTransactionReceipt", json!([sent[0]])).await?;
             ensure!(
                 receipt.is_null() == is_reverted,
                 "node {id} disagrees with the outcome of the chain revert (reverted: {is_reverted}): the receipt of a \
                  transaction in the affected blocks is {receipt}"
             );
         }
-        self.settle().await.map(drop)
+        self.wait_until_settled().await.map(drop)
     }
 
     /// Loses acknowledged transactions by restoring outdated data directories. A bare majority
     /// acknowledges the transactions. Then enough of its members are rolled back to form a new
     /// majority with the members that missed them.
-    async fn older_directory(&mut self) -> anyhow::Result<()> {
-        let mut ids = self.ids.clone();
+    async fn restore_outdated_datadirs(&mut self) -> anyhow::Result<()> {
+        let mut ids = self.voters.clone();
         ids.shuffle(&mut self.rng);
         let (holders, absent) = ids.split_at(ids.len() / 2 + 1);
         let (rolled_back, up_to_date) = holders.split_at(holders.len() - absent.len());
         for id in rolled_back {
             self.injector.cluster.stop_member(*id).await?;
-            copy(&self.injector.datadir(*id), &self.image(*id))?;
+            replace_dir_contents(&self.injector.datadir(*id), &self.outdated_datadir(*id))?;
             self.injector.cluster.start_member(*id)?;
-            self.settle().await?;
+            self.wait_until_settled().await?;
         }
         // A replica that had the lost blocks would abandon its whole chain, like any member that is
         // outvoted.
         let absent = [absent, &self.replicas].concat();
         absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
-        let acked = self.send(up_to_date[0]).await?;
+        let acked = self.send_transfers(up_to_date[0]).await?;
         // A clean shutdown persists all applied blocks, so these members restart with them.
         for id in holders {
             self.injector.cluster.stop_member(*id).await?;
         }
         for id in rolled_back {
-            copy(&self.image(*id), &self.injector.datadir(*id))?;
+            replace_dir_contents(&self.outdated_datadir(*id), &self.injector.datadir(*id))?;
         }
         rolled_back
             .iter()
             .chain(&absent)
             .try_for_each(|id| self.injector.cluster.start_member(*id))?;
-        self.watch().await?;
-        let abandoned = self.count_in_logs(up_to_date, ABANDONED)?;
+        self.observe_cluster().await?;
+        let abandoned = self.count_in_logs(up_to_date, CHAIN_ABANDONED_LOG_TEXT)?;
         up_to_date.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
-        self.settle().await?;
-        self.report.rightly_abandoned += self.count_in_logs(up_to_date, ABANDONED)? - abandoned;
+        self.wait_until_settled().await?;
+        self.report.rightly_abandoned +=
+            self.count_in_logs(up_to_date, CHAIN_ABANDONED_LOG_TEXT)? - abandoned;
         let mut evidence = String::new();
         for id in up_to_date {
             let files = fs::read_dir(self.injector.datadir(*id).join("evidence")).into_iter();
@@ -211,7 +231,7 @@ impl<'a> Mistakes<'a> {
             evidence.lines().filter_map(|raw| hex::decode(raw).ok()).map(keccak256).collect();
         for hash in &acked {
             let found: Value =
-                self.call(up_to_date[0], "eth_getTransactionByHash", json!([hash])).await?;
+                self.call_member(up_to_date[0], "eth_getTransactionByHash", json!([hash])).await?;
             self.report.lost_to_older += u64::from(found.is_null());
             self.report.lost_without_evidence +=
                 u64::from(found.is_null() && !saved.contains(hash));
@@ -226,82 +246,83 @@ impl<'a> Mistakes<'a> {
 
     /// Runs one member with the earlier release again, on its data directory from before the
     /// upgrade.
-    async fn earlier_release(&mut self, old_binary: &Path) -> anyhow::Result<()> {
-        let id = *self.ids.choose(&mut self.rng).expect("a cluster has members");
+    async fn downgrade_member(&mut self, old_binary: &Path) -> anyhow::Result<()> {
+        let id = *self.voters.choose(&mut self.rng).expect("a cluster has members");
         self.injector.cluster.stop_member(id).await?;
-        copy(&self.injector.image_before_upgrade(id), &self.injector.datadir(id))?;
+        replace_dir_contents(&self.injector.pre_upgrade_datadir(id), &self.injector.datadir(id))?;
         self.injector.cluster.set_binary(id, old_binary);
-        self.watch_beside(id).await?;
-        let Injector { cluster, binary, wiped, .. } = &mut *self.injector;
+        self.observe_with_faulty_member(id).await?;
+        let FaultInjector { cluster, binary, wiped_members, .. } = &mut *self.injector;
         cluster.set_binary(id, binary);
         cluster.start_member(id)?;
-        if self.ids.iter().all(|other| *other == id || wiped.contains(other)) {
+        if self.voters.iter().all(|other| *other == id || wiped_members.contains(other)) {
             // The directory lists no current member, so it counts as another cluster's. In that
             // case the leader's log output tells the operator to wipe it.
             cluster.wipe_member(id)?;
             cluster.start_member(id)?;
         }
         self.report.earlier_releases += 1;
-        self.settle().await.map(drop)
+        self.wait_until_settled().await.map(drop)
     }
 
     /// Restarts one member with a flipped bit in its data. Its directory is emptied afterwards, as
     /// after any damage.
-    async fn flipped_bit(&mut self) -> anyhow::Result<()> {
-        let id = *self.ids.choose(&mut self.rng).expect("a cluster has members");
+    async fn corrupt_member_data(&mut self) -> anyhow::Result<()> {
+        let id = *self.voters.choose(&mut self.rng).expect("a cluster has members");
         let datadir = self.injector.datadir(id);
         self.injector.cluster.stop_member(id).await?;
-        flip_bit(&datadir, &mut self.rng)?;
-        let has_exited = self.watch_beside(id).await?;
+        flip_random_bit(&datadir, &mut self.rng)?;
+        let has_exited = self.observe_with_faulty_member(id).await?;
         self.report.ended_by_flip += u64::from(has_exited);
-        self.injector.wiped.push(id);
-        empty(&datadir)?;
+        self.injector.wiped_members.push(id);
+        ensure_empty_dir(&datadir)?;
         let genesis = self.injector.dir.join("genesis.json");
-        cluster::init(&self.injector.binary, &genesis, &datadir, id as u16)?;
+        cluster::init_datadir(&self.injector.binary, &genesis, &datadir, id as u16)?;
         self.injector.cluster.start_member(id)?;
         self.report.flipped_bits += 1;
-        self.settle().await.map(drop)
+        self.wait_until_settled().await.map(drop)
     }
 
     /// Starts a faulty member, which is allowed to exit, and observes the cluster while it runs.
     /// Returns whether it has exited.
-    async fn watch_beside(&mut self, id: u64) -> anyhow::Result<bool> {
-        let panics_before = self.count_in_logs(&[id], PANIC)?;
-        let abandoned = self.count_in_logs(&[id], ABANDONED)?;
+    async fn observe_with_faulty_member(&mut self, id: u64) -> anyhow::Result<bool> {
+        let panics_before = self.count_in_logs(&[id], PANIC_LOG_TEXT)?;
+        let abandoned = self.count_in_logs(&[id], CHAIN_ABANDONED_LOG_TEXT)?;
         let mut process = self.injector.cluster.start_unsupervised(id)?;
-        self.watch().await?;
+        self.observe_cluster().await?;
         let has_exited = process.ensure_running().is_err();
         drop(process);
-        self.report.excused_panics += self.count_in_logs(&[id], PANIC)? - panics_before;
-        self.report.rightly_abandoned += self.count_in_logs(&[id], ABANDONED)? - abandoned;
+        self.report.excused_panics += self.count_in_logs(&[id], PANIC_LOG_TEXT)? - panics_before;
+        self.report.rightly_abandoned +=
+            self.count_in_logs(&[id], CHAIN_ABANDONED_LOG_TEXT)? - abandoned;
         Ok(has_exited)
     }
 
     /// Checks repeatedly that the ready members agree on their blocks, and then waits for a new
     /// block.
-    async fn watch(&mut self) -> anyhow::Result<()> {
-        self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
-        let height = self.injector.cluster.highest_head().await;
-        let deadline = Instant::now() + WATCHED_FOR;
+    async fn observe_cluster(&mut self) -> anyhow::Result<()> {
+        self.injector.cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
+        let height = self.injector.cluster.highest_head_number().await;
+        let deadline = Instant::now() + OBSERVATION_DURATION;
         while Instant::now() < deadline {
-            self.compare_ready().await?;
+            self.compare_ready_members().await?;
         }
-        self.injector.cluster.wait_for_block_above(height, SETTLED_WITHIN).await
+        self.injector.cluster.wait_for_block_above(height, CLUSTER_SETTLE_TIMEOUT).await
     }
 
     /// Compares the ready members until all are ready and all voters vote. Returns the time until a
     /// majority was ready.
-    async fn settle(&mut self) -> anyhow::Result<Duration> {
+    async fn wait_until_settled(&mut self) -> anyhow::Result<Duration> {
         let started_at = Instant::now();
-        let voters = self.ids.len();
+        let voters = self.voters.len();
         let count = voters + self.replicas.len();
         let mut majority_after = None;
         loop {
-            let ready = self.compare_ready().await?;
-            if 2 * ready.iter().filter(|(id, _)| self.ids.contains(id)).count() > voters {
+            let ready = self.compare_ready_members().await?;
+            if 2 * ready.iter().filter(|(id, _)| self.voters.contains(id)).count() > voters {
                 majority_after.get_or_insert_with(|| started_at.elapsed());
             }
-            let has_full_membership = |(_, status): &(u64, Status)| {
+            let has_full_membership = |(_, status): &(u64, MemberReadinessStatus)| {
                 let voting = status.members.iter().filter(|member| member.voter).count();
                 (status.members.len(), voting) == (count, voters)
             };
@@ -310,8 +331,8 @@ impl<'a> Mistakes<'a> {
                 return Ok(time);
             }
             ensure!(
-                started_at.elapsed() < SETTLED_WITHIN,
-                "the cluster did not return to {count} ready members with {voters} voters within {SETTLED_WITHIN:?}; \
+                started_at.elapsed() < CLUSTER_SETTLE_TIMEOUT,
+                "the cluster did not return to {count} ready members with {voters} voters within {CLUSTER_SETTLE_TIMEOUT:?}; \
                  ready members: {ready:?}"
             );
         }
@@ -319,18 +340,20 @@ impl<'a> Mistakes<'a> {
 
     /// Compares the block hashes of all ready members at the lowest of their heads. Returns their
     /// statuses.
-    async fn compare_ready(&mut self) -> anyhow::Result<Vec<(u64, Status)>> {
-        tokio::time::sleep(POLL).await;
+    async fn compare_ready_members(&mut self) -> anyhow::Result<Vec<(u64, MemberReadinessStatus)>> {
+        tokio::time::sleep(POLL_INTERVAL).await;
         self.injector.cluster.ensure_running()?;
         let mut ready = Vec::new();
-        for id in self.ids.iter().chain(&self.replicas) {
-            ready.extend(self.ready_status(*id).await.map(|status| (*id, status)));
+        for id in self.voters.iter().chain(&self.replicas) {
+            ready.extend(self.status_if_ready(*id).await.map(|status| (*id, status)));
         }
         let height = ready.iter().map(|(_, status)| status.block_number).min().unwrap_or(0);
         let mut hashes = Vec::new();
         for (id, _) in &ready {
             let params = json!([U64::from(height), false]);
-            if let Ok(Block { hash }) = self.call(*id, "eth_getBlockByNumber", params).await {
+            if let Ok(BlockHashResponse { hash }) =
+                self.call_member(*id, "eth_getBlockByNumber", params).await
+            {
                 hashes.push(hash);
             }
         }
@@ -339,43 +362,50 @@ impl<'a> Mistakes<'a> {
         Ok(ready)
     }
 
-    async fn ready_status(&self, id: u64) -> Option<Status> {
-        let status: Status = self.call(id, "blockraft_status", json!([])).await.ok()?;
+    async fn status_if_ready(&self, id: u64) -> Option<MemberReadinessStatus> {
+        let status: MemberReadinessStatus =
+            self.call_member(id, "blockraft_status", json!([])).await.ok()?;
         (status.leader.is_some() && status.fault.is_none() && status.syncing.is_none())
             .then_some(status)
     }
 
     /// Sends transfers to a member and waits until it has them in blocks. Returns their hashes.
-    async fn send(&mut self, id: u64) -> anyhow::Result<Vec<B256>> {
-        self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
+    async fn send_transfers(&mut self, id: u64) -> anyhow::Result<Vec<B256>> {
+        self.injector.cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
         let sender = json!([dev_accounts(1)[0].address(), "latest"]);
-        let nonce = self.call::<U64>(id, "eth_getTransactionCount", sender.clone()).await?.to();
-        let args = GenArgs { count: TX_COUNT, accounts: 1, nonce, ..GenArgs::of(Kind::Transfer) };
+        let nonce =
+            self.call_member::<U64>(id, "eth_getTransactionCount", sender.clone()).await?.to();
+        let args = GenerateArgs {
+            count: TRANSFERS_PER_SCENARIO,
+            accounts: 1,
+            nonce,
+            ..GenerateArgs::with_defaults(WorkloadKind::Transfer)
+        };
         let mut acked = Vec::new();
-        for tx in generate(&args)?.measured {
-            acked.push(self.call(id, "eth_sendRawTransaction", json!([tx.raw])).await?);
+        for tx in generate_workload(&args)?.measured {
+            acked.push(self.call_member(id, "eth_sendRawTransaction", json!([tx.raw])).await?);
         }
-        let deadline = Instant::now() + SETTLED_WITHIN;
-        while self.call::<U64>(id, "eth_getTransactionCount", sender.clone()).await?
-            < U64::from(nonce + TX_COUNT)
+        let deadline = Instant::now() + CLUSTER_SETTLE_TIMEOUT;
+        while self.call_member::<U64>(id, "eth_getTransactionCount", sender.clone()).await?
+            < U64::from(nonce + TRANSFERS_PER_SCENARIO)
         {
             ensure!(
                 Instant::now() < deadline,
                 "timed out waiting for the transfers to be included in a block"
             );
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(acked)
     }
 
-    async fn call<T: DeserializeOwned>(
+    async fn call_member<T: DeserializeOwned>(
         &self,
         id: u64,
         method: &str,
         params: Value,
     ) -> anyhow::Result<T> {
         let mut client =
-            Client::new(self.injector.cluster.endpoints().swap_remove(id as usize - 1));
+            JsonRpcClient::new(self.injector.cluster.endpoints().swap_remove(id as usize - 1));
         tokio::time::timeout(CALL_TIMEOUT, client.call(method, params)).await?
     }
 
@@ -385,13 +415,13 @@ impl<'a> Mistakes<'a> {
         logs.map(|log| Ok(String::from_utf8_lossy(&log?).matches(text).count())).sum()
     }
 
-    fn image(&self, id: u64) -> PathBuf {
+    fn outdated_datadir(&self, id: u64) -> PathBuf {
         self.injector.dir.join(format!("node{id}.image"))
     }
 }
 
 /// Flips one bit of a random non-zero byte in a log, chain or state file.
-fn flip_bit(datadir: &Path, rng: &mut SmallRng) -> anyhow::Result<()> {
+fn flip_random_bit(datadir: &Path, rng: &mut SmallRng) -> anyhow::Result<()> {
     let mut folders = vec![datadir.to_owned()];
     let mut files = Vec::new();
     while let Some(folder) = folders.pop() {
@@ -411,7 +441,7 @@ fn flip_bit(datadir: &Path, rng: &mut SmallRng) -> anyhow::Result<()> {
     for path in files {
         let file = File::options().read(true).write(true).open(&path)?;
         let mut bytes = Vec::new();
-        (&file).take(FLIPPED_BYTES_MAX).read_to_end(&mut bytes)?;
+        (&file).take(BIT_FLIP_OFFSET_MAX).read_to_end(&mut bytes)?;
         let used: Vec<_> = (0..bytes.len()).filter(|offset| bytes[*offset] != 0).collect();
         if let Some(offset) = used.choose(rng).copied() {
             return Ok(

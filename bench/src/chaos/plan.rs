@@ -7,29 +7,29 @@ use std::{fmt, time::Duration};
 const CLOCK_JUMPS_S: [i64; 3] = [20, 3600, 30 * 86_400];
 
 /// Maximum delay added to a network round trip or a disk flush, in milliseconds.
-const DELAY_MS_MAX: u64 = 200;
+const INJECTED_DELAY_MS_MAX: u64 = 200;
 /// Extra duration of a step with a fault that members need several seconds to detect.
-const NOTICED_AFTER: Duration = Duration::from_secs(4);
+const FAULT_DETECTION_DELAY: Duration = Duration::from_secs(4);
 /// Extra time added to a member's absence, so that the short Raft log is compacted past its
 /// position.
-const LOG_CUT_AFTER: Duration = Duration::from_secs(5);
+const LOG_COMPACTION_DELAY: Duration = Duration::from_secs(5);
 
 /// A fault that a chaos run injects. Members are identified by their node ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum InjectedFault {
     /// Sends SIGKILL to one member or to all, and restarts them at the end of the step.
     Crash(Vec<u64>),
     /// A crash in which the disks also lose unflushed writes. `seed` selects those that survive.
     PowerCut { ids: Vec<u64>, seed: u64 },
     /// Sends SIGKILL and restarts the member with an empty disk. The step ends when the member
     /// votes again.
-    Wipe(u64),
+    DiskWipe(u64),
     /// Sends SIGTERM and restarts the member with its last log file truncated below the persisted
     /// index. The step ends when the member votes again.
-    ShortLog { id: u64, kept_percent: u64 },
+    TruncatedLog { id: u64, retained_percent: u64 },
     /// Kills a voter or a replica and then restarts the leader, so that the next leader retains no
     /// log entries for the absent member.
-    Absence(u64),
+    LongAbsence(u64),
     /// Stops the member with SIGTERM, runs `db compact`, and restarts it. The sealed blocks can be
     /// pruned from then on.
     Compaction(u64),
@@ -42,13 +42,13 @@ pub(crate) enum Fault {
     /// Suspends the member with SIGSTOP.
     Pause(u64),
     /// Blocks all traffic between these members and the others.
-    Partition(Vec<u64>),
+    NetworkPartition(Vec<u64>),
     /// The first member does not reach the second; the other direction is open.
-    OneWay(u64, u64),
+    OneWayPartition(u64, u64),
     /// The member can open connections, but traffic on its incoming connections is blocked.
-    Undialable(u64),
+    InboundBlocked(u64),
     /// Every round trip between members takes this many milliseconds more.
-    Delay(u64),
+    NetworkDelay(u64),
     /// Each flush of the member takes `ms` milliseconds.
     SlowDisk { id: u64, ms: u64 },
     /// Every disk flush of the member blocks.
@@ -61,55 +61,56 @@ pub(crate) enum Fault {
 
 /// Faults that are in effect at the same time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Step {
-    pub(crate) faults: Vec<Fault>,
+pub(crate) struct FaultPlanStep {
+    pub(crate) faults: Vec<InjectedFault>,
     /// Delay after injecting each fault of the step.
-    pub(crate) gap: Duration,
+    pub(crate) delay_between_faults: Duration,
     /// How long the faults stay in effect once all are injected.
-    pub(crate) length: Duration,
+    pub(crate) duration: Duration,
     /// Time without faults before the next step.
-    pub(crate) rest: Duration,
+    pub(crate) quiet_period: Duration,
 }
 
 /// An endless, seeded sequence of fault injection steps.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct FaultPlan {
     rng: SmallRng,
     /// The number of voters.
-    members: u64,
+    voter_count: u64,
     /// The number of read replicas, whose ids follow the voters'.
-    replicas: u64,
+    replica_count: u64,
     /// Members that still run the older program.
-    old_members: Vec<u64>,
+    members_to_upgrade: Vec<u64>,
     /// Faults that even a short run must include. After the upgrade, every second step takes one of
     /// them.
-    opening: Vec<Fault>,
+    mandatory_faults: Vec<InjectedFault>,
     step_count: u64,
     has_power_cuts: bool,
 }
 
-impl Plan {
+impl FaultPlan {
     /// Creates a plan. With `upgrades`, every second step upgrades a member until all are upgraded.
     pub(crate) fn new(seed: u64, voter_count: u64, replica_count: u64, upgrades: bool) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let mut old_members = if upgrades { (1..=voter_count).collect() } else { Vec::new() };
-        old_members.shuffle(&mut rng);
+        let mut members_to_upgrade =
+            if upgrades { (1..=voter_count).collect() } else { Vec::new() };
+        members_to_upgrade.shuffle(&mut rng);
         let mut voter = || rng.random_range(1..=voter_count);
-        let mut opening = vec![
-            Fault::Absence(voter_count + 1),
-            Fault::Absence(voter()),
-            Fault::ShortLog { id: voter(), kept_percent: 30 },
-            Fault::Compaction(voter()),
-            Fault::Backup(voter()),
-            Fault::Backup(voter_count + 1),
+        let mut mandatory_faults = vec![
+            InjectedFault::LongAbsence(voter_count + 1),
+            InjectedFault::LongAbsence(voter()),
+            InjectedFault::TruncatedLog { id: voter(), retained_percent: 30 },
+            InjectedFault::Compaction(voter()),
+            InjectedFault::Backup(voter()),
+            InjectedFault::Backup(voter_count + 1),
         ];
-        opening.shuffle(&mut rng);
+        mandatory_faults.shuffle(&mut rng);
         Self {
             rng,
-            members: voter_count,
-            replicas: replica_count,
-            old_members,
-            opening,
+            voter_count,
+            replica_count,
+            members_to_upgrade,
+            mandatory_faults,
             step_count: 0,
             has_power_cuts: false,
         }
@@ -122,74 +123,90 @@ impl Plan {
 
     /// Returns whether any member still runs the older program after the steps generated so far.
     pub(crate) fn is_upgrading(&self) -> bool {
-        !self.old_members.is_empty()
+        !self.members_to_upgrade.is_empty()
     }
 
     /// Returns the next step, which has one to three random faults.
-    pub(crate) fn next_step(&mut self) -> Step {
+    pub(crate) fn next_step(&mut self) -> FaultPlanStep {
         let is_upgrading = self.is_upgrading();
         let mut faults = Vec::new();
         if self.step_count.is_multiple_of(2) {
-            faults
-                .extend(self.old_members.pop().map(Fault::Upgrade).or_else(|| self.opening.pop()));
+            faults.extend(
+                self.members_to_upgrade
+                    .pop()
+                    .map(InjectedFault::Upgrade)
+                    .or_else(|| self.mandatory_faults.pop()),
+            );
         }
         self.step_count += 1;
         let count = self.rng.random_range(1..=3);
-        while faults.len() < count && !faults.iter().any(Fault::comes_alone) {
-            let fault = self.draw();
-            let is_too_early = is_upgrading && fault.needs_upgrade();
-            if !(is_too_early || faults.iter().any(|other| other.excludes(&fault))) {
+        while faults.len() < count && !faults.iter().any(InjectedFault::is_exclusive) {
+            let fault = self.random_fault();
+            let is_too_early = is_upgrading && fault.requires_completed_upgrade();
+            if !(is_too_early || faults.iter().any(|other| other.conflicts_with(&fault))) {
                 faults.push(fault);
             }
         }
         faults.shuffle(&mut self.rng);
-        let extension = |fault: &Fault| match fault {
-            Fault::HangingDisk(_) | Fault::Undialable(_) => NOTICED_AFTER,
-            Fault::Absence(_) => LOG_CUT_AFTER,
+        let extension = |fault: &InjectedFault| match fault {
+            InjectedFault::HangingDisk(_) | InjectedFault::InboundBlocked(_) => {
+                FAULT_DETECTION_DELAY
+            }
+            InjectedFault::LongAbsence(_) => LOG_COMPACTION_DELAY,
             _ => Duration::ZERO,
         };
         let extra_duration = faults.iter().map(extension).max().unwrap_or_default();
         let mut millis = |range| Duration::from_millis(self.rng.random_range(range));
-        Step {
+        FaultPlanStep {
             faults,
-            gap: millis(0..600),
-            length: millis(300..2500) + extra_duration,
-            rest: millis(200..1500),
+            delay_between_faults: millis(0..600),
+            duration: millis(300..2500) + extra_duration,
+            quiet_period: millis(200..1500),
         }
     }
 
-    fn draw(&mut self) -> Fault {
+    fn random_fault(&mut self) -> InjectedFault {
         let rng = &mut self.rng;
-        let mut ids: Vec<u64> = (1..=self.members).collect();
+        let mut ids: Vec<u64> = (1..=self.voter_count).collect();
         ids.shuffle(rng);
-        let any_member = rng.random_range(1..=self.members + self.replicas);
+        let any_member = rng.random_range(1..=self.voter_count + self.replica_count);
         if self.has_power_cuts && rng.random() {
             if rng.random() {
                 ids.truncate(1);
             }
-            return Fault::PowerCut { ids, seed: rng.random() };
+            return InjectedFault::PowerCut { ids, seed: rng.random() };
         }
         match rng.random_range(0..34) {
-            0..3 => Fault::Crash(vec![ids[0]]),
-            3..5 => Fault::Restart(ids[0]),
-            5..7 => Fault::Pause(ids[0]),
-            7..9 => Fault::Partition(ids[..rng.random_range(1..=ids.len() / 2)].to_vec()),
-            9 => Fault::OneWay(ids[0], ids[1]),
-            10 => Fault::Crash(ids),
-            11 => Fault::FullDisk(ids[0]),
-            12 => Fault::Undialable(ids[0]),
-            13..15 => Fault::Delay(rng.random_range(0..=DELAY_MS_MAX)),
-            15 => Fault::SlowDisk { id: ids[0], ms: rng.random_range(1..=DELAY_MS_MAX) },
-            16 => Fault::HangingDisk(ids[0]),
-            17..19 => Fault::Wipe(ids[0]),
-            19..21 => Fault::ShortLog { id: ids[0], kept_percent: rng.random_range(0..=50) },
-            21..23 => Fault::Absence(ids[0]),
-            23..26 => Fault::Absence(self.members + rng.random_range(1..=self.replicas)),
-            26..29 => Fault::Compaction(any_member),
-            29..32 => Fault::Backup(any_member),
+            0..3 => InjectedFault::Crash(vec![ids[0]]),
+            3..5 => InjectedFault::Restart(ids[0]),
+            5..7 => InjectedFault::Pause(ids[0]),
+            7..9 => {
+                InjectedFault::NetworkPartition(ids[..rng.random_range(1..=ids.len() / 2)].to_vec())
+            }
+            9 => InjectedFault::OneWayPartition(ids[0], ids[1]),
+            10 => InjectedFault::Crash(ids),
+            11 => InjectedFault::FullDisk(ids[0]),
+            12 => InjectedFault::InboundBlocked(ids[0]),
+            13..15 => InjectedFault::NetworkDelay(rng.random_range(0..=INJECTED_DELAY_MS_MAX)),
+            15 => InjectedFault::SlowDisk {
+                id: ids[0],
+                ms: rng.random_range(1..=INJECTED_DELAY_MS_MAX),
+            },
+            16 => InjectedFault::HangingDisk(ids[0]),
+            17..19 => InjectedFault::DiskWipe(ids[0]),
+            19..21 => InjectedFault::TruncatedLog {
+                id: ids[0],
+                retained_percent: rng.random_range(0..=50),
+            },
+            21..23 => InjectedFault::LongAbsence(ids[0]),
+            23..26 => InjectedFault::LongAbsence(
+                self.voter_count + rng.random_range(1..=self.replica_count),
+            ),
+            26..29 => InjectedFault::Compaction(any_member),
+            29..32 => InjectedFault::Backup(any_member),
             _ => {
                 let jump_s = CLOCK_JUMPS_S[rng.random_range(0..CLOCK_JUMPS_S.len())];
-                Fault::ClockJump {
+                InjectedFault::ClockJump {
                     id: ids[0],
                     ahead_s: if rng.random() { jump_s } else { -jump_s },
                 }
@@ -198,26 +215,26 @@ impl Plan {
     }
 }
 
-impl Fault {
+impl InjectedFault {
     /// Returns the name of the fault's kind, under which the report counts it.
-    pub(crate) fn kind(&self) -> &'static str {
+    pub(crate) fn kind_name(&self) -> &'static str {
         match self {
             Self::Crash(ids) if ids.len() > 1 => "crash of all",
             Self::Crash(_) => "crash",
             Self::PowerCut { ids, .. } if ids.len() > 1 => "power cut of all",
             Self::PowerCut { .. } => "power cut",
-            Self::Wipe(_) => "wipe",
-            Self::ShortLog { .. } => "shortened log",
-            Self::Absence(_) => "absence",
+            Self::DiskWipe(_) => "wipe",
+            Self::TruncatedLog { .. } => "shortened log",
+            Self::LongAbsence(_) => "absence",
             Self::Compaction(_) => "compaction",
             Self::Backup(_) => "backup",
             Self::Restart(_) => "restart",
             Self::Upgrade(_) => "upgrade",
             Self::Pause(_) => "pause",
-            Self::Partition(_) => "partition",
-            Self::OneWay(..) => "one-way partition",
-            Self::Undialable(_) => "one-way reachability",
-            Self::Delay(_) => "delay",
+            Self::NetworkPartition(_) => "partition",
+            Self::OneWayPartition(..) => "one-way partition",
+            Self::InboundBlocked(_) => "one-way reachability",
+            Self::NetworkDelay(_) => "delay",
             Self::SlowDisk { .. } => "slow disk",
             Self::HangingDisk(_) => "hanging disk",
             Self::FullDisk(_) => "full disk",
@@ -226,27 +243,27 @@ impl Fault {
     }
 
     /// Returns the links that the fault cuts, as pairs of sender and receiver.
-    pub(crate) fn links(&self, members: &[u64]) -> Vec<(u64, u64)> {
+    pub(crate) fn blocked_links(&self, members: &[u64]) -> Vec<(u64, u64)> {
         match self {
-            Self::Partition(side) => {
+            Self::NetworkPartition(side) => {
                 let all = members.iter().flat_map(|from| members.iter().map(|to| (*from, *to)));
                 all.filter(|(from, to)| side.contains(from) != side.contains(to)).collect()
             }
-            Self::OneWay(from, to) => vec![(*from, *to)],
+            Self::OneWayPartition(from, to) => vec![(*from, *to)],
             _ => Vec::new(),
         }
     }
 
     /// Returns whether the fault must be the only one in its step. With a second fault the majority
     /// would be lost, or there would be no leader to restart.
-    fn comes_alone(&self) -> bool {
-        matches!(self, Self::Wipe(_) | Self::ShortLog { .. } | Self::Absence(_))
+    fn is_exclusive(&self) -> bool {
+        matches!(self, Self::DiskWipe(_) | Self::TruncatedLog { .. } | Self::LongAbsence(_))
     }
 
     /// Returns whether the fault must wait until the upgrade is complete, because an earlier
     /// release does not guarantee to tolerate it.
-    fn needs_upgrade(&self) -> bool {
-        self.comes_alone()
+    fn requires_completed_upgrade(&self) -> bool {
+        self.is_exclusive()
             || matches!(
                 self,
                 Self::FullDisk(_)
@@ -259,21 +276,24 @@ impl Fault {
 
     /// Returns whether two faults cannot share a step. A process has only one fault at a time, and
     /// a majority of the clocks must stay correct.
-    fn excludes(&self, other: &Self) -> bool {
+    fn conflicts_with(&self, other: &Self) -> bool {
         self == other
-            || other.comes_alone()
+            || other.is_exclusive()
             || matches!((self, other), (Self::ClockJump { .. }, Self::ClockJump { .. }))
-            || matches!((self, other), (Self::Delay(_), Self::Delay(_)))
-            || self.processes().iter().any(|id| other.processes().contains(id))
+            || matches!((self, other), (Self::NetworkDelay(_), Self::NetworkDelay(_)))
+            || self
+                .required_running_members()
+                .iter()
+                .any(|id| other.required_running_members().contains(id))
     }
 
     /// Returns the members that have to be running when the fault begins.
-    fn processes(&self) -> &[u64] {
+    fn required_running_members(&self) -> &[u64] {
         match self {
             Self::Crash(ids) | Self::PowerCut { ids, .. } => ids,
-            Self::Wipe(id)
-            | Self::ShortLog { id, .. }
-            | Self::Absence(id)
+            Self::DiskWipe(id)
+            | Self::TruncatedLog { id, .. }
+            | Self::LongAbsence(id)
             | Self::Compaction(id)
             | Self::Backup(id)
             | Self::Restart(id)
@@ -282,36 +302,36 @@ impl Fault {
             | Self::FullDisk(id)
             | Self::SlowDisk { id, .. }
             | Self::HangingDisk(id) => std::slice::from_ref(id),
-            Self::Partition(_)
-            | Self::OneWay(..)
-            | Self::Undialable(_)
-            | Self::Delay(_)
+            Self::NetworkPartition(_)
+            | Self::OneWayPartition(..)
+            | Self::InboundBlocked(_)
+            | Self::NetworkDelay(_)
             | Self::ClockJump { .. } => &[],
         }
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for InjectedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = self.kind();
+        let kind = self.kind_name();
         match self {
             Self::Crash(ids) | Self::PowerCut { ids, .. } if ids.len() > 1 => f.write_str(kind),
             Self::Crash(ids) | Self::PowerCut { ids, .. } => write!(f, "{kind} of node {}", ids[0]),
-            Self::Partition(ids) => write!(f, "{kind} of nodes {ids:?}"),
-            Self::OneWay(from, to) => write!(f, "{kind} from node {from} to node {to}"),
+            Self::NetworkPartition(ids) => write!(f, "{kind} of nodes {ids:?}"),
+            Self::OneWayPartition(from, to) => write!(f, "{kind} from node {from} to node {to}"),
             Self::ClockJump { id, ahead_s } => write!(f, "{kind} of node {id} by {ahead_s:+} s"),
-            Self::Delay(ms) => write!(f, "{kind} of {ms} ms"),
+            Self::NetworkDelay(ms) => write!(f, "{kind} of {ms} ms"),
             Self::SlowDisk { id, ms } => write!(f, "{kind} of node {id}, {ms} ms a flush"),
-            Self::Wipe(id)
-            | Self::ShortLog { id, .. }
-            | Self::Absence(id)
+            Self::DiskWipe(id)
+            | Self::TruncatedLog { id, .. }
+            | Self::LongAbsence(id)
             | Self::Compaction(id)
             | Self::Backup(id)
             | Self::Restart(id)
             | Self::Upgrade(id)
             | Self::Pause(id)
             | Self::FullDisk(id)
-            | Self::Undialable(id)
+            | Self::InboundBlocked(id)
             | Self::HangingDisk(id) => {
                 write!(f, "{kind} of node {id}")
             }
@@ -319,9 +339,9 @@ impl fmt::Display for Fault {
     }
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for FaultPlanStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let faults: Vec<_> = self.faults.iter().map(Fault::to_string).collect();
+        let faults: Vec<_> = self.faults.iter().map(InjectedFault::to_string).collect();
         f.write_str(&faults.join(", "))
     }
 }
@@ -331,13 +351,13 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    fn steps(seed: u64, upgrades: bool) -> Vec<Step> {
-        let mut plan = Plan::new(seed, 5, 2, upgrades);
+    fn steps(seed: u64, upgrades: bool) -> Vec<FaultPlanStep> {
+        let mut plan = FaultPlan::new(seed, 5, 2, upgrades);
         (0..200).map(|_| plan.next_step()).collect()
     }
 
-    fn kinds(steps: &[Step]) -> BTreeSet<&'static str> {
-        steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect()
+    fn kinds(steps: &[FaultPlanStep]) -> BTreeSet<&'static str> {
+        steps.iter().flat_map(|step| &step.faults).map(InjectedFault::kind_name).collect()
     }
 
     #[test]
@@ -352,7 +372,7 @@ mod tests {
 
     #[test]
     fn power_cuts_hit_single_members_and_the_whole_cluster() {
-        let mut plan = Plan::new(7, 3, 1, false).with_power_cuts();
+        let mut plan = FaultPlan::new(7, 3, 1, false).with_power_cuts();
         let steps: Vec<_> = (0..30).map(|_| plan.next_step()).collect();
         assert!(kinds(&steps).is_superset(&["power cut", "power cut of all"].into()));
     }
@@ -363,7 +383,7 @@ mod tests {
             let steps = steps(seed, true);
             let (first, rest) = steps.split_at(9);
             for id in 1..=5 {
-                assert!(first.iter().any(|step| step.faults.contains(&Fault::Upgrade(id))));
+                assert!(first.iter().any(|step| step.faults.contains(&InjectedFault::Upgrade(id))));
             }
             assert!(kinds(first).is_disjoint(&["full disk", "wipe", "clock jump"].into()));
             assert!(!kinds(rest).contains("upgrade"));
@@ -378,7 +398,7 @@ mod tests {
 
     #[test]
     fn network_partition_blocks_traffic_in_both_directions() {
-        let links = Fault::Partition(vec![1, 2]).links(&[1, 2, 3]);
+        let links = InjectedFault::NetworkPartition(vec![1, 2]).blocked_links(&[1, 2, 3]);
         assert_eq!(links, [(1, 3), (2, 3), (3, 1), (3, 2)]);
     }
 }

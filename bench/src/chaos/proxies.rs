@@ -17,42 +17,42 @@ use tokio::{
 };
 
 /// Length of the handshake that opens a connection between members.
-const HELLO_BYTES: usize = 52;
+const HANDSHAKE_BYTES: usize = 52;
 /// Position of the dialling member's Raft id in the handshake.
-const HELLO_ID: std::ops::Range<usize> = 42..50;
+const HANDSHAKE_RAFT_ID_RANGE: std::ops::Range<usize> = 42..50;
 
 /// Maximum number of chunks, of up to 64 KiB each, that are queued in one direction of a
 /// connection.
-const IN_FLIGHT_COUNT_MAX: usize = 256;
+const IN_FLIGHT_CHUNK_COUNT_MAX: usize = 256;
 
 /// The network faults that are currently in effect.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Conditions {
+pub(crate) struct NetworkConditions {
     /// Directed pairs of members, `(from, to)`, whose traffic is blocked.
-    pub(crate) cut: BTreeSet<(u64, u64)>,
+    pub(crate) blocked_links: BTreeSet<(u64, u64)>,
     /// Members whose incoming connections are blocked.
-    pub(crate) undialable: BTreeSet<u64>,
+    pub(crate) inbound_blocked_members: BTreeSet<u64>,
     /// Delay added to every round trip, half in each direction.
-    pub(crate) round_trip: Duration,
+    pub(crate) round_trip_delay: Duration,
 }
 
 /// One direction of a connection.
 #[derive(Clone, Copy, Debug)]
-struct Link {
+struct ConnectionDirection {
     /// Node ids of the sending and the receiving member.
-    pair: (u64, u64),
+    sender_and_receiver: (u64, u64),
     /// The member that accepted the connection.
-    dialled: u64,
+    dialled_member: u64,
 }
 
 /// The proxies of all members. They stop when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Proxies {
-    conditions: watch::Sender<Conditions>,
+pub(crate) struct NetworkFaultProxies {
+    conditions: watch::Sender<NetworkConditions>,
     _listeners: JoinSet<()>,
 }
 
-impl Proxies {
+impl NetworkFaultProxies {
     /// Opens a proxy for each member: member `id` listens on `first_raft_port + id - 1`, and its
     /// proxy on `first_proxy_port + id - 1`.
     pub(crate) async fn open(
@@ -60,14 +60,14 @@ impl Proxies {
         first_proxy_port: u16,
         first_raft_port: u16,
     ) -> anyhow::Result<Self> {
-        let (conditions, receiver) = watch::channel(Conditions::default());
+        let (conditions, receiver) = watch::channel(NetworkConditions::default());
         let mut listeners = JoinSet::new();
         for index in 0..count {
             let port = first_proxy_port + index;
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
             let listener =
                 listener.with_context(|| format!("cannot listen on proxy port {port}"))?;
-            listeners.spawn(listen(
+            listeners.spawn(accept_connections(
                 listener,
                 u64::from(index) + 1,
                 first_raft_port + index,
@@ -78,71 +78,79 @@ impl Proxies {
     }
 
     /// Replaces the network faults that are in effect.
-    pub(crate) fn set(&self, conditions: Conditions) {
+    pub(crate) fn set_conditions(&self, conditions: NetworkConditions) {
         self.conditions.send_replace(conditions);
     }
 }
 
-async fn listen(
+async fn accept_connections(
     listener: TcpListener,
     to: u64,
     port: u16,
-    conditions: watch::Receiver<Conditions>,
+    conditions: watch::Receiver<NetworkConditions>,
 ) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
-        connections.spawn(connect(stream, to, port, conditions.clone()));
+        connections.spawn(proxy_connection(stream, to, port, conditions.clone()));
         while connections.try_join_next().is_some() {}
     }
 }
 
-async fn connect(
+async fn proxy_connection(
     mut caller: TcpStream,
     to: u64,
     port: u16,
-    mut conditions: watch::Receiver<Conditions>,
+    mut conditions: watch::Receiver<NetworkConditions>,
 ) -> io::Result<()> {
-    let mut handshake = [0; HELLO_BYTES];
+    let mut handshake = [0; HANDSHAKE_BYTES];
     caller.read_exact(&mut handshake).await?;
-    let id = u64::from_be_bytes(handshake[HELLO_ID].try_into().expect("eight bytes"));
-    let to_member_direction = Link { pair: (node_number(id), to), dialled: to };
-    wait_for_link(&mut conditions, to_member_direction).await?;
+    let id =
+        u64::from_be_bytes(handshake[HANDSHAKE_RAFT_ID_RANGE].try_into().expect("eight bytes"));
+    let to_member_direction =
+        ConnectionDirection { sender_and_receiver: (node_number(id), to), dialled_member: to };
+    wait_until_link_is_open(&mut conditions, to_member_direction).await?;
     let mut member = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     caller.set_nodelay(true)?;
     member.set_nodelay(true)?;
     member.write_all(&handshake).await?;
     let (from_caller, to_caller) = caller.into_split();
     let (from_member, to_member) = member.into_split();
-    let to_caller_direction = Link { pair: (to, node_number(id)), ..to_member_direction };
+    let to_caller_direction =
+        ConnectionDirection { sender_and_receiver: (to, node_number(id)), ..to_member_direction };
     // Close the connection when either direction ends.
     tokio::select! {
-        result = forward(from_caller, to_member, conditions.clone(), to_member_direction) => result,
-        result = forward(from_member, to_caller, conditions, to_caller_direction) => result,
+        result = forward_with_delay(from_caller, to_member, conditions.clone(), to_member_direction) => result,
+        result = forward_with_delay(from_member, to_caller, conditions, to_caller_direction) => result,
     }
 }
 
 /// Waits until no fault blocks this direction of a connection.
-async fn wait_for_link(conditions: &mut watch::Receiver<Conditions>, link: Link) -> io::Result<()> {
-    let is_open =
-        |now: &Conditions| !now.cut.contains(&link.pair) && !now.undialable.contains(&link.dialled);
+async fn wait_until_link_is_open(
+    conditions: &mut watch::Receiver<NetworkConditions>,
+    link: ConnectionDirection,
+) -> io::Result<()> {
+    let is_open = |now: &NetworkConditions| {
+        !now.blocked_links.contains(&link.sender_and_receiver)
+            && !now.inbound_blocked_members.contains(&link.dialled_member)
+    };
     conditions.wait_for(is_open).await.map(drop).map_err(io::Error::other)
 }
 
 /// Forwards bytes after their delay. Reading continues in the meantime, so a delay does not reduce
 /// bandwidth.
-async fn forward(
+async fn forward_with_delay(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    mut conditions: watch::Receiver<Conditions>,
-    link: Link,
+    mut conditions: watch::Receiver<NetworkConditions>,
+    link: ConnectionDirection,
 ) -> io::Result<()> {
-    let (chunk_sender, mut in_flight) = mpsc::channel(IN_FLIGHT_COUNT_MAX);
+    let (chunk_sender, mut in_flight) = mpsc::channel(IN_FLIGHT_CHUNK_COUNT_MAX);
     let delays = conditions.clone();
     let read = async move {
         let mut buffer = vec![0; 64 * 1024];
         loop {
             let len = from.read(&mut buffer).await?;
-            let due = Instant::now() + delays.borrow().round_trip / 2;
+            let due = Instant::now() + delays.borrow().round_trip_delay / 2;
             if len == 0 || chunk_sender.send((due, buffer[..len].to_vec())).await.is_err() {
                 return io::Result::Ok(());
             }
@@ -153,7 +161,7 @@ async fn forward(
             if due > Instant::now() {
                 sleep_until(due).await;
             }
-            wait_for_link(&mut conditions, link).await?;
+            wait_until_link_is_open(&mut conditions, link).await?;
             to.write_all(&bytes).await?;
         }
         Ok(())

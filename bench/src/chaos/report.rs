@@ -1,11 +1,11 @@
 //! The report of a chaos run.
 
 use super::{
-    backups::BackupReport, comparison::ComparisonReport, features::Features, history::ReadReport,
-    nonces::NonceReport, plan::Step,
+    backups::BackupReport, comparison::MemberComparisonReport, features::ChaosClusterFeatures,
+    history::ReadConsistencyReport, nonces::NonceGapReport, plan::FaultPlanStep,
 };
 use crate::{
-    scenario::{SETTLED_WITHIN, ScenarioReport, load::LoadReport},
+    scenario::{CLUSTER_SETTLE_TIMEOUT, ScenarioReport, load::ScenarioLoadReport},
     table::TableLayout,
 };
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
@@ -13,43 +13,43 @@ use serde::Serialize;
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// The text that marks a panic in a member's log file.
-pub(crate) const PANIC: &str = "panicked at";
+pub(crate) const PANIC_LOG_TEXT: &str = "panicked at";
 /// The text that a member logs when it abandons its chain because a majority has a different one.
-pub(crate) const ABANDONED: &str = "this node's chain is not the cluster's";
+pub(crate) const CHAIN_ABANDONED_LOG_TEXT: &str = "this node's chain is not the cluster's";
 /// The time after the last fault in which a majority of the voters must be ready.
-const MAJORITY_READY_WITHIN: Duration = Duration::from_secs(15);
+const MAJORITY_READY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// The results of a whole chaos run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Chaos {
+pub(crate) struct ChaosReport {
     /// The seed that reproduces the fault plan.
     pub(crate) seed: u64,
-    pub(crate) features: Features,
+    pub(crate) features: ChaosClusterFeatures,
     /// Kinds of faults that were not possible, each with the reason.
     pub(crate) left_out: Vec<&'static str>,
     #[serde(flatten)]
-    pub(crate) faults: FaultReport,
+    pub(crate) faults: InjectedFaultReport,
     #[serde(flatten)]
-    pub(crate) load: LoadReport,
+    pub(crate) load: ScenarioLoadReport,
     #[serde(flatten)]
-    pub(crate) reads: ReadReport,
+    pub(crate) reads: ReadConsistencyReport,
     #[serde(flatten)]
-    pub(crate) nonces: NonceReport,
+    pub(crate) nonces: NonceGapReport,
     #[serde(flatten)]
-    pub(crate) mistakes: MistakeReport,
+    pub(crate) mistakes: DataLossReport,
     #[serde(flatten)]
-    pub(crate) comparison: ComparisonReport,
+    pub(crate) comparison: MemberComparisonReport,
     #[serde(flatten)]
     pub(crate) backups: BackupReport,
     #[serde(flatten)]
-    pub(crate) end: EndReport,
+    pub(crate) end: FinalClusterReport,
 }
 
 /// The state of the cluster after the faults.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct EndReport {
+pub(crate) struct FinalClusterReport {
     /// The time from the end of the last fault under load until a majority of the voters was ready,
     /// in milliseconds.
     pub(crate) majority_ready_ms: f64,
@@ -67,7 +67,7 @@ pub(crate) struct EndReport {
 /// The results of the faults that Raft's guarantees do not cover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct MistakeReport {
+pub(crate) struct DataLossReport {
     pub(crate) reverts: u64,
     /// Number of chain reverts that the leader refused, because its state history was too short.
     pub(crate) refused_reverts: u64,
@@ -98,7 +98,7 @@ pub(crate) struct MistakeReport {
 /// The faults of a run, and how fast the cluster recovered.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct FaultReport {
+pub(crate) struct InjectedFaultReport {
     /// Number of injected faults of each kind.
     faults: BTreeMap<&'static str, usize>,
     /// Number of faults that were in effect together with another.
@@ -107,29 +107,38 @@ pub(crate) struct FaultReport {
     recovered_ms: f64,
 }
 
-impl FaultReport {
+impl InjectedFaultReport {
     /// Records the faults of a step, and the time from its end to the next block.
-    pub(crate) fn add(&mut self, step: &Step, time_to_next_block: Duration) {
+    pub(crate) fn record_step(&mut self, step: &FaultPlanStep, time_to_next_block: Duration) {
         for fault in &step.faults {
-            *self.faults.entry(fault.kind()).or_default() += 1;
+            *self.faults.entry(fault.kind_name()).or_default() += 1;
             self.concurrent_faults += usize::from(step.faults.len() > 1);
         }
         self.recovered_ms = self.recovered_ms.max(time_to_next_block.as_secs_f64() * 1e3);
     }
 }
 
-impl Chaos {
+impl ChaosReport {
     /// Returns one row per guarantee: its description, the observed result, and whether it holds.
-    fn rows(&self) -> [(&'static str, String, bool); 16] {
-        let LoadReport { sent, acked, known, rejected, lost, failed, duplicated, height, .. } =
-            self.load;
-        let ReadReport { reads, reads_went_back, heights_with_two_hashes, time_ahead_s } =
+    fn guarantee_rows(&self) -> [(&'static str, String, bool); 16] {
+        let ScenarioLoadReport {
+            sent,
+            acked,
+            known,
+            rejected,
+            lost,
+            failed,
+            duplicated,
+            height,
+            ..
+        } = self.load;
+        let ReadConsistencyReport { reads, reads_went_back, heights_with_two_hashes, time_ahead_s } =
             self.reads;
-        let NonceReport { nonces, nonce_gaps } = self.nonces;
-        let MistakeReport { ready_comparisons, ready_with_two_hashes, .. } = self.mistakes;
-        let MistakeReport { lost_to_older, lost_without_evidence, .. } = self.mistakes;
+        let NonceGapReport { nonces, nonce_gaps } = self.nonces;
+        let DataLossReport { ready_comparisons, ready_with_two_hashes, .. } = self.mistakes;
+        let DataLossReport { lost_to_older, lost_without_evidence, .. } = self.mistakes;
         let BackupReport { backups_saved, backups_restored, backups_refused } = self.backups;
-        let EndReport { majority_ready_ms, archive_has_block_one, panics, .. } = self.end;
+        let FinalClusterReport { majority_ready_ms, archive_has_block_one, panics, .. } = self.end;
         let equal_results: u64 = self.comparison.equal_results.values().sum();
         let taken = acked + known;
         let errors = rejected + failed;
@@ -168,17 +177,17 @@ impl Chaos {
             (
                 "the cluster makes blocks again",
                 format!("at most {recovered_ms:.0} ms after a fault"),
-                recovered_ms <= SETTLED_WITHIN.as_secs_f64() * 1e3,
+                recovered_ms <= CLUSTER_SETTLE_TIMEOUT.as_secs_f64() * 1e3,
             ),
             (
                 "a majority is ready within 15 s of the last fault",
                 format!("{majority_ready_ms:.0} ms"),
-                majority_ready_ms <= MAJORITY_READY_WITHIN.as_secs_f64() * 1e3,
+                majority_ready_ms <= MAJORITY_READY_DELAY_MAX.as_secs_f64() * 1e3,
             ),
             (
                 "members and a restored backup agree on blocks, receipts, logs and past state",
                 format!("{} differences, {equal_results} equal", self.comparison.differences),
-                self.comparison.holds(),
+                self.comparison.is_consistent(),
             ),
             (
                 "the archive replica has block 1",
@@ -208,20 +217,24 @@ impl Chaos {
     }
 }
 
-impl ScenarioReport for Chaos {
+impl ScenarioReport for ChaosReport {
     fn is_passed(&self) -> bool {
-        self.rows().iter().all(|(_, _, holds)| *holds)
+        self.guarantee_rows().iter().all(|(_, _, holds)| *holds)
     }
 }
 
-impl fmt::Display for Chaos {
+impl fmt::Display for ChaosReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let table = TableLayout::Markdown(&["promise", "found", "holds"]);
-        writeln!(f, "{}", table.header())?;
-        for (promise, found, holds) in self.rows() {
-            writeln!(f, "{}", table.row(&[promise, &found, if holds { "yes" } else { "NO" }]))?;
+        writeln!(f, "{}", table.format_header())?;
+        for (promise, found, holds) in self.guarantee_rows() {
+            writeln!(
+                f,
+                "{}",
+                table.format_row(&[promise, &found, if holds { "yes" } else { "NO" }])
+            )?;
         }
-        let FaultReport { faults, concurrent_faults, .. } = &self.faults;
+        let InjectedFaultReport { faults, concurrent_faults, .. } = &self.faults;
         let total: usize = faults.values().sum();
         let kinds: Vec<String> = faults.iter().map(|(kind, n)| format!("{n} {kind}")).collect();
         write!(f, "\n{total} faults, {concurrent_faults} of them together with others: ")?;

@@ -2,78 +2,94 @@
 //! one is imported. Both measurements include computing the state root.
 
 use super::{
-    report::Report,
-    workload::{Workload, World},
+    report::EngineReport,
+    workload::{BlockWorkload, BlockWorkloadBuilder},
 };
 use crate::{
-    bounds::{at_least, at_most},
-    state::seconds,
-    stats::Spread,
+    bounds::{lower_bounds, upper_bounds},
+    state::clock_seconds,
+    stats::SampleSpread,
 };
 use anyhow::{Context, ensure};
-use blockraft_execution::{BuildInput, ExecutionOptions, ListedBlock, build, execute};
+use blockraft_execution::{
+    BalBlock, BlockBuildInput, ExecutionOptions, build_block_parallel, execute_block_parallel,
+};
 use blockraft_primitives::{AccountChange, AccountDiff, SlotChange, StateDiff};
 use blockraft_trie::StateTrie;
 use nix::time::ClockId;
 use rayon::ThreadPoolBuilder;
 
 /// Number of threads in every measurement.
-const THREADS: usize = 2;
+const THREAD_COUNT: usize = 2;
 
 /// Runs the building and import measurements.
-pub(super) fn measure(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
-    let pool = ThreadPoolBuilder::new().num_threads(THREADS).build()?;
+pub(super) fn measure(repeats: usize, report: &mut EngineReport) -> anyhow::Result<()> {
+    let pool = ThreadPoolBuilder::new().num_threads(THREAD_COUNT).build()?;
     pool.install(|| {
-        let builder = World::new()?;
+        let builder = BlockWorkloadBuilder::new()?;
         let mut trie = StateTrie::new();
-        trie.update(&whole_state(&builder));
+        trie.update(&state_as_diff(&builder));
         trie.root();
         measure_building(&builder, &trie, repeats, report)?;
-        measure_import(builder.amsterdam()?, &trie, repeats, report)
+        measure_import(builder.with_amsterdam_rules()?, &trie, repeats, report)
     })
 }
 
 /// Measures block building for identical transactions under the Osaka and the Amsterdam hardfork.
 fn measure_building(
-    builder: &World,
+    builder: &BlockWorkloadBuilder,
     trie: &StateTrie,
     repeats: usize,
-    report: &mut Report,
+    report: &mut EngineReport,
 ) -> anyhow::Result<()> {
-    let amsterdam_world = builder.clone().amsterdam()?;
-    let kinds: [fn(World) -> anyhow::Result<Workload>; 3] =
-        [World::transfers, World::token_transfers, World::swaps];
+    let amsterdam_world = builder.clone().with_amsterdam_rules()?;
+    let kinds: [fn(BlockWorkloadBuilder) -> anyhow::Result<BlockWorkload>; 3] = [
+        BlockWorkloadBuilder::value_transfer_block,
+        BlockWorkloadBuilder::token_transfer_block,
+        BlockWorkloadBuilder::independent_swap_block,
+    ];
     for kind in kinds {
         let [osaka, amsterdam] = [kind(builder.clone())?, kind(amsterdam_world.clone())?];
         let mut ratios = Vec::new();
         for repetition in 0..=repeats {
-            let osaka_seconds = building_time(&osaka, trie)?;
-            let amsterdam_seconds = building_time(&amsterdam, trie)?;
+            let osaka_seconds = measure_build_seconds(&osaka, trie)?;
+            let amsterdam_seconds = measure_build_seconds(&amsterdam, trie)?;
             if repetition > 0 {
                 ratios.push(amsterdam_seconds / osaka_seconds);
             }
         }
         let what = format!("2 threads, building by Amsterdam's rules over Osaka's: {}", osaka.name);
         let detail = format!("{} transactions, with the state root", osaka.len());
-        report.add(what, Spread::of(ratios), "x", detail, at_most(1.05, 1.0));
+        report.add_row(
+            what,
+            SampleSpread::from_values(ratios),
+            "x",
+            detail,
+            upper_bounds(1.05, 1.0),
+        );
     }
     Ok(())
 }
 
 /// Returns the seconds needed to build the workload's block and compute its state root with `trie`.
-fn building_time(workload: &Workload, trie: &StateTrie) -> anyhow::Result<f64> {
-    let input = BuildInput {
+fn measure_build_seconds(workload: &BlockWorkload, trie: &StateTrie) -> anyhow::Result<f64> {
+    let input = BlockBuildInput {
         spec: &workload.spec,
         parent: &workload.parent,
         attributes: &workload.attributes,
         candidates: &workload.transactions,
     };
     let mut trie = trie.clone();
-    let start = seconds(ClockId::CLOCK_MONOTONIC);
-    let block = build(&input, &workload.state, ExecutionOptions::threads(THREADS))?.block;
+    let start = clock_seconds(ClockId::CLOCK_MONOTONIC);
+    let block = build_block_parallel(
+        &input,
+        &workload.state,
+        ExecutionOptions::with_threads(THREAD_COUNT),
+    )?
+    .block;
     trie.update(&block.diff);
     trie.root();
-    let time = seconds(ClockId::CLOCK_MONOTONIC) - start;
+    let time = clock_seconds(ClockId::CLOCK_MONOTONIC) - start;
     ensure!(
         block.header == workload.header,
         "rebuilding the workload's Amsterdam block gave a different header than the first build"
@@ -83,13 +99,17 @@ fn building_time(workload: &Workload, trie: &StateTrie) -> anyhow::Result<f64> {
 
 /// Measures executing and hashing identical blocks with and without their access lists.
 fn measure_import(
-    builder: World,
+    builder: BlockWorkloadBuilder,
     trie: &StateTrie,
     repeats: usize,
-    report: &mut Report,
+    report: &mut EngineReport,
 ) -> anyhow::Result<()> {
-    let kinds: [fn(World) -> anyhow::Result<Workload>; 4] =
-        [World::transfers, World::token_transfers, World::swaps, World::mix];
+    let kinds: [fn(BlockWorkloadBuilder) -> anyhow::Result<BlockWorkload>; 4] = [
+        BlockWorkloadBuilder::value_transfer_block,
+        BlockWorkloadBuilder::token_transfer_block,
+        BlockWorkloadBuilder::independent_swap_block,
+        BlockWorkloadBuilder::mixed_block,
+    ];
     for kind in kinds {
         let workload = kind(builder.clone())?;
         let bal = workload
@@ -98,18 +118,23 @@ fn measure_import(
             .context("the Amsterdam block has no block access list")?;
         let mut ratios = Vec::new();
         for repetition in 0..=repeats {
-            let input = workload.input();
+            let input = workload.block_input();
             let state = &workload.state;
             let mut trie_copy = trie.clone();
-            let start = seconds(ClockId::CLOCK_MONOTONIC);
-            let block = execute(&input, state, ExecutionOptions::threads(THREADS))?.block;
+            let start = clock_seconds(ClockId::CLOCK_MONOTONIC);
+            let block = execute_block_parallel(
+                &input,
+                state,
+                ExecutionOptions::with_threads(THREAD_COUNT),
+            )?
+            .block;
             trie_copy.update(&block.diff);
             let root = trie_copy.root();
-            let seconds_without_bal = seconds(ClockId::CLOCK_MONOTONIC) - start;
+            let seconds_without_bal = clock_seconds(ClockId::CLOCK_MONOTONIC) - start;
 
             let mut trie_copy = trie.clone();
-            let start = seconds(ClockId::CLOCK_MONOTONIC);
-            let bal_block = ListedBlock::read(input, bal, state, None)?.context(
+            let start = clock_seconds(ClockId::CLOCK_MONOTONIC);
+            let bal_block = BalBlock::load_parent_values(input, bal, state, None)?.context(
                 "cannot benchmark execution from a block access list: the engine declined to use the generated \
                  block's list",
             )?;
@@ -120,7 +145,7 @@ fn measure_import(
                     trie_copy.root()
                 },
             );
-            let seconds_with_bal = seconds(ClockId::CLOCK_MONOTONIC) - start;
+            let seconds_with_bal = clock_seconds(ClockId::CLOCK_MONOTONIC) - start;
             ensure!(
                 block_from_bal.as_ref() == Some(&block) && root_from_bal == root,
                 "executing the Amsterdam block from its block access list gave a different block or state root than \
@@ -133,13 +158,19 @@ fn measure_import(
         let name = workload.name;
         let what = format!("2 threads, import without the access list over import with it: {name}");
         let detail = format!("{} transactions, with the state root", workload.len());
-        report.add(what, Spread::of(ratios), "x", detail, at_least(1.0, 1.5));
+        report.add_row(
+            what,
+            SampleSpread::from_values(ratios),
+            "x",
+            detail,
+            lower_bounds(1.0, 1.5),
+        );
     }
     Ok(())
 }
 
 /// Returns the whole state as a diff from the empty state.
-fn whole_state(builder: &World) -> StateDiff {
+fn state_as_diff(builder: &BlockWorkloadBuilder) -> StateDiff {
     let state = builder.state();
     let account = |(address, account): (&_, &_)| {
         let slots = state.storage.get(address).into_iter().flatten();

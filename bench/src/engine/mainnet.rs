@@ -1,10 +1,10 @@
 //! Measurements on real blocks. They use `blockraft replay`, which also verifies the results.
 
-use super::{EngineArgs, report::Report};
+use super::{EngineArgs, report::EngineReport};
 use crate::{
-    bounds::{FREE, at_least},
+    bounds::{NO_BOUNDS, lower_bounds},
     process::blockraft_binary,
-    stats::Spread,
+    stats::SampleSpread,
 };
 use anyhow::{Context, ensure};
 use serde::Deserialize;
@@ -14,20 +14,20 @@ use std::{
     process::Command,
 };
 
-const PACK: &str = "mainnet-blocks.tar.zst";
+const MAINNET_ARCHIVE_NAME: &str = "mainnet-blocks.tar.zst";
 
 /// The report of `blockraft replay -o json`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct ReplayReport {
+struct ReplayCommandOutput {
     passed: u64,
     failed: u64,
-    total: Total,
+    total: ReplayCommandTotals,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Total {
+struct ReplayCommandTotals {
     transactions: u64,
     plain_seconds: Vec<f64>,
     serial_seconds: Vec<f64>,
@@ -35,7 +35,7 @@ struct Total {
     executed_again: u64,
 }
 
-pub(super) fn measure(args: &EngineArgs, report: &mut Report) -> anyhow::Result<()> {
+pub(super) fn measure(args: &EngineArgs, report: &mut EngineReport) -> anyhow::Result<()> {
     let binary = blockraft_binary(args.bin.as_deref())?;
     let source = match &args.mainnet {
         Some(source) => source.clone(),
@@ -43,43 +43,50 @@ pub(super) fn measure(args: &EngineArgs, report: &mut Report) -> anyhow::Result<
             let fixtures = std::env::var_os("BLOCKRAFT_FIXTURES").map(PathBuf::from);
             fixtures
                 .context("no mainnet blocks were given: specify them with --mainnet")?
-                .join(PACK)
+                .join(MAINNET_ARCHIVE_NAME)
         }
     };
     let (blocks, unpacked) = if source.is_dir() {
         (source, None)
     } else {
-        let folder = unpack(&source).with_context(|| source.display().to_string())?;
+        let folder = unpack_archive(&source).with_context(|| source.display().to_string())?;
         (folder.join("pevm/complete"), Some(folder))
     };
-    let result = rows(args.repeats, &binary, &blocks, report);
+    let result = add_replay_rows(args.repeats, &binary, &blocks, report);
     if let Some(folder) = unpacked {
         fs::remove_dir_all(folder)?;
     }
     result
 }
 
-fn unpack(archive: &Path) -> anyhow::Result<PathBuf> {
+fn unpack_archive(archive: &Path) -> anyhow::Result<PathBuf> {
     let folder = std::env::temp_dir().join(format!("blockraft-blocks-{}", std::process::id()));
     tar::Archive::new(zstd::Decoder::new(File::open(archive)?)?).unpack(&folder)?;
     Ok(folder)
 }
 
-fn rows(repeats: u32, binary: &Path, blocks: &Path, report: &mut Report) -> anyhow::Result<()> {
-    for (threads, bounds) in [(2, at_least(1.3, 1.6)), (1, at_least(0.95, 1.0))] {
-        let ReplayReport { passed, failed, total } = replay(repeats, binary, blocks, threads)?;
+fn add_replay_rows(
+    repeats: u32,
+    binary: &Path,
+    blocks: &Path,
+    report: &mut EngineReport,
+) -> anyhow::Result<()> {
+    for (threads, bounds) in [(2, lower_bounds(1.3, 1.6)), (1, lower_bounds(0.95, 1.0))] {
+        let ReplayCommandOutput { passed, failed, total } =
+            run_replay_command(repeats, binary, blocks, threads)?;
         ensure!(
             failed == 0 && passed > 0,
             "mainnet replay was unsuccessful: {passed} blocks passed, {failed} failed"
         );
-        let millis = |seconds: &[f64]| Spread::of(seconds.iter().copied()).value * 1e3;
+        let millis =
+            |seconds: &[f64]| SampleSpread::from_values(seconds.iter().copied()).value * 1e3;
         let sides = [
             ("plain loop", &total.plain_seconds, bounds),
-            ("serial oracle", &total.serial_seconds, FREE),
+            ("serial oracle", &total.serial_seconds, NO_BOUNDS),
         ];
         for (name, seconds, bounds) in sides {
             let pairs = seconds.iter().zip(&total.engine_seconds);
-            let spread = Spread::of(pairs.map(|(other, engine)| other / engine));
+            let spread = SampleSpread::from_values(pairs.map(|(other, engine)| other / engine));
             let detail = format!(
                 "{:.1} ms to {:.1} ms, {passed} blocks, {} transactions, {} run again",
                 millis(seconds),
@@ -88,18 +95,18 @@ fn rows(repeats: u32, binary: &Path, blocks: &Path, report: &mut Report) -> anyh
                 total.executed_again,
             );
             let what = format!("mainnet blocks, {threads} threads, total wall, {name} over engine");
-            report.add(what, spread, "x", detail, bounds);
+            report.add_row(what, spread, "x", detail, bounds);
         }
     }
     Ok(())
 }
 
-fn replay(
+fn run_replay_command(
     repeats: u32,
     binary: &Path,
     blocks: &Path,
     threads: u32,
-) -> anyhow::Result<ReplayReport> {
+) -> anyhow::Result<ReplayCommandOutput> {
     let output = Command::new(binary)
         .args(["replay", "-o", "json", "--executors", "1"])
         .args(["--repeats", &repeats.to_string(), "--threads", &threads.to_string()])

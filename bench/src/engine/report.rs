@@ -1,60 +1,60 @@
 //! The report table: ratios with their spread and required bounds.
 
-use crate::{bounds::Bounds, stats::Spread, table::TableLayout};
+use crate::{bounds::RequiredAndTargetBounds, stats::SampleSpread, table::TableLayout};
 use serde::Serialize;
 use std::fmt;
 
 /// One measurement in the engine benchmark's report.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Row {
+pub(crate) struct EngineReportRow {
     /// Name of the measurement.
     pub(crate) what: String,
     /// The values over all repetitions.
-    pub(crate) spread: Spread,
+    pub(crate) spread: SampleSpread,
     /// Unit of the values.
     pub(crate) unit: &'static str,
     /// The figures from which the value was derived.
     pub(crate) detail: String,
     #[serde(flatten)]
-    bounds: Bounds,
+    bounds: RequiredAndTargetBounds,
     /// Whether the value meets the required bound.
     holds: bool,
 }
 
 /// The results of the engine benchmark, printed as a table.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Report {
-    rows: Vec<Row>,
+pub(crate) struct EngineReport {
+    rows: Vec<EngineReportRow>,
 }
 
-impl Report {
-    pub(super) fn add(
+impl EngineReport {
+    pub(super) fn add_row(
         &mut self,
         what: impl Into<String>,
-        spread: Spread,
+        spread: SampleSpread,
         unit: &'static str,
         detail: impl Into<String>,
-        bounds: Bounds,
+        bounds: RequiredAndTargetBounds,
     ) {
         let holds = bounds.are_met_by(spread.value);
         let what = what.into();
         let detail = detail.into();
-        self.rows.push(Row { what, spread, unit, detail, bounds, holds });
+        self.rows.push(EngineReportRow { what, spread, unit, detail, bounds, holds });
     }
 
     /// Returns the rows that have a required bound.
-    pub(crate) fn rows_with_bounds(&self) -> impl Iterator<Item = &Row> {
+    pub(crate) fn rows_with_required_bound(&self) -> impl Iterator<Item = &EngineReportRow> {
         self.rows.iter().filter(|row| row.bounds.must.is_some())
     }
 
     /// Returns whether every row meets its required bound.
-    pub(super) fn holds(&self) -> bool {
+    pub(super) fn meets_required_bounds(&self) -> bool {
         self.rows.iter().all(|row| row.holds)
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for EngineReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let table = TableLayout::Markdown(&[
             "what",
@@ -63,12 +63,12 @@ impl fmt::Display for Report {
             "reach for",
             "holds",
         ]);
-        writeln!(f, "{}", table.header())?;
-        for Row { what, spread, unit, detail, bounds, .. } in &self.rows {
-            let Spread { min, value, max } = spread;
+        writeln!(f, "{}", table.format_header())?;
+        for EngineReportRow { what, spread, unit, detail, bounds, .. } in &self.rows {
+            let SampleSpread { min, value, max } = spread;
             let [must, reach, holds] = bounds.table_cells(*value, unit);
             let measured = format!("{value:.2}{unit} ({min:.2} to {max:.2}; {detail})");
-            writeln!(f, "{}", table.row(&[what, &measured, &must, &reach, &holds]))?;
+            writeln!(f, "{}", table.format_row(&[what, &measured, &must, &reach, &holds]))?;
         }
         Ok(())
     }
@@ -77,19 +77,43 @@ impl fmt::Display for Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bounds::{FREE, at_most};
+    use crate::bounds::{NO_BOUNDS, upper_bounds};
 
     #[test]
     fn engine_benchmark_passes_only_if_all_required_targets_are_met() {
-        let mut report = Report::default();
-        report.add("a", Spread::of([3.0, 1.0, 1.1]), "x", "", at_most(1.5, 1.0));
-        report.add("b", Spread::of([9.0]), "x", "", FREE);
-        assert!(report.holds());
-        report.add("c", Spread::of([1.6, 1.4, 1.7]), "x", "", at_most(1.5, 1.0));
-        assert!(!report.holds());
-        report.add("d", Spread::of([]), "x", "nothing measured", at_most(1.5, 1.0));
+        let mut report = EngineReport::default();
+        report.add_row(
+            "a",
+            SampleSpread::from_values([3.0, 1.0, 1.1]),
+            "x",
+            "",
+            upper_bounds(1.5, 1.0),
+        );
+        report.add_row("b", SampleSpread::from_values([9.0]), "x", "", NO_BOUNDS);
+        assert!(report.meets_required_bounds());
+        report.add_row(
+            "c",
+            SampleSpread::from_values([1.6, 1.4, 1.7]),
+            "x",
+            "",
+            upper_bounds(1.5, 1.0),
+        );
+        assert!(!report.meets_required_bounds());
+        report.add_row(
+            "d",
+            SampleSpread::from_values([]),
+            "x",
+            "nothing measured",
+            upper_bounds(1.5, 1.0),
+        );
         assert!(!report.rows[3].holds, "no value holds nothing");
-        report.add("e", Spread::of_absolute([1.6, 1.4, 1.7]), " µs", "", at_most(1.5, 1.0));
+        report.add_row(
+            "e",
+            SampleSpread::from_values_using_min([1.6, 1.4, 1.7]),
+            " µs",
+            "",
+            upper_bounds(1.5, 1.0),
+        );
         assert!(report.rows[4].holds);
     }
 }

@@ -1,13 +1,13 @@
 //! The report of a failover run.
 
-use crate::scenario::{ScenarioReport, load::LoadReport};
+use crate::scenario::{ScenarioReport, load::ScenarioLoadReport};
 use serde::Serialize;
 use std::fmt;
 
 /// The timings measured after one kill of the leader.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Round {
+pub(crate) struct FailoverRound {
     /// The round number, starting at 1.
     pub(crate) round: u32,
     /// The leader that was killed.
@@ -26,7 +26,7 @@ pub(crate) struct Round {
     pub(crate) catch_up_ms: f64,
 }
 
-impl fmt::Display for Round {
+impl fmt::Display for FailoverRound {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { round, killed, term, new_leader, leader_ms, block_ms, catch_up_ms } = self;
         write!(
@@ -40,12 +40,12 @@ impl fmt::Display for Round {
 /// The report of a failover run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Failover {
+pub(crate) struct FailoverReport {
     /// One round for each kill of the leader.
-    pub(crate) rounds: Vec<Round>,
+    pub(crate) rounds: Vec<FailoverRound>,
     /// Outcomes of the submitted transactions.
     #[serde(flatten)]
-    pub(crate) load: LoadReport,
+    pub(crate) load: ScenarioLoadReport,
     /// Median of [`Round::block_ms`].
     pub(crate) block_p50_ms: f64,
     /// The longest [`Round::block_ms`].
@@ -54,13 +54,13 @@ pub(crate) struct Failover {
     pub(crate) limit_ms: f64,
 }
 
-impl ScenarioReport for Failover {
+impl ScenarioReport for FailoverReport {
     fn is_passed(&self) -> bool {
-        self.load.is_whole() && self.block_max_ms <= self.limit_ms
+        self.load.all_succeeded_once() && self.block_max_ms <= self.limit_ms
     }
 }
 
-impl fmt::Display for Failover {
+impl fmt::Display for FailoverReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.load)?;
         write!(

@@ -11,32 +11,32 @@ use std::fmt;
 
 /// The actual conflict rate when 0 is requested, in percent. The inputs of the BlockRaFT paper have
 /// the same rate: 3,476 holders in 103 groups.
-const LOWEST_PERCENT: f64 = 0.11;
+const CONFLICT_PERCENT_MIN: f64 = 0.11;
 /// Size of the smallest group. Any two transfers among three holders conflict.
 const GROUP_SIZE_MIN: usize = 3;
 /// Maximum number of bisection steps for the size of the groups.
-const SEARCH_STEPS: usize = 40;
+const BISECTION_STEP_COUNT_MAX: usize = 40;
 /// Relative error of the conflict rate at which the search stops.
-const TOLERANCE: f64 = 0.01;
+const CONFLICT_RATE_TOLERANCE: f64 = 0.01;
 
 /// The parameters for generating transfers with a given conflict rate.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pattern {
+pub(crate) struct ConflictPattern {
     /// Number of transfers.
-    pub(crate) count: usize,
+    pub(crate) transfer_count: usize,
     /// The requested percentage of conflicting transfer pairs, 0 to 100.
-    pub(crate) percent: u8,
+    pub(crate) conflict_percent: u8,
     /// Number of disjoint groups of holders. Defaults to the BlockRaFT paper's number for the
     /// conflict rate.
-    pub(crate) groups: Option<usize>,
+    pub(crate) group_count: Option<usize>,
     /// Number of available holders.
-    pub(crate) holders_max: usize,
+    pub(crate) holder_count_max: usize,
     pub(crate) seed: u64,
 }
 
 /// A transfer between two holders, by index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Transfer {
+pub(crate) struct HolderTransfer {
     pub(crate) from: usize,
     pub(crate) to: usize,
 }
@@ -44,7 +44,7 @@ pub(crate) struct Transfer {
 /// The measured dependencies of a list of transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Conflicts {
+pub(crate) struct ConflictStatistics {
     /// Share of all pairs of transfers that touch a common holder.
     pub(crate) pairs_percent: f64,
     /// Number of holders that send or receive a transfer.
@@ -57,31 +57,35 @@ pub(crate) struct Conflicts {
     pub(crate) longest_chain: usize,
 }
 
-impl Pattern {
+impl ConflictPattern {
     /// Generates the transfers. The result is deterministic for a given pattern.
-    pub(crate) fn transfers(&self) -> anyhow::Result<Vec<Transfer>> {
-        let Self { count, percent, holders_max, seed, .. } = *self;
-        let groups_max = holders_max / GROUP_SIZE_MIN;
-        let groups = self.groups.unwrap_or_else(|| default_groups(percent).min(groups_max));
+    pub(crate) fn generate_transfers(&self) -> anyhow::Result<Vec<HolderTransfer>> {
+        let Self { transfer_count, conflict_percent, holder_count_max, seed, .. } = *self;
+        let groups_max = holder_count_max / GROUP_SIZE_MIN;
+        let groups = self
+            .group_count
+            .unwrap_or_else(|| default_group_count(conflict_percent).min(groups_max));
         ensure!((1..=groups_max).contains(&groups), "--groups must be from 1 to {groups_max}");
         ensure!(
-            groups * usize::from(percent) <= 100,
+            groups * usize::from(conflict_percent) <= 100,
             "{groups} disjoint groups allow at most {} % conflicting transactions: lower --groups or --conflict",
             100 / groups
         );
-        let target = f64::from(percent).max(LOWEST_PERCENT);
-        let draws: Vec<_> = (0..count as u64).map(|index| draw(seed, index)).collect();
+        let target = f64::from(conflict_percent).max(CONFLICT_PERCENT_MIN);
+        let draws: Vec<_> =
+            (0..transfer_count as u64).map(|index| uniform_draws(seed, index)).collect();
         let mut low = GROUP_SIZE_MIN as f64;
-        let mut high = (holders_max / groups) as f64;
+        let mut high = (holder_count_max / groups) as f64;
         let mut best = (f64::INFINITY, Vec::new());
         let mut size = low;
-        for _ in 0..SEARCH_STEPS {
-            let transfers: Vec<_> = draws.iter().map(|draw| pick(*draw, groups, size)).collect();
-            let error = pairs_percent(&transfers) / target - 1.0;
+        for _ in 0..BISECTION_STEP_COUNT_MAX {
+            let transfers: Vec<_> =
+                draws.iter().map(|draw| transfer_from_draws(*draw, groups, size)).collect();
+            let error = conflicting_pairs_percent(&transfers) / target - 1.0;
             if error.abs() < best.0 {
                 best = (error.abs(), transfers);
             }
-            if best.0 <= TOLERANCE {
+            if best.0 <= CONFLICT_RATE_TOLERANCE {
                 break;
             }
             if error > 0.0 {
@@ -95,13 +99,13 @@ impl Pattern {
     }
 }
 
-impl Conflicts {
+impl ConflictStatistics {
     /// Computes the conflict statistics of transfers that execute in the given order.
-    pub(crate) fn of(transfers: &[Transfer]) -> Self {
+    pub(crate) fn from_transfers(transfers: &[HolderTransfer]) -> Self {
         let count = holder_count(transfers);
         let mut parents: Vec<_> = (0..count).collect();
         let mut depths = vec![0; count];
-        for &Transfer { from, to } in transfers {
+        for &HolderTransfer { from, to } in transfers {
             let depth = depths[from].max(depths[to]) + 1;
             depths[from] = depth;
             depths[to] = depth;
@@ -112,7 +116,7 @@ impl Conflicts {
         let mut sizes = vec![0; count];
         transfers.iter().for_each(|transfer| sizes[find_root(&mut parents, transfer.from)] += 1);
         Self {
-            pairs_percent: pairs_percent(transfers),
+            pairs_percent: conflicting_pairs_percent(transfers),
             holders: depths.iter().filter(|depth| **depth > 0).count(),
             groups: sizes.iter().filter(|size| **size > 0).count(),
             largest_group: sizes.into_iter().max().unwrap_or(0),
@@ -121,7 +125,7 @@ impl Conflicts {
     }
 }
 
-impl fmt::Display for Conflicts {
+impl fmt::Display for ConflictStatistics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { pairs_percent, holders, groups, largest_group, longest_chain } = self;
         write!(
@@ -133,12 +137,12 @@ impl fmt::Display for Conflicts {
 }
 
 /// Returns the highest index of a holder plus one.
-pub(crate) fn holder_count(transfers: &[Transfer]) -> usize {
+pub(crate) fn holder_count(transfers: &[HolderTransfer]) -> usize {
     transfers.iter().map(|transfer| transfer.from.max(transfer.to) + 1).max().unwrap_or(0)
 }
 
 /// Returns the number of groups that the BlockRaFT paper's inputs have at a conflict rate.
-fn default_groups(percent: u8) -> usize {
+fn default_group_count(percent: u8) -> usize {
     match percent {
         0 => 103,
         1 => 10,
@@ -150,7 +154,7 @@ fn default_groups(percent: u8) -> usize {
 }
 
 /// Returns four uniform numbers in `[0, 1)`.
-fn draw(seed: u64, index: u64) -> [f64; 4] {
+fn uniform_draws(seed: u64, index: u64) -> [f64; 4] {
     let hash = keccak256([seed.to_be_bytes(), index.to_be_bytes()].concat());
     let (words, _) = hash.0.as_chunks::<4>();
     std::array::from_fn(|at| f64::from(u32::from_be_bytes(words[at])) / (1_u64 << 32) as f64)
@@ -158,21 +162,21 @@ fn draw(seed: u64, index: u64) -> [f64; 4] {
 
 /// Turns four uniform random numbers into a transfer. A fractional `size` is rounded up for that
 /// fraction of the draws, so that conflict rates between those of two whole sizes can be met.
-fn pick(draws: [f64; 4], groups: usize, size: f64) -> Transfer {
+fn transfer_from_draws(draws: [f64; 4], groups: usize, size: f64) -> HolderTransfer {
     let [group, rounding, from, to] = draws;
     let size = size as usize + usize::from(rounding < size.fract());
     let below = |draw: f64, end: usize| (draw * end as f64) as usize;
     let group = below(group, groups);
     let from = below(from, size);
     let to = (from + 1 + below(to, size - 1)) % size;
-    Transfer { from: from * groups + group, to: to * groups + group }
+    HolderTransfer { from: from * groups + group, to: to * groups + group }
 }
 
-fn pairs_percent(transfers: &[Transfer]) -> f64 {
+fn conflicting_pairs_percent(transfers: &[HolderTransfer]) -> f64 {
     let pairs = |count: usize| count * count.saturating_sub(1) / 2;
     let mut touches = vec![0; holder_count(transfers)];
     let mut edges = Vec::with_capacity(transfers.len());
-    for &Transfer { from, to } in transfers {
+    for &HolderTransfer { from, to } in transfers {
         touches[from] += 1;
         touches[to] += 1;
         edges.push(from.min(to) * touches.len() + from.max(to));
@@ -197,12 +201,18 @@ fn find_root(parents: &mut [usize], mut holder: usize) -> usize {
 mod tests {
     use super::*;
 
-    fn pattern(count: usize, percent: u8) -> Pattern {
-        Pattern { count, percent, groups: None, holders_max: 10_000, seed: 7 }
+    fn pattern(transfer_count: usize, conflict_percent: u8) -> ConflictPattern {
+        ConflictPattern {
+            transfer_count,
+            conflict_percent,
+            group_count: None,
+            holder_count_max: 10_000,
+            seed: 7,
+        }
     }
 
     /// Compares every transfer with every earlier one.
-    fn count_pairs(transfers: &[Transfer]) -> f64 {
+    fn naive_conflict_percent(transfers: &[HolderTransfer]) -> f64 {
         let mut all = 0_u32;
         let mut conflicting = 0_u32;
         for (index, a) in transfers.iter().enumerate() {
@@ -219,40 +229,49 @@ mod tests {
     #[test]
     fn generated_workload_is_within_ten_percent_of_the_requested_conflict_rate() {
         for percent in 1..=100 {
-            let transfers = pattern(500, percent).transfers().unwrap();
-            let counted = count_pairs(&transfers);
+            let transfers = pattern(500, percent).generate_transfers().unwrap();
+            let counted = naive_conflict_percent(&transfers);
             let level = f64::from(percent);
             assert!((counted - level).abs() <= level / 10.0, "{counted} at {level}");
-            assert_eq!(Conflicts::of(&transfers).pairs_percent, counted);
+            assert_eq!(ConflictStatistics::from_transfers(&transfers).pairs_percent, counted);
             assert!(transfers.iter().all(|transfer| transfer.from != transfer.to));
         }
     }
 
     #[test]
     fn conflict_free_workload_spreads_transfers_over_thousands_of_token_holders() {
-        let conflicts = Conflicts::of(&pattern(4_000, 0).transfers().unwrap());
+        let conflicts =
+            ConflictStatistics::from_transfers(&pattern(4_000, 0).generate_transfers().unwrap());
         assert!(conflicts.pairs_percent < 0.15 && conflicts.holders > 3_000, "{conflicts}");
     }
 
     #[test]
     fn workload_generator_rejects_a_conflict_rate_too_high_for_its_independent_tx_groups() {
-        let grouped = |percent, groups| Pattern { groups: Some(groups), ..pattern(1_000, percent) };
-        assert_eq!(Conflicts::of(&grouped(5, 12).transfers().unwrap()).groups, 12);
-        let error = grouped(40, 4).transfers().unwrap_err().to_string();
+        let grouped = |percent, groups| ConflictPattern {
+            group_count: Some(groups),
+            ..pattern(1_000, percent)
+        };
+        assert_eq!(
+            ConflictStatistics::from_transfers(&grouped(5, 12).generate_transfers().unwrap())
+                .groups,
+            12
+        );
+        let error = grouped(40, 4).generate_transfers().unwrap_err().to_string();
         assert!(error.starts_with("4 disjoint groups allow at most 25 %"), "{error}");
-        assert!(grouped(0, 0).transfers().is_err());
+        assert!(grouped(0, 0).generate_transfers().is_err());
     }
 
     #[test]
     fn workload_analysis_measures_sets_of_conflicting_transactions_and_dependency_chains() {
-        let transfers = [(0, 1), (2, 3), (1, 2), (5, 6)].map(|(from, to)| Transfer { from, to });
-        let expected = Conflicts {
+        let transfers =
+            [(0, 1), (2, 3), (1, 2), (5, 6)].map(|(from, to)| HolderTransfer { from, to });
+        let expected = ConflictStatistics {
             pairs_percent: 100.0 * 2.0 / 6.0,
             holders: 6,
             groups: 2,
             largest_group: 3,
             longest_chain: 2,
         };
-        assert_eq!(Conflicts::of(&transfers), expected);
+        assert_eq!(ConflictStatistics::from_transfers(&transfers), expected);
     }
 }

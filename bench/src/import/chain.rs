@@ -1,7 +1,7 @@
 //! Chains to import: read from a file, or generated from a seed.
 
 use crate::{
-    generate::{GenArgs, Kind, generate},
+    generate::{GenerateArgs, WorkloadKind, generate_workload},
     genesis,
 };
 use alloy_consensus::{
@@ -12,11 +12,11 @@ use alloy_eips::{Decodable2718, eip4895::Withdrawals};
 use alloy_primitives::{B256, U256, hex};
 use alloy_rlp::Decodable;
 use anyhow::{Context, ensure};
-use blockraft_ecrecover::Recoverer;
+use blockraft_ecrecover::SignatureRecoverer;
 use blockraft_execution::{BlockAttributes, build_block};
 use blockraft_primitives::{ClusterGenesis, MemoryState, Transaction};
 use blockraft_trie::StateTrie;
-use blockraft_validation::recover;
+use blockraft_validation::recover_block_senders;
 use rayon::prelude::*;
 use serde_json::json;
 use std::{
@@ -26,7 +26,8 @@ use std::{
 };
 
 /// The kinds of transactions in generated chains.
-pub(super) const KINDS: [Kind; 2] = [Kind::Transfer, Kind::Erc20];
+pub(super) const GENERATED_WORKLOAD_KINDS: [WorkloadKind; 2] =
+    [WorkloadKind::Transfer, WorkloadKind::Erc20];
 /// Number of senders in a generated chain.
 const SENDER_COUNT: usize = 1000;
 /// The lowest gas limit of a transaction in a generated chain.
@@ -37,12 +38,12 @@ pub(super) struct ChainFile {
     pub(super) name: String,
     pub(super) genesis: ClusterGenesis,
     pub(super) genesis_file: PathBuf,
-    pub(super) file: PathBuf,
-    pub(super) blocks: Vec<BlockParts>,
+    pub(super) blocks_file: PathBuf,
+    pub(super) blocks: Vec<BlockWithSenders>,
 }
 
 /// A block whose transactions have their senders recovered.
-pub(super) struct BlockParts {
+pub(super) struct BlockWithSenders {
     pub(super) header: Sealed<Header>,
     pub(super) transactions: Vec<Transaction>,
     pub(super) ommers: Vec<Header>,
@@ -60,26 +61,27 @@ impl ChainFile {
         while !rest.is_empty() {
             blocks.push(Block::<TxEnvelope>::decode(&mut rest)?);
         }
-        let recoverer = Recoverer::new(B256::ZERO);
-        let blocks = blocks.into_par_iter().map(|block| parts(&genesis, &recoverer, block));
+        let recoverer = SignatureRecoverer::new(B256::ZERO);
+        let blocks =
+            blocks.into_par_iter().map(|block| with_recovered_senders(&genesis, &recoverer, block));
         Ok(Self {
             name: file.display().to_string(),
             blocks: blocks.collect::<anyhow::Result<_>>()?,
             genesis,
             genesis_file: genesis_file.to_owned(),
-            file: file.to_owned(),
+            blocks_file: file.to_owned(),
         })
     }
 
     /// Generates a chain of full blocks with one kind of transaction, and writes its files into
     /// `dir`.
     pub(super) fn generate(
-        kind: Kind,
+        kind: WorkloadKind,
         count: u64,
         gas_limit: u64,
         dir: &Path,
     ) -> anyhow::Result<Self> {
-        let [.., (_, text)] = genesis::files();
+        let [.., (_, text)] = genesis::genesis_files();
         let mut text: serde_json::Value = serde_json::from_str(&text)?;
         text["gasLimit"] = json!(format!("{gas_limit:#x}"));
         let text = text.to_string();
@@ -87,13 +89,14 @@ impl ChainFile {
         let name = format!("{count} blocks of {kind:?}");
         let genesis_file = dir.join(format!("{kind:?}.json"));
         fs::write(&genesis_file, text)?;
-        let (blocks, bytes) = build(&genesis, candidates(kind, count * gas_limit)?, count)?;
-        let file = dir.join(format!("{kind:?}.rlp"));
-        fs::write(&file, bytes)?;
-        Ok(Self { name, genesis, genesis_file, file, blocks })
+        let (blocks, bytes) =
+            build_full_blocks(&genesis, generate_candidates(kind, count * gas_limit)?, count)?;
+        let blocks_file = dir.join(format!("{kind:?}.rlp"));
+        fs::write(&blocks_file, bytes)?;
+        Ok(Self { name, genesis, genesis_file, blocks_file, blocks })
     }
 
-    pub(super) fn gas(&self) -> u64 {
+    pub(super) fn total_gas_used(&self) -> u64 {
         self.blocks.iter().map(|block| block.header.gas_used).sum()
     }
 
@@ -102,15 +105,16 @@ impl ChainFile {
     }
 }
 
-fn parts(
+fn with_recovered_senders(
     genesis: &ClusterGenesis,
-    recoverer: &Recoverer,
+    recoverer: &SignatureRecoverer,
     block: Block<TxEnvelope>,
-) -> anyhow::Result<BlockParts> {
+) -> anyhow::Result<BlockWithSenders> {
     let Block { header, body } = block;
     let transactions: Vec<_> = body.transactions.iter().enumerate().collect();
-    let transactions = recover(recoverer, &genesis.spec, header.number, &transactions);
-    Ok(BlockParts {
+    let transactions =
+        recover_block_senders(recoverer, &genesis.spec, header.number, &transactions);
+    Ok(BlockWithSenders {
         transactions: transactions.into_iter().collect::<Result<_, _>>()?,
         header: Sealed::new(header),
         ommers: body.ommers,
@@ -119,11 +123,15 @@ fn parts(
 }
 
 /// Returns enough signed transactions to fill `gas`, in nonce order.
-fn candidates(kind: Kind, gas: u64) -> anyhow::Result<Vec<Transaction>> {
-    let per_tx = if kind == Kind::Transfer { GAS_PER_TX_MIN } else { 2 * GAS_PER_TX_MIN };
-    let args = GenArgs { count: gas / per_tx, accounts: SENDER_COUNT, ..GenArgs::of(kind) };
-    let workload = generate(&args)?;
-    let lines: Vec<_> = workload.lines().collect();
+fn generate_candidates(kind: WorkloadKind, gas: u64) -> anyhow::Result<Vec<Transaction>> {
+    let per_tx = if kind == WorkloadKind::Transfer { GAS_PER_TX_MIN } else { 2 * GAS_PER_TX_MIN };
+    let args = GenerateArgs {
+        count: gas / per_tx,
+        accounts: SENDER_COUNT,
+        ..GenerateArgs::with_defaults(kind)
+    };
+    let workload = generate_workload(&args)?;
+    let lines: Vec<_> = workload.transactions().collect();
     let decoded = lines.par_iter().map(|line| {
         let raw = hex::decode(&line.raw)?;
         let tx = TxEnvelope::decode_2718(&mut raw.as_slice())?;
@@ -135,16 +143,16 @@ fn candidates(kind: Kind, gas: u64) -> anyhow::Result<Vec<Transaction>> {
 
 /// Builds `count` full blocks from the candidates, in order. Returns the blocks and their
 /// concatenated RLP.
-fn build(
+fn build_full_blocks(
     genesis: &ClusterGenesis,
     mut candidates: Vec<Transaction>,
     count: u64,
-) -> anyhow::Result<(Vec<BlockParts>, Vec<u8>)> {
+) -> anyhow::Result<(Vec<BlockWithSenders>, Vec<u8>)> {
     let mut state = MemoryState::default();
-    state.apply(&genesis.state());
+    state.apply(&genesis.to_state_diff());
     state.block_hashes.insert(0, genesis.hash());
     let mut trie = StateTrie::new();
-    trie.update(&genesis.state());
+    trie.update(&genesis.to_state_diff());
     let mut parent = genesis.header.clone();
     let mut blocks = Vec::new();
     let mut bytes = Vec::new();
@@ -169,7 +177,7 @@ fn build(
         );
         let built = build_block(&genesis.spec, &state, &parent, &attributes, &taken)?;
         ensure!(
-            built.included.len() == taken.len(),
+            built.included_indices.len() == taken.len(),
             "a generated transaction did not fit into its block"
         );
         trie.update(&built.diff);
@@ -177,13 +185,13 @@ fn build(
         state.apply(&committed.diff);
         let block = committed.block;
         ensure!(
-            block.header.base_fee_per_gas < Some(MAX_BASE_FEE),
+            block.header.base_fee_per_gas < Some(BASE_FEE_WEI_MAX),
             "too many full blocks raised the base fee to the generated transactions' fee cap: generate fewer or smaller blocks"
         );
         state.block_hashes.insert(block.number(), block.hash());
         parent = block.header.clone();
-        bytes.extend(block.rlp());
-        blocks.push(BlockParts {
+        bytes.extend(block.to_rlp());
+        blocks.push(BlockWithSenders {
             header: block.header.clone(),
             transactions: block.transactions.clone(),
             ommers: Vec::new(),
@@ -198,4 +206,4 @@ fn build(
 }
 
 /// The highest base fee that the generated transactions can pay, in wei.
-const MAX_BASE_FEE: u64 = 99_000_000_000;
+const BASE_FEE_WEI_MAX: u64 = 99_000_000_000;

@@ -1,25 +1,25 @@
 //! The summary table: systems relative to the serial node that executed the same blocks.
 
 use super::{
-    PERIODS_MIN,
-    session::{Point, SERIAL, Shape},
-    system::Sample,
+    QUOTA_PERIODS_PER_BLOCK_MIN,
+    session::{BlockShape, PointMeasurements, SERIAL_SYSTEM_NAME},
+    system::BlockMeasurement,
 };
 use crate::{
-    scenario::cgroup::PERIOD_US,
-    stats::{Spread, median},
+    scenario::cgroup::CPU_QUOTA_PERIOD_US,
+    stats::{SampleSpread, median},
 };
 use serde::Serialize;
 
-/// Column headings of the summary table, in the order of [`Comparison::cells`].
-pub(super) const HEADINGS: [&str; 8] =
+/// Column headings of the summary table, in the order of [`Comparison::table_cells`].
+pub(super) const SUMMARY_HEADINGS: [&str; 8] =
     ["workload", "conflict", "system", "kept", "executions", "CPU", "block time", "verdict"];
 
 /// A row of the summary table, which compares one system with the serial node on the same blocks.
 /// Ratios divide the system's medians by those of the serial node.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Comparison {
+pub(super) struct SerialComparison {
     workload: String,
     conflict_percent: u8,
     system: String,
@@ -30,13 +30,13 @@ pub(super) struct Comparison {
     /// CPU time of the busiest member, relative to the serial node's.
     cpu_ratio: Option<f64>,
     time_ratio: f64,
-    verdict: Verdict,
+    verdict: SpeedVerdict,
 }
 
 /// Whether a system's block times are faster than the serial node's, slower, or inconclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-enum Verdict {
+enum SpeedVerdict {
     Faster,
     Slower,
     RangesOverlap,
@@ -46,41 +46,42 @@ enum Verdict {
     BlockTooShort,
 }
 
-impl Comparison {
+impl SerialComparison {
     /// Compares the system `name` with the serial node. `label` describes the system in the table.
-    pub(super) fn new(point: &Point, name: &str, label: String) -> Self {
-        let samples = point.of(name);
-        let serial = point.of(SERIAL);
-        let median_of = |samples: &[Sample], value: fn(&Sample) -> Option<f64>| {
+    pub(super) fn new(point: &PointMeasurements, name: &str, label: String) -> Self {
+        let samples = point.system_samples(name);
+        let serial = point.system_samples(SERIAL_SYSTEM_NAME);
+        let median_of = |samples: &[BlockMeasurement],
+                         value: fn(&BlockMeasurement) -> Option<f64>| {
             let values: Vec<_> = samples.iter().filter_map(value).collect();
             (!values.is_empty()).then(|| median(values))
         };
         let cpu = |samples| median_of(samples, |sample| sample.busiest_cpu_ms);
         let [times, serial_times] =
             [samples, serial].map(|all| all.iter().map(|s| s.block_ms).collect::<Vec<_>>());
-        let Shape { variant, percent, .. } = point.shape;
+        let BlockShape { variant, conflict_percent, .. } = point.shape;
         Self {
             workload: variant.to_string(),
-            conflict_percent: percent,
+            conflict_percent,
             system: label,
-            kept_percent: median_of(samples, |sample| sample.kept_percent),
+            kept_percent: median_of(samples, |sample| sample.kept_outcome_percent),
             executions: median_of(samples, |sample| sample.busiest_executions),
             cpu_ratio: cpu(samples).zip(cpu(serial)).map(|(cpu, serial)| cpu / serial),
-            verdict: Verdict::of(&times, &serial_times, point.has_quota),
+            verdict: SpeedVerdict::from_block_times(&times, &serial_times, point.has_quota),
             time_ratio: median(times) / median(serial_times),
         }
     }
 
     /// Formats the cells of this row of the summary table.
-    pub(super) fn cells(&self) -> [String; 8] {
+    pub(super) fn table_cells(&self) -> [String; 8] {
         let ratio =
             |value: Option<f64>| value.map(|value| format!("{value:.2}x")).unwrap_or_default();
         let verdict = match self.verdict {
-            Verdict::Faster => "faster",
-            Verdict::Slower => "slower",
-            Verdict::RangesOverlap => "none: ranges overlap",
-            Verdict::OneRepetition => "none: one repetition",
-            Verdict::BlockTooShort => "none: block too short",
+            SpeedVerdict::Faster => "faster",
+            SpeedVerdict::Slower => "slower",
+            SpeedVerdict::RangesOverlap => "none: ranges overlap",
+            SpeedVerdict::OneRepetition => "none: one repetition",
+            SpeedVerdict::BlockTooShort => "none: block too short",
         };
         [
             self.workload.clone(),
@@ -95,12 +96,15 @@ impl Comparison {
     }
 }
 
-impl Verdict {
-    fn of(times_ms: &[f64], serial_ms: &[f64], has_quota: bool) -> Self {
-        let [times, serial] = [times_ms, serial_ms].map(|all| Spread::of(all.iter().copied()));
+impl SpeedVerdict {
+    fn from_block_times(times_ms: &[f64], serial_ms: &[f64], has_quota: bool) -> Self {
+        let [times, serial] =
+            [times_ms, serial_ms].map(|all| SampleSpread::from_values(all.iter().copied()));
         if times_ms.len() < 2 {
             Self::OneRepetition
-        } else if has_quota && serial.value * 1e3 < (PERIODS_MIN * PERIOD_US) as f64 {
+        } else if has_quota
+            && serial.value * 1e3 < (QUOTA_PERIODS_PER_BLOCK_MIN * CPU_QUOTA_PERIOD_US) as f64
+        {
             Self::BlockTooShort
         } else if times.max < serial.min {
             Self::Faster
@@ -119,14 +123,18 @@ mod tests {
     #[test]
     fn benchmark_is_inconclusive_if_timings_overlap_or_runs_are_too_short_or_too_few() {
         for (times, serial, has_quota, expected) in [
-            (&[100.0, 290.0][..], &[300.0, 320.0][..], true, Verdict::Faster),
-            (&[330.0, 400.0], &[300.0, 320.0], true, Verdict::Slower),
-            (&[100.0, 310.0], &[300.0, 320.0], true, Verdict::RangesOverlap),
-            (&[10.0, 11.0], &[30.0, 32.0], true, Verdict::BlockTooShort),
-            (&[10.0, 11.0], &[30.0, 32.0], false, Verdict::Faster),
-            (&[10.0], &[300.0], false, Verdict::OneRepetition),
+            (&[100.0, 290.0][..], &[300.0, 320.0][..], true, SpeedVerdict::Faster),
+            (&[330.0, 400.0], &[300.0, 320.0], true, SpeedVerdict::Slower),
+            (&[100.0, 310.0], &[300.0, 320.0], true, SpeedVerdict::RangesOverlap),
+            (&[10.0, 11.0], &[30.0, 32.0], true, SpeedVerdict::BlockTooShort),
+            (&[10.0, 11.0], &[30.0, 32.0], false, SpeedVerdict::Faster),
+            (&[10.0], &[300.0], false, SpeedVerdict::OneRepetition),
         ] {
-            assert_eq!(Verdict::of(times, serial, has_quota), expected, "{times:?}");
+            assert_eq!(
+                SpeedVerdict::from_block_times(times, serial, has_quota),
+                expected,
+                "{times:?}"
+            );
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The data model of the results, as written to `data.json` and the CSV files. A figure has panels,
 //! and a panel has series of points.
 
-use super::comparison::Comparison;
-use crate::stats::Spread;
+use super::comparison::SerialComparison;
+use crate::stats::SampleSpread;
 use clap::ValueEnum;
 use serde::Serialize;
 use std::fmt::{self, Write};
@@ -10,7 +10,7 @@ use std::fmt::{self, Write};
 /// Identifies one of the seven figures of the `paper` command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Name {
+pub(super) enum FigureName {
     /// Time of a block by level of conflict.
     Conflicts,
     /// Time of a block by its number of transactions.
@@ -29,19 +29,19 @@ pub(super) enum Name {
 
 /// The results of one experiment: its plots, caption and rows of the summary table.
 #[derive(Debug, Serialize)]
-pub(super) struct Figure {
-    pub(super) name: Name,
+pub(super) struct PaperFigure {
+    pub(super) name: FigureName,
     /// The fixed parameters, then the findings: one sentence each.
     pub(super) caption: Vec<String>,
-    pub(super) panels: Vec<Panel>,
+    pub(super) panels: Vec<FigurePanel>,
     /// The rows that this figure contributes to the summary table.
-    pub(super) comparisons: Vec<Comparison>,
+    pub(super) comparisons: Vec<SerialComparison>,
 }
 
 /// One plot of a figure. All of its drawn series are milliseconds on one scale.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Panel {
+pub(super) struct FigurePanel {
     pub(super) title: String,
     /// A description of the CPU resources that the measured processes had.
     pub(super) cpu: String,
@@ -52,22 +52,22 @@ pub(super) struct Panel {
     /// Values of `x` that were not run, because no majority would remain.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) no_majority: Vec<usize>,
-    pub(super) series: Vec<Series>,
+    pub(super) series: Vec<PlotSeries>,
 }
 
 /// A plot's data series: one measured quantity at each x value.
 #[derive(Debug, Serialize)]
-pub(super) struct Series {
+pub(super) struct PlotSeries {
     pub(super) name: String,
     pub(super) unit: &'static str,
     #[serde(skip)]
-    pub(super) style: Style,
-    pub(super) points: Vec<Measured>,
+    pub(super) style: SeriesStyle,
+    pub(super) points: Vec<SeriesPoint>,
 }
 
 /// A point of a data series: the samples at one x value, with their median and range.
 #[derive(Debug, Serialize)]
-pub(super) struct Measured {
+pub(super) struct SeriesPoint {
     pub(super) x: usize,
     pub(super) median: f64,
     pub(super) min: f64,
@@ -78,7 +78,7 @@ pub(super) struct Measured {
 
 /// The appearance of a series. The number selects a colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Style {
+pub(super) enum SeriesStyle {
     Line(usize),
     Dashed(usize),
     Stacked(usize),
@@ -86,7 +86,7 @@ pub(super) enum Style {
     Hidden,
 }
 
-impl Name {
+impl FigureName {
     /// Returns the heading of the figure.
     pub(super) fn title(self) -> &'static str {
         match self {
@@ -102,27 +102,27 @@ impl Name {
 }
 
 /// Writes the name that `--only` takes and that files have.
-impl fmt::Display for Name {
+impl fmt::Display for FigureName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.to_possible_value().expect("no variant is skipped").get_name())
     }
 }
 
-impl Figure {
+impl PaperFigure {
     /// Creates a figure without rows in the summary table.
-    pub(super) fn new(name: Name, caption: Vec<String>, panels: Vec<Panel>) -> Self {
+    pub(super) fn new(name: FigureName, caption: Vec<String>, panels: Vec<FigurePanel>) -> Self {
         Self { name, caption, panels, comparisons: Vec::new() }
     }
 
     /// Returns one row for each point of each series, and one for each point without a majority.
-    pub(super) fn csv(&self) -> String {
+    pub(super) fn to_csv(&self) -> String {
         let mut csv = "panel,x_label,x,series,unit,median,min,max\n".to_owned();
-        for Panel { title, x_label, series, no_majority, .. } in &self.panels {
+        for FigurePanel { title, x_label, series, no_majority, .. } in &self.panels {
             let mut row = |x: usize, rest: String| {
                 writeln!(csv, "\"{title}\",\"{x_label}\",{x},{rest}").expect("a string grows");
             };
-            for Series { name, unit, points, .. } in series {
-                for Measured { x, median, min, max, .. } in points {
+            for PlotSeries { name, unit, points, .. } in series {
+                for SeriesPoint { x, median, min, max, .. } in points {
                     row(*x, format!("\"{name}\",{unit},{median:.3},{min:.3},{max:.3}"));
                 }
             }
@@ -132,18 +132,18 @@ impl Figure {
     }
 }
 
-impl Panel {
+impl FigurePanel {
     /// Creates an empty panel of block times.
     pub(super) fn new(title: impl fmt::Display, x_label: &'static str, cpu: String) -> Self {
         Self { title: title.to_string(), x_label, y_label: "ms a block", cpu, ..Self::default() }
     }
 
     /// Adds the repetitions of one point to a series. A point without repetitions is omitted.
-    pub(super) fn add(
+    pub(super) fn add_point(
         &mut self,
         name: &str,
         unit: &'static str,
-        style: Style,
+        style: SeriesStyle,
         x: usize,
         samples: impl IntoIterator<Item = f64>,
     ) {
@@ -156,11 +156,17 @@ impl Panel {
         }
         let index =
             self.series.iter().position(|series| series.name == name).unwrap_or_else(|| {
-                self.series.push(Series { name: name.to_owned(), unit, style, points: Vec::new() });
+                self.series.push(PlotSeries {
+                    name: name.to_owned(),
+                    unit,
+                    style,
+                    points: Vec::new(),
+                });
                 self.series.len() - 1
             });
-        let Spread { min, value: median, max } = Spread::of(samples.iter().copied());
-        self.series[index].points.push(Measured { x, median, min, max, samples });
+        let SampleSpread { min, value: median, max } =
+            SampleSpread::from_values(samples.iter().copied());
+        self.series[index].points.push(SeriesPoint { x, median, min, max, samples });
     }
 
     /// Returns the medians of a series by `x`; none if the panel lacks the series.
@@ -170,7 +176,7 @@ impl Panel {
     }
 
     /// Returns the medians of one series divided by those of another, at each `x` that both have.
-    pub(super) fn ratios(&self, name: &str, base: &str) -> Vec<(usize, f64)> {
+    pub(super) fn median_ratios(&self, name: &str, base: &str) -> Vec<(usize, f64)> {
         let base = self.medians(base);
         let ratio = |(x, value): (usize, f64)| {
             base.iter().find(|(at, _)| *at == x).map(|(_, base)| (x, value / base))
@@ -180,8 +186,9 @@ impl Panel {
 }
 
 /// Formats the lowest and highest of some values, or one value if they round to the same.
-pub(super) fn range(values: &[(usize, f64)], decimals: usize) -> String {
-    let Spread { min, max, .. } = Spread::of(values.iter().map(|(_, value)| *value));
+pub(super) fn format_value_range(values: &[(usize, f64)], decimals: usize) -> String {
+    let SampleSpread { min, max, .. } =
+        SampleSpread::from_values(values.iter().map(|(_, value)| *value));
     let [min, max] = [min, max].map(|value| format!("{value:.decimals$}"));
     if min == max { min } else { format!("{min} to {max}") }
 }
@@ -192,14 +199,14 @@ mod tests {
 
     #[test]
     fn benchmark_csv_has_one_row_per_data_point_and_marks_runs_that_lost_quorum() {
-        let mut panel = Panel::new("3 members", "dead members", String::new());
-        panel.add("a, b", "ms", Style::Line(0), 1, [3.0, 1.0, 2.5]);
-        panel.add("a, b", "ms", Style::Line(0), 2, []);
+        let mut panel = FigurePanel::new("3 members", "dead members", String::new());
+        panel.add_point("a, b", "ms", SeriesStyle::Line(0), 1, [3.0, 1.0, 2.5]);
+        panel.add_point("a, b", "ms", SeriesStyle::Line(0), 2, []);
         panel.no_majority.push(2);
-        let figure = Figure::new(Name::Crashes, Vec::new(), vec![panel]);
+        let figure = PaperFigure::new(FigureName::Crashes, Vec::new(), vec![panel]);
         let expected = "panel,x_label,x,series,unit,median,min,max\n\
             \"3 members\",\"dead members\",1,\"a, b\",ms,2.500,1.000,3.000\n\
             \"3 members\",\"dead members\",2,\"no majority\",,,,\n";
-        assert_eq!(figure.csv(), expected);
+        assert_eq!(figure.to_csv(), expected);
     }
 }

@@ -2,14 +2,14 @@
 //! cluster.
 
 use crate::{
-    cluster::{Cluster, ClusterPlan},
+    cluster::{LocalCluster, LocalClusterConfig},
     cpu::precise_cpu_ms,
-    http::Endpoint,
-    rpc::Client,
-    scenario::cgroup::Group,
+    http::HttpEndpoint,
+    rpc::JsonRpcClient,
+    scenario::cgroup::CpuCgroup,
     send::{
-        lane::{Load, Verdict},
-        run_lanes,
+        lane::{SubmissionOutcome, TransactionLoad},
+        submit_load,
     },
     workload::SignedTx,
 };
@@ -28,19 +28,19 @@ use std::{
 };
 
 /// Timeout for the members to reach an expected state.
-pub(super) const STEP_WITHIN: Duration = Duration::from_secs(60);
+pub(super) const MEMBER_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between two polls of a member.
-pub(super) const POLL: Duration = Duration::from_millis(3);
+pub(super) const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// Number of transactions per JSON-RPC batch when the pool is filled.
-const BATCH_LEN: usize = 1_000;
+const TXS_PER_REQUEST: usize = 1_000;
 
 /// The fields of `blockraft_status` that the experiments need.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Status {
+pub(super) struct MemberStatusResponse {
     pub(super) node_id: u64,
     leader: Option<u64>,
-    members: Vec<Membership>,
+    members: Vec<MemberEntry>,
     pub(super) block_number: u64,
     pub(super) block_hash: B256,
     pub(super) pool_pending: usize,
@@ -48,46 +48,55 @@ pub(super) struct Status {
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Membership {
+struct MemberEntry {
     id: u64,
     voter: bool,
 }
 
 /// The voters of one cluster, with an RPC client for each live one.
-pub(super) struct Nodes {
+pub(super) struct ClusterMembers {
     /// Clients of the living members, by id.
-    pub(super) living: BTreeMap<u64, Client>,
+    pub(super) live_clients: BTreeMap<u64, JsonRpcClient>,
     /// Number of voters, including dead ones.
-    pub(super) count: usize,
+    pub(super) voter_count: usize,
     /// The members' child processes; `None` for an external cluster.
-    cluster: Option<Cluster>,
+    cluster: Option<LocalCluster>,
     /// A control group for each process; empty without quotas.
-    groups: Vec<Group>,
+    cgroups: Vec<CpuCgroup>,
 }
 
-impl Nodes {
+impl ClusterMembers {
     /// Starts the processes of a plan, which puts them into `groups`.
-    pub(super) async fn start(plan: &ClusterPlan<'_>, groups: Vec<Group>) -> anyhow::Result<Self> {
-        let cluster = Cluster::start(plan).await?;
-        let living = (1..).zip(cluster.endpoints().into_iter().map(Client::new)).collect();
-        Ok(Self { living, count: plan.count.into(), cluster: Some(cluster), groups })
+    pub(super) async fn start(
+        plan: &LocalClusterConfig<'_>,
+        cgroups: Vec<CpuCgroup>,
+    ) -> anyhow::Result<Self> {
+        let cluster = LocalCluster::start(plan).await?;
+        let live_clients =
+            (1..).zip(cluster.endpoints().into_iter().map(JsonRpcClient::new)).collect();
+        Ok(Self {
+            live_clients,
+            voter_count: plan.voter_count.into(),
+            cluster: Some(cluster),
+            cgroups,
+        })
     }
 
     /// Connects to an external cluster. `hosts` must be exactly its voters.
-    pub(super) async fn connect(hosts: &[Endpoint]) -> anyhow::Result<Self> {
-        let mut living = BTreeMap::new();
+    pub(super) async fn connect(hosts: &[HttpEndpoint]) -> anyhow::Result<Self> {
+        let mut live_clients = BTreeMap::new();
         let mut voters = Vec::new();
         for host in hosts {
-            let mut client = Client::new(host.clone());
-            let status: Status = client.call("blockraft_status", json!([])).await?;
+            let mut client = JsonRpcClient::new(host.clone());
+            let status: MemberStatusResponse = client.call("blockraft_status", json!([])).await?;
             voters = status.members.iter().filter(|m| m.voter).map(|member| member.id).collect();
-            living.insert(status.node_id, client);
+            live_clients.insert(status.node_id, client);
         }
         ensure!(
-            living.keys().eq(&voters) && hosts.len() == voters.len(),
+            live_clients.keys().eq(&voters) && hosts.len() == voters.len(),
             "--hosts must name each voter of one cluster once: the cluster's voters are {voters:?}"
         );
-        Ok(Self { living, count: hosts.len(), cluster: None, groups: Vec::new() })
+        Ok(Self { live_clients, voter_count: hosts.len(), cluster: None, cgroups: Vec::new() })
     }
 
     /// Returns whether the members run on this machine, and therefore share its clock.
@@ -96,43 +105,44 @@ impl Nodes {
     }
 
     /// Returns the client of a living member.
-    pub(super) fn client(&mut self, id: u64) -> &mut Client {
-        self.living.get_mut(&id).expect("the member is alive")
+    pub(super) fn client(&mut self, id: u64) -> &mut JsonRpcClient {
+        self.live_clients.get_mut(&id).expect("the member is alive")
     }
 
     /// Polls the living members until their statuses satisfy a condition, and returns those.
     pub(super) async fn wait_until(
         &mut self,
         description: &str,
-        condition: impl Fn(&[Status]) -> bool + Send,
-    ) -> anyhow::Result<Vec<Status>> {
-        let deadline = Instant::now() + STEP_WITHIN;
+        condition: impl Fn(&[MemberStatusResponse]) -> bool + Send,
+    ) -> anyhow::Result<Vec<MemberStatusResponse>> {
+        let deadline = Instant::now() + MEMBER_WAIT_TIMEOUT;
         loop {
-            self.cluster.as_mut().map_or(Ok(()), Cluster::ensure_running)?;
+            self.cluster.as_mut().map_or(Ok(()), LocalCluster::ensure_running)?;
             let mut statuses = Vec::new();
-            for client in self.living.values_mut() {
-                statuses.push(client.call::<Status>("blockraft_status", json!([])).await);
+            for client in self.live_clients.values_mut() {
+                statuses
+                    .push(client.call::<MemberStatusResponse>("blockraft_status", json!([])).await);
             }
             let is_timed_out = Instant::now() >= deadline;
             match statuses.into_iter().collect::<anyhow::Result<Vec<_>>>() {
                 Ok(statuses) if condition(&statuses) => return Ok(statuses),
                 Ok(statuses) if is_timed_out => {
                     bail!(
-                        "timed out after {STEP_WITHIN:?} waiting for the {description}: {statuses:?}"
+                        "timed out after {MEMBER_WAIT_TIMEOUT:?} waiting for the {description}: {statuses:?}"
                     )
                 }
                 Err(error) if is_timed_out => {
                     return Err(error.context(format!("timed out waiting for the {description}")));
                 }
-                _ => tokio::time::sleep(POLL).await,
+                _ => tokio::time::sleep(STATUS_POLL_INTERVAL).await,
             }
         }
     }
 
     /// Waits until all living members follow one of them, and returns its status.
-    pub(super) async fn leader(&mut self) -> anyhow::Result<Status> {
-        let leads = |status: &Status| status.leader == Some(status.node_id);
-        let is_agreed = |all: &[Status]| {
+    pub(super) async fn wait_for_leader(&mut self) -> anyhow::Result<MemberStatusResponse> {
+        let leads = |status: &MemberStatusResponse| status.leader == Some(status.node_id);
+        let is_agreed = |all: &[MemberStatusResponse]| {
             all.iter().any(leads) && all.iter().all(|status| status.leader == all[0].leader)
         };
         let statuses = self.wait_until("common leader", is_agreed).await?;
@@ -140,24 +150,28 @@ impl Nodes {
     }
 
     /// Calls a method at the leader.
-    pub(super) async fn call<T: DeserializeOwned>(
+    pub(super) async fn call_leader<T: DeserializeOwned>(
         &mut self,
         method: &str,
         params: Value,
     ) -> anyhow::Result<T> {
-        let leader = self.leader().await?.node_id;
+        let leader = self.wait_for_leader().await?.node_id;
         self.client(leader).call(method, params).await
     }
 
     /// Calls a test method at the leader, and retries until it succeeds or times out. The method
     /// must be safe to repeat.
-    pub(super) async fn command(&mut self, method: &str, params: Value) -> anyhow::Result<()> {
-        let deadline = Instant::now() + STEP_WITHIN;
+    pub(super) async fn call_leader_with_retries(
+        &mut self,
+        method: &str,
+        params: Value,
+    ) -> anyhow::Result<()> {
+        let deadline = Instant::now() + MEMBER_WAIT_TIMEOUT;
         loop {
-            match self.call::<Value>(method, params.clone()).await {
+            match self.call_leader::<Value>(method, params.clone()).await {
                 Ok(_) => return Ok(()),
                 Err(error) if Instant::now() >= deadline => return Err(error),
-                Err(_) => tokio::time::sleep(POLL).await,
+                Err(_) => tokio::time::sleep(STATUS_POLL_INTERVAL).await,
             }
         }
     }
@@ -169,39 +183,42 @@ impl Nodes {
         gateway: u64,
         txs: &[SignedTx],
     ) -> anyhow::Result<f64> {
-        let start = Instant::now();
-        let load = Arc::new(Load {
+        let started_at = Instant::now();
+        let load = Arc::new(TransactionLoad {
             txs: txs.to_vec(),
             endpoints: vec![self.client(gateway).endpoint().clone()],
-            batch: BATCH_LEN,
+            batch_len_max: TXS_PER_REQUEST,
             tps: None,
-            start,
-            deadline: start + STEP_WITHIN,
-            stop: AtomicBool::new(false),
+            started_at,
+            deadline: started_at + MEMBER_WAIT_TIMEOUT,
+            stop_requested: AtomicBool::new(false),
         });
-        let sent = run_lanes(&load, 1).await.sent;
-        let elapsed_ms = start.elapsed().as_secs_f64() * 1e3;
-        let refused = sent.iter().find(|tx| !matches!(tx.verdict, Verdict::Acked | Verdict::Known));
+        let sent = submit_load(&load, 1).await.sent;
+        let elapsed_ms = started_at.elapsed().as_secs_f64() * 1e3;
+        let refused = sent
+            .iter()
+            .find(|tx| !matches!(tx.outcome, SubmissionOutcome::Acked | SubmissionOutcome::Known));
         if let Some(tx) = refused {
-            bail!("transaction {} was not acknowledged: {:?}", tx.index, tx.verdict);
+            bail!("transaction {} was not acknowledged: {:?}", tx.index, tx.outcome);
         }
         let count = txs.len();
-        let is_full = |all: &[Status]| all.iter().all(|status| status.pool_pending == count);
+        let is_full =
+            |all: &[MemberStatusResponse]| all.iter().all(|status| status.pool_pending == count);
         self.wait_until(&format!("pool of exactly {count} transactions"), is_full).await?;
         Ok(elapsed_ms)
     }
 
     /// Waits until every living member has the leader's head, and returns its number.
     pub(super) async fn wait_for_head(&mut self) -> anyhow::Result<u64> {
-        let head = self.leader().await?.block_number;
+        let head = self.wait_for_leader().await?.block_number;
         self.wait_until("common head", |all| all.iter().all(|s| s.block_number >= head)).await?;
         Ok(head)
     }
 
     /// Sets each member's share of a core in percent, where there are quotas. `None` removes the
     /// limit.
-    pub(super) fn limit(&self, percent: Option<u64>) -> anyhow::Result<()> {
-        self.groups.iter().try_for_each(|group| group.limit(percent))
+    pub(super) fn set_cpu_quota(&self, percent: Option<u64>) -> anyhow::Result<()> {
+        self.cgroups.iter().try_for_each(|group| group.set_cpu_quota(percent))
     }
 
     /// Returns the CPU time of the living members in milliseconds, by id. It is empty for an
@@ -213,7 +230,9 @@ impl Nodes {
 
     fn pids(&self) -> BTreeMap<u64, u32> {
         let cluster = self.cluster.iter();
-        cluster.flat_map(|cluster| cluster.running().into_iter().zip(cluster.pids())).collect()
+        cluster
+            .flat_map(|cluster| cluster.running_member_ids().into_iter().zip(cluster.pids()))
+            .collect()
     }
 
     /// Kills members with SIGKILL at the same moment.
@@ -225,18 +244,18 @@ impl Nodes {
         // `kill_member` waits for the exit, so all signals are sent first.
         for id in ids {
             kill(Pid::from_raw(pids[id] as i32), Signal::SIGKILL)?;
-            self.living.remove(id);
+            self.live_clients.remove(id);
         }
         ids.iter().try_for_each(|id| cluster.kill_member(*id))
     }
 
     /// Starts the dead members again, and waits until they have caught up.
-    pub(super) async fn revive(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn restart_killed(&mut self) -> anyhow::Result<()> {
         if let Some(cluster) = &mut self.cluster {
             for (id, endpoint) in (1..).zip(cluster.endpoints()) {
-                if !cluster.running().contains(&id) {
+                if !cluster.running_member_ids().contains(&id) {
                     cluster.start_member(id)?;
-                    self.living.insert(id, Client::new(endpoint));
+                    self.live_clients.insert(id, JsonRpcClient::new(endpoint));
                 }
             }
         }

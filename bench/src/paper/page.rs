@@ -1,12 +1,12 @@
 //! Writes the results: the page with its data files, and the section of `docs/paper.md`.
 
 use super::{
-    comparison::{Comparison, HEADINGS},
-    figure::{Figure, Panel, Series},
+    comparison::{SUMMARY_HEADINGS, SerialComparison},
+    figure::{FigurePanel, PaperFigure, PlotSeries},
     plot::{figure_svg, panel_svg},
 };
 use crate::{
-    report::page::{escape, number},
+    report::page::{escape_html, format_three_digits},
     table::TableLayout,
 };
 use anyhow::Context;
@@ -18,19 +18,19 @@ use std::{
 };
 
 /// The line of `paper.md` after which everything is generated.
-const MARKER: &str =
+const GENERATED_SECTION_MARKER: &str =
     "<!-- `blockraft-bench paper --docs docs` writes everything below this line. -->\n";
 /// The summary table of `paper.md`.
-const SUMMARY_TABLE: TableLayout<'static> = TableLayout::Markdown(&HEADINGS);
+const SUMMARY_TABLE: TableLayout<'static> = TableLayout::Markdown(&SUMMARY_HEADINGS);
 
-const METHOD: &str = "Serial is a node with one thread, and one node has a thread for each core. The cluster dispatches every block, \
+const METHODOLOGY_TEXT: &str = "Serial is a node with one thread, and one node has a thread for each core. The cluster dispatches every block, \
     and auto only where it predicts a gain. In the table, kept is the share of followers' outcomes that entered the block; executions \
     and CPU are the busiest member's; all ratios are relative to serial, so lower is better. \
     A block's time runs from picking its first transaction until a majority has applied it. At every point, state root and \
     receipts equal the serial executor's on all living members. Weight is the number of hashes that each call computes; 450 take \
     about as long as a swap.";
 
-const HEAD: &str = r#"<!doctype html>
+const HTML_PROLOGUE: &str = r#"<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
@@ -57,7 +57,7 @@ code { overflow-wrap: anywhere; }
 /// All results of one run of the `paper` command, as written to `data.json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Data {
+pub(super) struct PaperResults {
     pub(super) machine: String,
     /// Version and commit of the node program.
     pub(super) version: String,
@@ -69,12 +69,12 @@ pub(super) struct Data {
     pub(super) repeats: usize,
     /// Duration of the run.
     pub(super) seconds: u64,
-    pub(super) figures: Vec<Figure>,
+    pub(super) figures: Vec<PaperFigure>,
 }
 
 /// The hand-written part of `paper.md` in a documentation folder.
 #[derive(Debug)]
-pub(super) struct Docs {
+pub(super) struct PaperDocTemplate {
     dir: PathBuf,
     /// The text up to the rows of the summary table.
     above_rows: String,
@@ -82,22 +82,22 @@ pub(super) struct Docs {
     below_rows: String,
 }
 
-impl Data {
+impl PaperResults {
     /// Writes `index.html`, `data.json` and a CSV file for each figure. Returns their paths.
     pub(super) fn write(&self, dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
-        let mut html = HEAD.to_owned();
+        let mut html = HTML_PROLOGUE.to_owned();
         self.write_html(&mut html)?;
         let mut files = vec![
             write_file(dir.join("index.html"), &html)?,
             write_file(dir.join("data.json"), &serde_json::to_string_pretty(self)?)?,
         ];
         for figure in &self.figures {
-            files.push(write_file(dir.join(format!("{}.csv", figure.name)), &figure.csv())?);
+            files.push(write_file(dir.join(format!("{}.csv", figure.name)), &figure.to_csv())?);
         }
         Ok(files)
     }
 
-    fn summary(&self) -> String {
+    fn run_description(&self) -> String {
         let Self { machine, version, repeats, seconds, .. } = self;
         let hosts = self.hosts_version.as_ref().map(|version| format!(" The hosts run {version}."));
         format!(
@@ -107,30 +107,38 @@ impl Data {
     }
 
     /// Returns the rows of the summary table.
-    fn rows(&self) -> Vec<[String; 8]> {
-        self.figures.iter().flat_map(|figure| &figure.comparisons).map(Comparison::cells).collect()
+    fn summary_rows(&self) -> Vec<[String; 8]> {
+        self.figures
+            .iter()
+            .flat_map(|figure| &figure.comparisons)
+            .map(SerialComparison::table_cells)
+            .collect()
     }
 
     fn write_html(&self, out: &mut String) -> fmt::Result {
-        writeln!(out, "<p><code>{}</code></p>", escape(&self.command))?;
-        writeln!(out, "<p>{}</p>\n<p>{METHOD}</p>", escape(&self.summary()))?;
-        let rows = self.rows();
+        writeln!(out, "<p><code>{}</code></p>", escape_html(&self.command))?;
+        writeln!(
+            out,
+            "<p>{}</p>\n<p>{METHODOLOGY_TEXT}</p>",
+            escape_html(&self.run_description())
+        )?;
+        let rows = self.summary_rows();
         if !rows.is_empty() {
             writeln!(
                 out,
                 "<div class=\"summary\"><table><tr><th>{}</th></tr>",
-                HEADINGS.join("</th><th>")
+                SUMMARY_HEADINGS.join("</th><th>")
             )?;
             for cells in rows {
                 writeln!(
                     out,
                     "<tr><td>{}</td></tr>",
-                    cells.map(|cell| escape(&cell)).join("</td><td>")
+                    cells.map(|cell| escape_html(&cell)).join("</td><td>")
                 )?;
             }
             out.push_str("</table></div>\n");
         }
-        for Figure { name, caption, panels, .. } in &self.figures {
+        for PaperFigure { name, caption, panels, .. } in &self.figures {
             writeln!(
                 out,
                 "<h2 id=\"{name}\">{}</h2>\n<figure><div class=\"panels\">",
@@ -138,9 +146,9 @@ impl Data {
             )?;
             out.extend(panels.iter().map(panel_svg));
             out.push_str("</div><figcaption>\n");
-            caption.iter().try_for_each(|line| writeln!(out, "<p>{}</p>", escape(line)))?;
+            caption.iter().try_for_each(|line| writeln!(out, "<p>{}</p>", escape_html(line)))?;
             out.push_str("</figcaption></figure>\n<details><summary>Medians</summary>\n");
-            panels.iter().try_for_each(|panel| write_table(out, panel))?;
+            panels.iter().try_for_each(|panel| write_medians_table(out, panel))?;
             writeln!(out, "</details>\n<p><a href=\"{name}.csv\">{name}.csv</a></p>")?;
         }
         out.push_str("<p>Every repetition: <a href=\"data.json\">data.json</a>.</p>\n</main>\n");
@@ -148,25 +156,25 @@ impl Data {
     }
 }
 
-impl Docs {
+impl PaperDocTemplate {
     /// Reads `paper.md` up to its marker.
     pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join("paper.md");
         let text = fs::read_to_string(&path);
         let text = text.with_context(|| format!("--docs: cannot read {}", path.display()))?;
-        let (head, _) = text.split_once(MARKER).with_context(|| {
+        let (head, _) = text.split_once(GENERATED_SECTION_MARKER).with_context(|| {
             format!(
                 "cannot update {} for --docs: it does not contain the marker line {}",
                 path.display(),
-                MARKER.trim_end()
+                GENERATED_SECTION_MARKER.trim_end()
             )
         })?;
-        let headings = format!("{}\n", SUMMARY_TABLE.header());
+        let headings = format!("{}\n", SUMMARY_TABLE.format_header());
         let (above, rest) = head.split_once(&headings).with_context(|| {
             format!(
                 "cannot update {} for --docs: it does not contain a table with the columns {}",
                 path.display(),
-                HEADINGS.join(", ")
+                SUMMARY_HEADINGS.join(", ")
             )
         })?;
         let below_rows =
@@ -176,20 +184,20 @@ impl Docs {
 
     /// Replaces the summary table and the run in `paper.md`, and writes its plots and CSV files to
     /// `paper/` beside it. Returns the path of the document.
-    pub(super) fn write(&self, data: &Data) -> anyhow::Result<PathBuf> {
+    pub(super) fn write(&self, data: &PaperResults) -> anyhow::Result<PathBuf> {
         let folder = self.dir.join("paper");
         fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
         let mut text = self.above_rows.clone();
-        for cells in data.rows() {
-            writeln!(text, "{}", SUMMARY_TABLE.row(&cells.each_ref().map(String::as_str)))?;
+        for cells in data.summary_rows() {
+            writeln!(text, "{}", SUMMARY_TABLE.format_row(&cells.each_ref().map(String::as_str)))?;
         }
-        writeln!(text, "{}{MARKER}\n## One run\n", self.below_rows)?;
-        writeln!(text, "```sh\n{}\n```\n\n{}", data.command, data.summary())?;
+        writeln!(text, "{}{GENERATED_SECTION_MARKER}\n## One run\n", self.below_rows)?;
+        writeln!(text, "```sh\n{}\n```\n\n{}", data.command, data.run_description())?;
         for figure in &data.figures {
             let name = figure.name;
             let title = figure.name.title();
             write_file(folder.join(format!("{name}.svg")), &figure_svg(figure))?;
-            write_file(folder.join(format!("{name}.csv")), &figure.csv())?;
+            write_file(folder.join(format!("{name}.csv")), &figure.to_csv())?;
             writeln!(text, "\n### {title}\n\n![{title}](paper/{name}.svg)\n")?;
             figure.caption.iter().try_for_each(|line| writeln!(text, "- {line}"))?;
             writeln!(text, "- Data: [{name}.csv](paper/{name}.csv).")?;
@@ -199,16 +207,18 @@ impl Docs {
 }
 
 /// Writes the medians of all series of a panel, including those that are not drawn.
-fn write_table(out: &mut String, panel: &Panel) -> fmt::Result {
-    let title = escape(&panel.title);
-    let x_label = escape(panel.x_label);
+fn write_medians_table(out: &mut String, panel: &FigurePanel) -> fmt::Result {
+    let title = escape_html(&panel.title);
+    let x_label = escape_html(panel.x_label);
     write!(out, "<table><caption>{title}</caption><tr><th>{x_label}</th>")?;
     panel.x.iter().try_for_each(|x| write!(out, "<th>{x}</th>"))?;
-    for Series { name, unit, points, .. } in &panel.series {
-        write!(out, "</tr>\n<tr><th>{}, {unit}</th>", escape(name))?;
+    for PlotSeries { name, unit, points, .. } in &panel.series {
+        write!(out, "</tr>\n<tr><th>{}, {unit}</th>", escape_html(name))?;
         for x in &panel.x {
-            let median =
-                points.iter().find(|point| point.x == *x).map(|point| number(point.median));
+            let median = points
+                .iter()
+                .find(|point| point.x == *x)
+                .map(|point| format_three_digits(point.median));
             write!(out, "<td>{}</td>", median.unwrap_or_default())?;
         }
     }
@@ -226,6 +236,6 @@ mod tests {
 
     #[test]
     fn benchmark_document_contains_the_placeholder_for_generated_results() {
-        Docs::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")).unwrap();
+        PaperDocTemplate::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")).unwrap();
     }
 }

@@ -7,32 +7,40 @@ use std::{
 
 /// Weight of the initial duration estimates: they count as much as this many seconds of measured
 /// progress.
-const ASSUMPTION_SECONDS: f64 = 10.0;
+const PRIOR_WEIGHT_SECONDS: f64 = 10.0;
 
 /// Tracks how many of a run's plot points have been measured, to estimate the remaining time.
 #[derive(Debug)]
-pub(super) struct Progress {
-    start: Instant,
+pub(super) struct ExperimentProgress {
+    started_at: Instant,
     /// The assumed seconds of each point, in the order of measurement.
-    costs: Vec<f64>,
-    done: AtomicUsize,
+    estimated_point_seconds: Vec<f64>,
+    finished_points: AtomicUsize,
 }
 
-impl Progress {
-    pub(super) fn start(costs: Vec<f64>) -> Self {
-        Self { start: Instant::now(), costs, done: AtomicUsize::new(0) }
+impl ExperimentProgress {
+    pub(super) fn start(estimated_point_seconds: Vec<f64>) -> Self {
+        Self {
+            started_at: Instant::now(),
+            estimated_point_seconds,
+            finished_points: AtomicUsize::new(0),
+        }
     }
 
     /// Counts a point as measured, and describes the time that is left.
     pub(super) fn finish_point(&self) -> String {
-        self.done.fetch_add(1, Ordering::Relaxed);
-        self.time_left()
+        self.finished_points.fetch_add(1, Ordering::Relaxed);
+        self.describe_time_left()
     }
 
     /// Formats the estimated remaining time for a progress line.
-    pub(super) fn time_left(&self) -> String {
-        let done = self.done.load(Ordering::Relaxed);
-        let seconds = seconds_left(&self.costs, done, self.start.elapsed().as_secs_f64());
+    pub(super) fn describe_time_left(&self) -> String {
+        let done = self.finished_points.load(Ordering::Relaxed);
+        let seconds = seconds_left(
+            &self.estimated_point_seconds,
+            done,
+            self.started_at.elapsed().as_secs_f64(),
+        );
         if seconds < 90.0 {
             format!("about {seconds:.0} s left")
         } else {
@@ -47,7 +55,8 @@ fn seconds_left(costs: &[f64], done: usize, elapsed_seconds: f64) -> f64 {
     let (measured, remaining) = costs.split_at(done.min(costs.len()));
     // `Iterator::sum` returns negative zero for no values.
     let sum = |costs: &[f64]| costs.iter().sum::<f64>().abs();
-    sum(remaining) * (elapsed_seconds + ASSUMPTION_SECONDS) / (sum(measured) + ASSUMPTION_SECONDS)
+    sum(remaining) * (elapsed_seconds + PRIOR_WEIGHT_SECONDS)
+        / (sum(measured) + PRIOR_WEIGHT_SECONDS)
 }
 
 #[cfg(test)]

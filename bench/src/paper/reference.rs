@@ -1,7 +1,7 @@
 //! Re-executes every block of a system serially on a separate copy of the state, and compares the
 //! result with all live members.
 
-use crate::{rpc::Client, workload::SignedTx};
+use crate::{rpc::JsonRpcClient, workload::SignedTx};
 use alloy_consensus::{
     Block, EMPTY_ROOT_HASH, Header, ReceiptEnvelope, TxEnvelope, transaction::Recovered,
 };
@@ -20,7 +20,7 @@ use serde_json::json;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// A local copy of a chain's state, advanced by serial execution to verify the members' blocks.
-pub(super) struct Reference {
+pub(super) struct SerialReference {
     spec: ChainSpec,
     state: MemoryState,
     trie: StateTrie,
@@ -29,14 +29,14 @@ pub(super) struct Reference {
 
 /// The result of `debug_accountRange`.
 #[derive(Debug, Deserialize)]
-struct AccountRange {
-    accounts: BTreeMap<Address, ListedAccount>,
+struct AccountRangeResponse {
+    accounts: BTreeMap<Address, AccountRangeEntry>,
     next: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct ListedAccount {
+struct AccountRangeEntry {
     key: B256,
     balance: U256,
     nonce: u64,
@@ -51,13 +51,13 @@ struct ListedAccount {
 /// The result of `eth_getProof`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Proof {
+struct AccountProofResponse {
     account_proof: Vec<Bytes>,
 }
 
-impl Reference {
+impl SerialReference {
     /// Downloads a member's latest state, and verifies it against the state root of its header.
-    pub(super) async fn download(member: &mut Client) -> anyhow::Result<Self> {
+    pub(super) async fn download(member: &mut JsonRpcClient) -> anyhow::Result<Self> {
         let config: ChainConfig = member.call("debug_chainConfig", json!([])).await?;
         let head: U64 = member.call("eth_blockNumber", json!([])).await?;
         let header: Bytes = member.call("debug_getRawHeader", json!([head])).await?;
@@ -66,7 +66,7 @@ impl Reference {
         let mut state = MemoryState::default();
         let mut trie = StateTrie::new();
         state.apply(&diff);
-        trie.push(&diff)?;
+        trie.try_update(&diff)?;
         ensure!(
             trie.root() == header.state_root,
             "the state downloaded from the node does not match the state root of block {head}"
@@ -77,9 +77,9 @@ impl Reference {
     /// Executes the blocks up to `head`, and compares header, state root and receipts of each with
     /// those of every member. One of the blocks must hold all `acknowledged` transactions, and each
     /// of them must succeed.
-    pub(super) async fn check(
+    pub(super) async fn verify_new_blocks(
         &mut self,
-        members: &mut [&mut Client],
+        members: &mut [&mut JsonRpcClient],
         head: u64,
         acknowledged: &[SignedTx],
     ) -> anyhow::Result<()> {
@@ -87,7 +87,7 @@ impl Reference {
         let mut counts = Vec::new();
         while self.head < head {
             self.head += 1;
-            let count = self.check_block(members, &senders).await;
+            let count = self.verify_block(members, &senders).await;
             counts.push(
                 count.with_context(|| format!("verification of block {} failed", self.head))?,
             );
@@ -102,9 +102,9 @@ impl Reference {
     }
 
     /// Checks the block at `self.head`, and returns its number of transactions.
-    async fn check_block(
+    async fn verify_block(
         &mut self,
-        members: &mut [&mut Client],
+        members: &mut [&mut JsonRpcClient],
         senders: &B256Map<Address>,
     ) -> anyhow::Result<usize> {
         let number = U64::from(self.head);
@@ -125,7 +125,7 @@ impl Reference {
             anyhow::bail!("transaction {index} of the measured block failed to execute");
         }
         self.state.apply(&executed.diff);
-        self.trie.push(&executed.diff)?;
+        self.trie.try_update(&executed.diff)?;
         let root = self.trie.root();
         let got = header.state_root;
         ensure!(
@@ -137,7 +137,7 @@ impl Reference {
         };
         let receipts: Vec<Bytes> = executed.receipts.into_iter().map(encode).collect();
         for member in members {
-            let compared = compare(member, &header, &receipts).await;
+            let compared = verify_member_block(member, &header, &receipts).await;
             compared.with_context(|| {
                 format!("verification of the member at {} failed", member.endpoint())
             })?;
@@ -148,7 +148,11 @@ impl Reference {
 
 /// Compares a member's header, receipts and trie with a block that the serial executor has
 /// confirmed.
-async fn compare(member: &mut Client, header: &Header, receipts: &[Bytes]) -> anyhow::Result<()> {
+async fn verify_member_block(
+    member: &mut JsonRpcClient,
+    header: &Header,
+    receipts: &[Bytes],
+) -> anyhow::Result<()> {
     let number = U64::from(header.number);
     let raw: Bytes = member.call("debug_getRawHeader", json!([number])).await?;
     ensure!(
@@ -158,7 +162,8 @@ async fn compare(member: &mut Client, header: &Header, receipts: &[Bytes]) -> an
     let got: Vec<Bytes> = member.call("debug_getRawReceipts", json!([number])).await?;
     ensure!(got == receipts, "the member's receipts differ from the serial executor's");
     // A proof begins with the root node of the member's own trie.
-    let proof: Proof = member.call("eth_getProof", json!([Address::ZERO, [], number])).await?;
+    let proof: AccountProofResponse =
+        member.call("eth_getProof", json!([Address::ZERO, [], number])).await?;
     let root = proof.account_proof.first().map(keccak256);
     ensure!(
         root == Some(header.state_root),
@@ -168,12 +173,12 @@ async fn compare(member: &mut Client, header: &Header, receipts: &[Bytes]) -> an
 }
 
 /// Returns all accounts after a block, with their code and storage.
-async fn download_state(member: &mut Client, block: U64) -> anyhow::Result<StateDiff> {
+async fn download_state(member: &mut JsonRpcClient, block: U64) -> anyhow::Result<StateDiff> {
     let mut all_accounts = BTreeMap::new();
     let mut start = B256::ZERO;
     loop {
         let params = json!([block, start, 0, false, true]);
-        let range: AccountRange = member.call("debug_accountRange", params).await?;
+        let range: AccountRangeResponse = member.call("debug_accountRange", params).await?;
         let last = range.accounts.values().map(|account| account.key).max();
         all_accounts.extend(range.accounts);
         match last.filter(|_| range.next.is_some()) {
@@ -183,12 +188,12 @@ async fn download_state(member: &mut Client, block: U64) -> anyhow::Result<State
     }
     let mut diff = StateDiff::default();
     for (address, account) in all_accounts {
-        let ListedAccount { key, balance, nonce, root, code_hash, code, .. } = account;
+        let AccountRangeEntry { key, balance, nonce, root, code_hash, code, .. } = account;
         let mut storage = Vec::new();
         // A response holds a limited number of slots, so each contract is requested separately.
         if root != EMPTY_ROOT_HASH {
             let range = member.call("debug_accountRange", json!([block, key, 1, true, false]));
-            let range: AccountRange = range.await.with_context(|| {
+            let range: AccountRangeResponse = range.await.with_context(|| {
                 format!("cannot read the storage of contract {address} from the node: run the benchmark against a new chain")
             })?;
             for (slot, value) in range.accounts.into_values().flat_map(|account| account.storage) {

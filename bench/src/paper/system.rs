@@ -1,10 +1,10 @@
 //! A system under test: it builds one block from a filled pool, and the block is timed and checked.
 
 use super::{
-    nodes::{Nodes, POLL, STEP_WITHIN, Status},
-    reference::Reference,
+    nodes::{ClusterMembers, MEMBER_WAIT_TIMEOUT, MemberStatusResponse, STATUS_POLL_INTERVAL},
+    reference::SerialReference,
 };
-use crate::{rpc::Client, scenario::metrics, workload::SignedTx};
+use crate::{rpc::JsonRpcClient, scenario::metrics, workload::SignedTx};
 use alloy_primitives::B256;
 use anyhow::{Context, ensure};
 use serde::{Deserialize, de::DeserializeOwned};
@@ -15,21 +15,21 @@ use std::{
 };
 
 /// Names of the stages of block production, in order.
-pub(super) const STAGES: [&str; 7] =
+pub(super) const BLOCK_STAGE_NAMES: [&str; 7] =
     ["recover", "admit", "plan", "execute", "commit", "root", "replicate"];
 
 /// A node or cluster that is measured, with the serial executor that verifies its blocks.
-pub(super) struct System {
+pub(super) struct SystemUnderTest {
     pub(super) name: String,
-    pub(super) nodes: Nodes,
-    pub(super) reference: Reference,
+    pub(super) nodes: ClusterMembers,
+    pub(super) reference: SerialReference,
     /// Percent of a core that each member has while it is timed.
-    pub(super) quota: Option<u64>,
+    pub(super) cpu_quota_percent: Option<u64>,
 }
 
 /// The measurements of one block, in milliseconds.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Sample {
+pub(super) struct BlockMeasurement {
     /// Time from picking the first transaction until a majority has applied the block.
     pub(super) block_ms: f64,
     /// CPU time of the leader until all members have applied the block; absent for an external
@@ -38,51 +38,51 @@ pub(super) struct Sample {
     /// The highest CPU time of any member until all have applied the block.
     pub(super) busiest_cpu_ms: Option<f64>,
     /// Share of the transactions that followers executed; absent unless the detail includes it.
-    pub(super) followers_percent: Option<f64>,
+    pub(super) follower_executed_percent: Option<f64>,
     /// Share of the followers' outcomes that the leader kept; absent unless the detail includes it
     /// and followers executed something.
-    pub(super) kept_percent: Option<f64>,
+    pub(super) kept_outcome_percent: Option<f64>,
     /// The busiest member's number of executions, divided by the transaction count; absent unless
     /// the detail includes it.
     pub(super) busiest_executions: Option<f64>,
-    /// The time of each of [`STAGES`]; absent unless the detail includes it.
+    /// The time of each of [`BLOCK_STAGE_NAMES`]; absent unless the detail includes it.
     pub(super) stages_ms: Option<[f64; 7]>,
 }
 
 /// Selects which optional fields of a block's measurement are collected. Each level includes the
 /// ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Detail {
-    Time,
-    Shares,
-    Stages,
+pub(super) enum MeasurementDetail {
+    BlockTime,
+    WorkShares,
+    StageTimes,
 }
 
 /// Specifies which members are killed while a block is built, and when.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Crash {
-    pub(super) count: usize,
+pub(super) struct CrashPlan {
+    pub(super) killed_count: usize,
     /// Whether the leader is among the killed members.
-    pub(super) has_leader: bool,
+    pub(super) kills_leader: bool,
     /// Time from the request for the block to the kill.
-    pub(super) delay: Duration,
+    pub(super) kill_delay: Duration,
     /// Timeout for the new leader's block. After it, the mining request counts as lost.
-    pub(super) patience: Duration,
+    pub(super) successor_timeout: Duration,
 }
 
 /// The result of `blockraft_txTimeline`.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Timeline {
+struct TxTimelineResponse {
     block_number: u64,
     start_unix_micros: u64,
-    stages: StageTimes,
+    stages: TimelineStageOffsets,
 }
 
 /// The times of a transaction's stages, in microseconds after the start of its timeline. Only the
 /// block's builder has `begun`.
 #[derive(Clone, Copy, Debug, Deserialize)]
-struct StageTimes {
+struct TimelineStageOffsets {
     begun: Option<u64>,
     committed: u64,
     applied: u64,
@@ -90,34 +90,34 @@ struct StageTimes {
 
 /// The result of `blockraft_clusterReport`.
 #[derive(Debug, Deserialize)]
-struct ClusterReport {
-    blocks: Vec<BlockReport>,
+struct RecentBlocksResponse {
+    blocks: Vec<RecentBlockEntry>,
 }
 
 #[derive(Debug, Deserialize)]
-struct BlockReport {
+struct RecentBlockEntry {
     number: u64,
-    build: Option<BuildReport>,
+    build: Option<BlockBuildStats>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct BuildReport {
+struct BlockBuildStats {
     cut_us: f64,
     execute_us: f64,
     root_us: f64,
-    parts: Vec<Part>,
+    parts: Vec<MemberWorkShare>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Part {
+struct MemberWorkShare {
     node_id: u64,
     transaction_count: usize,
     kept_count: Option<usize>,
 }
 
-impl BuildReport {
+impl BlockBuildStats {
     /// Returns the highest number of executions by one member. The builder runs its own part, and
     /// then every transaction without a kept outcome. Returns `None` for a release that does not
     /// report kept outcomes.
@@ -131,53 +131,53 @@ impl BuildReport {
     }
 }
 
-impl System {
+impl SystemUnderTest {
     /// Measures and checks one block of these transactions.
-    pub(super) async fn measure(
+    pub(super) async fn measure_block(
         &mut self,
         txs: &[SignedTx],
-        detail: Detail,
-    ) -> anyhow::Result<Sample> {
-        let (leader, followers) = self.roles().await?;
+        detail: MeasurementDetail,
+    ) -> anyhow::Result<BlockMeasurement> {
+        let (leader, followers) = self.leader_and_followers().await?;
         let gateway = followers.first().copied().unwrap_or(leader);
-        let has_stages = detail == Detail::Stages && !followers.is_empty();
+        let has_stages = detail == MeasurementDetail::StageTimes && !followers.is_empty();
         let mut sums_before = None;
         if has_stages {
             sums_before = Some(self.stage_sums_ms(leader, gateway).await?);
-            self.nodes.limit(self.quota)?;
+            self.nodes.set_cpu_quota(self.cpu_quota_percent)?;
         }
         let fill_ms = self.nodes.fill_pool(gateway, txs).await?;
 
-        self.nodes.limit(self.quota)?;
+        self.nodes.set_cpu_quota(self.cpu_quota_percent)?;
         let cpu_before = self.nodes.cpu_ms();
-        self.nodes.command("evm_mine", json!([])).await?;
+        self.nodes.call_leader_with_retries("evm_mine", json!([])).await?;
         let head = self.nodes.wait_for_head().await?;
         let mut cpu = self.nodes.cpu_ms();
-        self.nodes.limit(None)?;
+        self.nodes.set_cpu_quota(None)?;
         cpu.iter_mut().for_each(|(id, ms)| *ms -= cpu_before.get(id).unwrap_or(&0.0));
 
-        self.check(head, txs).await?;
-        let timelines = self.timelines(txs[0].hash).await?;
+        self.verify_blocks(head, txs).await?;
+        let timelines = self.fetch_timelines(txs[0].hash).await?;
         let built = timelines.iter().find(|(_, timeline)| timeline.stages.begun.is_some());
         let (&builder, built) = built.context(
             "cannot time the measured block: no member's transaction timeline shows \
              that it began building the block",
         )?;
-        let mut sample = Sample {
-            block_ms: self.block_us(built, &timelines) as f64 / 1e3,
+        let mut sample = BlockMeasurement {
+            block_ms: self.block_time_us(built, &timelines) as f64 / 1e3,
             leader_cpu_ms: cpu.get(&builder).copied(),
             busiest_cpu_ms: cpu.into_values().reduce(f64::max),
-            ..Sample::default()
+            ..BlockMeasurement::default()
         };
-        if detail == Detail::Time || followers.is_empty() {
+        if detail == MeasurementDetail::BlockTime || followers.is_empty() {
             return Ok(sample);
         }
-        let build = self.build_report(builder, built.block_number).await?;
+        let build = self.fetch_build_report(builder, built.block_number).await?;
         let parts = || build.parts.iter().filter(|part| part.node_id != builder);
         let dispatched: usize = parts().map(|part| part.transaction_count).sum();
         let kept: Option<usize> = parts().map(|part| part.kept_count).sum();
-        sample.followers_percent = Some(100.0 * dispatched as f64 / txs.len() as f64);
-        sample.kept_percent =
+        sample.follower_executed_percent = Some(100.0 * dispatched as f64 / txs.len() as f64);
+        sample.kept_outcome_percent =
             kept.filter(|_| dispatched > 0).map(|kept| 100.0 * kept as f64 / dispatched as f64);
         sample.busiest_executions = build
             .busiest_executions(builder, txs.len())
@@ -203,33 +203,37 @@ impl System {
     pub(super) async fn measure_crash(
         &mut self,
         txs: &[SignedTx],
-        crash: Crash,
+        crash: CrashPlan,
     ) -> anyhow::Result<Option<f64>> {
-        let (leader, followers) = self.roles().await?;
+        let (leader, followers) = self.leader_and_followers().await?;
         self.nodes.fill_pool(followers[0], txs).await?;
-        let victims = crash.has_leader.then_some(leader).into_iter().chain(followers);
-        let victims: Vec<_> = victims.take(crash.count).collect();
-        let mut miner = Client::new(self.nodes.client(leader).endpoint().clone());
+        let victims = crash.kills_leader.then_some(leader).into_iter().chain(followers);
+        let victims: Vec<_> = victims.take(crash.killed_count).collect();
+        let mut miner = JsonRpcClient::new(self.nodes.client(leader).endpoint().clone());
 
-        self.nodes.limit(self.quota)?;
+        self.nodes.set_cpu_quota(self.cpu_quota_percent)?;
         let requested_us = unix_micros();
         let (mined, killed_us) = tokio::join!(miner.call::<Value>("evm_mine", json!([])), async {
-            if !crash.delay.is_zero() {
-                tokio::time::sleep(crash.delay).await;
+            if !crash.kill_delay.is_zero() {
+                tokio::time::sleep(crash.kill_delay).await;
             }
             let killed_us = unix_micros();
             self.nodes.kill(&victims).map(|()| killed_us)
         });
         let killed_us = killed_us?;
-        let is_interrupted = crash.has_leader || mined.is_err();
-        let idle_us =
-            if is_interrupted { self.wait_for_successor(crash.patience).await? } else { 0 };
+        let is_interrupted = crash.kills_leader || mined.is_err();
+        let idle_us = if is_interrupted {
+            self.wait_for_successor(crash.successor_timeout).await?
+        } else {
+            0
+        };
         let head = self.nodes.wait_for_head().await?;
-        self.nodes.limit(None)?;
+        self.nodes.set_cpu_quota(None)?;
 
-        self.check(head, txs).await?;
-        let timelines = self.timelines(txs[0].hash).await?;
-        let applied_us = self.of_majority(&timelines, |t| t.start_unix_micros + t.stages.applied);
+        self.verify_blocks(head, txs).await?;
+        let timelines = self.fetch_timelines(txs[0].hash).await?;
+        let applied_us =
+            self.majority_value(&timelines, |t| t.start_unix_micros + t.stages.applied);
         Ok((killed_us < applied_us)
             .then(|| (applied_us - requested_us).saturating_sub(idle_us) as f64 / 1e3))
     }
@@ -238,79 +242,96 @@ impl System {
     /// the log, and a second request would discard that build. Only a lost request is repeated;
     /// the microseconds spent waiting for its block are returned.
     async fn wait_for_successor(&mut self, timeout: Duration) -> anyhow::Result<u64> {
-        self.nodes.leader().await?;
+        self.nodes.wait_for_leader().await?;
         let elected_at = Instant::now();
-        let is_built = |all: &[Status]| all.iter().all(|status| status.pool_pending == 0);
-        let is_over =
-            |all: &[Status]| is_built(all) || elected_at.elapsed() >= timeout.min(STEP_WITHIN);
+        let is_built =
+            |all: &[MemberStatusResponse]| all.iter().all(|status| status.pool_pending == 0);
+        let is_over = |all: &[MemberStatusResponse]| {
+            is_built(all) || elected_at.elapsed() >= timeout.min(MEMBER_WAIT_TIMEOUT)
+        };
         if is_built(&self.nodes.wait_until("new leader's block", is_over).await?) {
             return Ok(0);
         }
         let idle_us = elected_at.elapsed().as_micros() as u64;
-        self.nodes.command("evm_mine", json!([])).await?;
+        self.nodes.call_leader_with_retries("evm_mine", json!([])).await?;
         Ok(idle_us)
     }
 
     /// Returns the leader and the living followers.
-    async fn roles(&mut self) -> anyhow::Result<(u64, Vec<u64>)> {
-        let leader = self.nodes.leader().await?.node_id;
-        Ok((leader, self.nodes.living.keys().copied().filter(|id| *id != leader).collect()))
+    async fn leader_and_followers(&mut self) -> anyhow::Result<(u64, Vec<u64>)> {
+        let leader = self.nodes.wait_for_leader().await?.node_id;
+        Ok((leader, self.nodes.live_clients.keys().copied().filter(|id| *id != leader).collect()))
     }
 
-    async fn check(&mut self, head: u64, txs: &[SignedTx]) -> anyhow::Result<()> {
-        let mut members: Vec<_> = self.nodes.living.values_mut().collect();
-        self.reference.check(&mut members, head, txs).await
+    async fn verify_blocks(&mut self, head: u64, txs: &[SignedTx]) -> anyhow::Result<()> {
+        let mut members: Vec<_> = self.nodes.live_clients.values_mut().collect();
+        self.reference.verify_new_blocks(&mut members, head, txs).await
     }
 
     /// Returns the microseconds from the start of a block until a majority has applied it.
-    fn block_us(&self, built: &Timeline, timelines: &BTreeMap<u64, Timeline>) -> u64 {
+    fn block_time_us(
+        &self,
+        built: &TxTimelineResponse,
+        timelines: &BTreeMap<u64, TxTimelineResponse>,
+    ) -> u64 {
         let begun = built.stages.begun.unwrap_or(0);
         if self.nodes.is_local() {
-            let applied = self.of_majority(timelines, |t| t.start_unix_micros + t.stages.applied);
+            let applied =
+                self.majority_value(timelines, |t| t.start_unix_micros + t.stages.applied);
             return applied.saturating_sub(built.start_unix_micros + begun);
         }
         // Clocks of different machines are not compared, which leaves out the message that
         // announces the Raft commit.
-        let applying = self.of_majority(timelines, |t| t.stages.applied - t.stages.committed);
+        let applying = self.majority_value(timelines, |t| t.stages.applied - t.stages.committed);
         built.stages.committed - begun + applying
     }
 
     /// Returns the lowest value that a majority of all members does not exceed.
-    fn of_majority(
+    fn majority_value(
         &self,
-        timelines: &BTreeMap<u64, Timeline>,
-        value_of: fn(&Timeline) -> u64,
+        timelines: &BTreeMap<u64, TxTimelineResponse>,
+        value_of: fn(&TxTimelineResponse) -> u64,
     ) -> u64 {
         let mut values: Vec<u64> = timelines.values().map(value_of).collect();
         values.sort_unstable();
-        values[self.nodes.count / 2]
+        values[self.nodes.voter_count / 2]
     }
 
     /// Returns the timeline of an included transaction on each living member.
-    async fn timelines(&mut self, hash: B256) -> anyhow::Result<BTreeMap<u64, Timeline>> {
+    async fn fetch_timelines(
+        &mut self,
+        hash: B256,
+    ) -> anyhow::Result<BTreeMap<u64, TxTimelineResponse>> {
         let mut timelines = BTreeMap::new();
-        for (id, client) in &mut self.nodes.living {
-            let found = |timeline: Option<Timeline>| timeline;
-            timelines
-                .insert(*id, poll(client, "blockraft_txTimeline", json!([hash]), found).await?);
+        for (id, client) in &mut self.nodes.live_clients {
+            let found = |timeline: Option<TxTimelineResponse>| timeline;
+            timelines.insert(
+                *id,
+                poll_until_found(client, "blockraft_txTimeline", json!([hash]), found).await?,
+            );
         }
         Ok(timelines)
     }
 
-    async fn build_report(&mut self, builder: u64, number: u64) -> anyhow::Result<BuildReport> {
-        let found = |report: ClusterReport| {
+    async fn fetch_build_report(
+        &mut self,
+        builder: u64,
+        number: u64,
+    ) -> anyhow::Result<BlockBuildStats> {
+        let found = |report: RecentBlocksResponse| {
             report.blocks.into_iter().rfind(|block| block.number == number)?.build
         };
-        poll(self.nodes.client(builder), "blockraft_clusterReport", json!([]), found).await
+        poll_until_found(self.nodes.client(builder), "blockraft_clusterReport", json!([]), found)
+            .await
     }
 
     /// Returns the total milliseconds of sender recovery at the gateway, and of planning and
     /// committing at the leader.
     async fn stage_sums_ms(&mut self, leader: u64, gateway: u64) -> anyhow::Result<[f64; 3]> {
-        let gateway = metrics::read(self.nodes.client(gateway).endpoint()).await?;
-        let leader = metrics::read(self.nodes.client(leader).endpoint()).await?;
+        let gateway = metrics::fetch_metrics(self.nodes.client(gateway).endpoint()).await?;
+        let leader = metrics::fetch_metrics(self.nodes.client(leader).endpoint()).await?;
         Ok([(&gateway, "recover"), (&leader, "plan"), (&leader, "commit")].map(|(page, stage)| {
-            1e3 * page.real(&format!(
+            1e3 * page.value_f64(&format!(
                 "blockraft_pipeline_stage_duration_seconds_sum{{stage=\"{stage}\"}}"
             ))
         }))
@@ -319,13 +340,13 @@ impl System {
 
 /// Repeats a call until `find` accepts its result. Members report on a block shortly after it is
 /// visible.
-async fn poll<R: DeserializeOwned + Send, T: Send>(
-    client: &mut Client,
+async fn poll_until_found<R: DeserializeOwned + Send, T: Send>(
+    client: &mut JsonRpcClient,
     method: &str,
     params: Value,
     find: impl Fn(R) -> Option<T> + Send,
 ) -> anyhow::Result<T> {
-    let deadline = Instant::now() + STEP_WITHIN;
+    let deadline = Instant::now() + MEMBER_WAIT_TIMEOUT;
     loop {
         let result = client.call(method, params.clone()).await?;
         if let Some(found) = find(result) {
@@ -336,7 +357,7 @@ async fn poll<R: DeserializeOwned + Send, T: Send>(
             "the response to {method} from {} does not include the measured block",
             client.endpoint()
         );
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(STATUS_POLL_INTERVAL).await;
     }
 }
 

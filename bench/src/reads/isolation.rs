@@ -3,13 +3,13 @@
 //! The leader of a devnet with the default Raft timeouts gets a share of a core. Many clients then
 //! repeat each row of `blockraft-bench reads`, half of them in batches.
 
-use super::{block_count, node::Node, rows, rows::Row, token_transfers};
+use super::{blocks_to_read, generate_token_transfers, node::ReadBenchNode, rows, rows::ReadCase};
 use crate::{
-    cluster::Status,
-    http::{Connection, Endpoint},
-    output::Format,
-    process::{blockraft_binary, scratch_dir},
-    scenario::{Scenario, ScenarioReport, cgroup::Groups},
+    cluster::MemberRaftStatus,
+    http::{HttpConnection, HttpEndpoint},
+    output::BenchOutputFormat,
+    process::{blockraft_binary, create_scratch_dir},
+    scenario::{ScenarioReport, ScenarioRunner, cgroup::CgroupTree},
     stats::median,
     table::TableLayout,
 };
@@ -26,7 +26,7 @@ use std::{
 use tokio::{task::JoinSet, time::sleep};
 
 /// Number of calls per request for the clients that send JSON-RPC batches.
-const BATCH_LEN: usize = 20;
+const CALLS_PER_BATCH: usize = 20;
 /// Interval between two measurements of a cheap read's latency.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -56,12 +56,12 @@ pub(crate) struct IsolationArgs {
 /// The results of overloading the leader with each read method, up to the first that caused an
 /// election.
 #[derive(Debug, Default, Serialize)]
-struct Report {
-    rows: Vec<Outcome>,
+struct IsolationReport {
+    rows: Vec<ReadOverloadResult>,
 }
 
 #[derive(Debug, Serialize)]
-struct Outcome {
+struct ReadOverloadResult {
     read: &'static str,
     elections: u64,
     /// Median latency of `eth_getBalance` under the load.
@@ -71,52 +71,58 @@ struct Outcome {
 }
 
 /// Runs the command. Returns false if the term changed.
-pub(crate) async fn run(args: &IsolationArgs, format: Format) -> anyhow::Result<bool> {
+pub(crate) async fn run(args: &IsolationArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let program = blockraft_binary(args.bin.as_deref())?;
-    let mut groups = (args.quota > 0).then(Groups::new).transpose()?;
-    let scenario =
-        Scenario { dir: scratch_dir("isolation")?, is_temporary: true, report: None, format };
+    let mut groups = (args.quota > 0).then(CgroupTree::new).transpose()?;
+    let scenario = ScenarioRunner {
+        dir: create_scratch_dir("isolation")?,
+        is_temporary: true,
+        report_path: None,
+        format,
+    };
     let measurement = async {
         let mut leader =
-            Node::start_devnet(&program, &scenario.dir.join("devnet"), args.port).await?;
-        let report = measure(&mut leader, groups.as_mut(), args, format).await;
+            ReadBenchNode::start_devnet(&program, &scenario.dir.join("devnet"), args.port).await?;
+        let report = measure_isolation(&mut leader, groups.as_mut(), args, format).await;
         leader.stop()?;
         report
     };
     scenario.run(measurement).await
 }
 
-async fn measure(
-    leader: &mut Node,
-    groups: Option<&mut Groups>,
+async fn measure_isolation(
+    leader: &mut ReadBenchNode,
+    groups: Option<&mut CgroupTree>,
     args: &IsolationArgs,
-    format: Format,
-) -> anyhow::Result<Report> {
+    format: BenchOutputFormat,
+) -> anyhow::Result<IsolationReport> {
     let size = usize::from(args.size);
     // Blocks of the default size then exceed the caches.
-    let count = 4 * block_count(size);
-    format.note(format_args!("mining {count} blocks of {size} token transfers"));
-    let workload = token_transfers(size * count)?;
-    leader.set_up(&workload.setup).await?;
+    let count = 4 * blocks_to_read(size);
+    format.print_progress(format_args!("mining {count} blocks of {size} token transfers"));
+    let workload = generate_token_transfers(size * count)?;
+    leader.deploy_contracts(&workload.setup).await?;
     let mut batches = workload.measured.chunks(size - 1).take(count);
-    let sealed = leader.mine_all(batches.by_ref().take(count - rows::SPAN)).await?;
-    leader.seal().await?;
-    let recent = leader.mine_all(batches).await?;
-    let mut reads = rows::of_blocks(leader.user, &sealed);
-    reads.extend(rows::of_state(&mut leader.client, leader.user, &recent).await?);
+    let sealed =
+        leader.mine_batches(batches.by_ref().take(count - rows::RANGE_QUERY_BLOCKS)).await?;
+    leader.move_blocks_to_segment().await?;
+    let recent = leader.mine_batches(batches).await?;
+    let mut reads = rows::block_read_cases(leader.dev_account, &sealed);
+    reads.extend(rows::state_read_cases(&mut leader.client, leader.dev_account, &recent).await?);
 
     if let Some(groups) = groups {
-        let group = groups.make("leader")?;
-        group.limit(Some(args.quota.into()))?;
-        std::fs::write(group.procs(), leader.pid.to_string())?;
+        let group = groups.create_child("leader")?;
+        group.set_cpu_quota(Some(args.quota.into()))?;
+        std::fs::write(group.procs_file(), leader.pid.to_string())?;
     }
-    let first_term = term(leader).await?;
-    let mut report = Report::default();
+    let first_term = confirmed_term(leader).await?;
+    let mut report = IsolationReport::default();
     for row in &reads {
-        format.note(row.label);
-        let [balance_ms, logs_ms] = load(leader, row, args).await.context(row.label)?;
-        let elections = term(leader).await? - first_term;
-        report.rows.push(Outcome { read: row.label, elections, balance_ms, logs_ms });
+        format.print_progress(row.label);
+        let [balance_ms, logs_ms] =
+            overload_with_read(leader, row, args).await.context(row.label)?;
+        let elections = confirmed_term(leader).await? - first_term;
+        report.rows.push(ReadOverloadResult { read: row.label, elections, balance_ms, logs_ms });
         if elections > 0 {
             break;
         }
@@ -125,33 +131,38 @@ async fn measure(
 }
 
 /// Returns the term after committing a block, which a deposed leader cannot do in its old term.
-async fn term(node: &mut Node) -> anyhow::Result<u64> {
+async fn confirmed_term(node: &mut ReadBenchNode) -> anyhow::Result<u64> {
     node.mine(0).await?;
-    Ok(node.client.call::<Status>("blockraft_status", json!([])).await?.term)
+    Ok(node.client.call::<MemberRaftStatus>("blockraft_status", json!([])).await?.term)
 }
 
 /// Overloads the node with clients that repeat one read, and returns the median latencies of two
 /// cheap reads in milliseconds.
-async fn load(node: &mut Node, row: &Row, args: &IsolationArgs) -> anyhow::Result<[f64; 2]> {
+async fn overload_with_read(
+    node: &mut ReadBenchNode,
+    row: &ReadCase,
+    args: &IsolationArgs,
+) -> anyhow::Result<[f64; 2]> {
     // The clients do not parse responses, because an overloaded node may refuse their requests.
-    node.read(row, &row.variants[0]).await?;
+    node.send_read(row, &row.param_variants[0]).await?;
     let call =
         |(id, params)| json!({"jsonrpc": "2.0", "id": id, "method": row.method, "params": params});
-    let calls =
-        |first| row.variants.iter().cycle().skip(first).take(BATCH_LEN).enumerate().map(call);
+    let calls = |first| {
+        row.param_variants.iter().cycle().skip(first).take(CALLS_PER_BATCH).enumerate().map(call)
+    };
     let mut clients = JoinSet::new();
     for client in 0..usize::from(args.clients) {
         let requests = match client % 2 {
             0 => calls(client).map(|call| call.to_string()).collect(),
             _ => vec![Value::from_iter(calls(client)).to_string()],
         };
-        clients.spawn(repeat(node.client.endpoint().clone(), requests));
+        clients.spawn(repeat_requests(node.client.endpoint().clone(), requests));
     }
     let deadline = Instant::now() + Duration::from_secs(args.seconds.into());
     let mut latencies = [Vec::new(), Vec::new()];
     let probes = [
-        ("eth_getBalance", json!([node.user, "latest"])),
-        ("eth_getLogs", json!([{"fromBlock": "0x0", "address": rows::UNUSED}])),
+        ("eth_getBalance", json!([node.dev_account, "latest"])),
+        ("eth_getLogs", json!([{"fromBlock": "0x0", "address": rows::ADDRESS_WITHOUT_LOGS}])),
     ];
     while Instant::now() < deadline {
         sleep(PROBE_INTERVAL).await;
@@ -169,8 +180,11 @@ async fn load(node: &mut Node, row: &Row, args: &IsolationArgs) -> anyhow::Resul
     Ok(latencies.map(median))
 }
 
-async fn repeat(endpoint: Endpoint, requests: Vec<String>) -> anyhow::Result<Infallible> {
-    let mut connection = Connection::open(&endpoint).await?;
+async fn repeat_requests(
+    endpoint: HttpEndpoint,
+    requests: Vec<String>,
+) -> anyhow::Result<Infallible> {
+    let mut connection = HttpConnection::open(&endpoint).await?;
     loop {
         for request in &requests {
             connection.post(request.as_bytes()).await?;
@@ -178,13 +192,13 @@ async fn repeat(endpoint: Endpoint, requests: Vec<String>) -> anyhow::Result<Inf
     }
 }
 
-impl ScenarioReport for Report {
+impl ScenarioReport for IsolationReport {
     fn is_passed(&self) -> bool {
         self.rows.iter().all(|row| row.elections == 0)
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for IsolationReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let table = TableLayout::Markdown(&[
             "read",
@@ -192,11 +206,15 @@ impl fmt::Display for Report {
             "median latency of getBalance, ms",
             "of getLogs, ms",
         ]);
-        write!(f, "{}", table.header())?;
-        for Outcome { read, elections, balance_ms, logs_ms } in &self.rows {
+        write!(f, "{}", table.format_header())?;
+        for ReadOverloadResult { read, elections, balance_ms, logs_ms } in &self.rows {
             let balance_ms = format!("{balance_ms:.1}");
             let logs_ms = format!("{logs_ms:.1}");
-            write!(f, "\n{}", table.row(&[read, &elections.to_string(), &balance_ms, &logs_ms]))?;
+            write!(
+                f,
+                "\n{}",
+                table.format_row(&[read, &elections.to_string(), &balance_ms, &logs_ms])
+            )?;
         }
         Ok(())
     }

@@ -1,16 +1,16 @@
 //! A node that mines on demand, and the measurement of its CPU time.
 
 use super::{
-    ANVIL,
-    rows::{Block, MULTICALL, RARE, Row},
+    ANVIL_COLUMN_NAME,
+    rows::{MULTICALL3_ADDRESS, MinedBlock, RARE_LOG_EMITTER, ReadCase},
 };
 use crate::{
     cpu::precise_cpu_ms,
     genesis::CHAIN_ID,
-    http::Endpoint,
-    launcher::{NodeLauncher, RunningNode},
+    http::HttpEndpoint,
+    launcher::{LaunchedNode, NodeLauncher},
     predeploys::predeploys,
-    rpc::{Client, REQUEST_TIMEOUT},
+    rpc::{JsonRpcClient, REQUEST_TIMEOUT},
     stats::median,
     workload::SignedTx,
 };
@@ -27,23 +27,23 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 /// Minimum server CPU time of a measured round of requests, in milliseconds.
-const ROUND_MS: f64 = 15.0;
+const ROUND_CPU_MS_MIN: f64 = 15.0;
 /// How long a node must be idle before its background work counts as finished.
-const IDLE_TIME: Duration = Duration::from_millis(300);
+const IDLE_DETECTION_PERIOD: Duration = Duration::from_millis(300);
 /// The share of a core below which a node counts as idle.
 const IDLE_CORE_SHARE: f64 = 0.04;
 /// The time within which BlockRaFT persists a block that has transactions.
-const WRITE_DELAY: Duration = Duration::from_secs(5);
+const BLOCK_PERSIST_DELAY: Duration = Duration::from_secs(5);
 /// Input size in bytes of the transactions that are sent to fill a segment file.
-const FILLER_BYTES: usize = 120_000;
+const FILLER_TX_INPUT_BYTES: usize = 120_000;
 
 /// The node whose reads are measured: `blockraft dev`, anvil, or the leader of a devnet.
-pub(super) struct Node {
+pub(super) struct ReadBenchNode {
     pub(super) name: &'static str,
-    pub(super) client: Client,
-    /// The account that calls [`RARE`], and sends no transfers.
-    pub(super) user: Address,
-    running: RunningNode,
+    pub(super) client: JsonRpcClient,
+    /// The account that calls [`RARE_LOG_EMITTER`], and sends no transfers.
+    pub(super) dev_account: Address,
+    running: LaunchedNode,
     /// The process that serves requests. It is a child if the program is a wrapper, as npm's
     /// `anvil` is.
     pub(super) pid: u32,
@@ -51,7 +51,7 @@ pub(super) struct Node {
     datadir: PathBuf,
 }
 
-impl Node {
+impl ReadBenchNode {
     pub(super) async fn start(
         name: &'static str,
         program: &Path,
@@ -60,7 +60,7 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let mut command = Command::new(program);
         match name {
-            ANVIL => command.args(["--order", "fifo", "--prune-history", "16"]),
+            ANVIL_COLUMN_NAME => command.args(["--order", "fifo", "--prune-history", "16"]),
             _ => command.args(["dev", "--datadir"]).arg(datadir),
         };
         command.arg("--silent");
@@ -78,7 +78,7 @@ impl Node {
         let mut node = Self::launch("devnet", command, datadir, port, 3).await?;
         let leader = node.running.wait_for_leader().await?;
         node.port += u16::try_from(leader)? - 1;
-        node.client = Client::new(Endpoint::local(node.port));
+        node.client = JsonRpcClient::new(HttpEndpoint::localhost(node.port));
         node.datadir.push(format!("node-{leader}"));
         let is_leader = |pid: &u32| {
             std::fs::read_to_string(format!("/proc/{pid}/cmdline"))
@@ -107,12 +107,12 @@ impl Node {
         let launcher = NodeLauncher::new(command, port).with_node_count(node_count);
         let running = launcher.launch(&datadir.with_extension("log")).await?;
         let pid = running.server_pids()?.pop().expect("at least one process serves requests");
-        let mut client = Client::new(Endpoint::local(port));
-        let user =
+        let mut client = JsonRpcClient::new(HttpEndpoint::localhost(port));
+        let dev_account =
             client.call::<Vec<Address>>("eth_accounts", json!([])).await?.pop().context(
                 "the benchmark needs a development account, but eth_accounts returned none",
             )?;
-        Ok(Self { name, client, user, running, pid, port, datadir: datadir.to_owned() })
+        Ok(Self { name, client, dev_account, running, pid, port, datadir: datadir.to_owned() })
     }
 
     pub(super) fn stop(self) -> anyhow::Result<()> {
@@ -120,12 +120,16 @@ impl Node {
     }
 
     /// Installs the contracts, and mines the workload's setup.
-    pub(super) async fn set_up(&mut self, setup: &[SignedTx]) -> anyhow::Result<()> {
-        let multicall = predeploys().into_iter().find(|(address, _)| *address == MULTICALL);
+    pub(super) async fn deploy_contracts(&mut self, setup: &[SignedTx]) -> anyhow::Result<()> {
+        let multicall =
+            predeploys().into_iter().find(|(address, _)| *address == MULTICALL3_ADDRESS);
         self.call("evm_setAutomine", json!([false])).await?;
-        self.call("anvil_setCode", json!([MULTICALL, multicall.and_then(|(_, it)| it.code)]))
-            .await?;
-        self.call("anvil_setCode", json!([RARE, "0x60bb5f5fa100"])).await?;
+        self.call(
+            "anvil_setCode",
+            json!([MULTICALL3_ADDRESS, multicall.and_then(|(_, it)| it.code)]),
+        )
+        .await?;
+        self.call("anvil_setCode", json!([RARE_LOG_EMITTER, "0x60bb5f5fa100"])).await?;
         for tx in setup {
             self.call("eth_sendRawTransaction", json!([tx.raw])).await?;
             self.mine(1).await?;
@@ -134,32 +138,32 @@ impl Node {
     }
 
     /// Mines a block for each batch of transfers.
-    pub(super) async fn mine_all(
+    pub(super) async fn mine_batches(
         &mut self,
         batches: impl Iterator<Item = &[SignedTx]>,
-    ) -> anyhow::Result<Vec<Block>> {
+    ) -> anyhow::Result<Vec<MinedBlock>> {
         let mut blocks = Vec::new();
         for batch in batches {
-            self.fill(batch).await?;
+            self.send_block_transactions(batch).await?;
             blocks.push(self.mine(batch.len() + 1).await?);
         }
         Ok(blocks)
     }
 
-    /// Sends the transactions of one block: these transfers, and a call of [`RARE`].
-    async fn fill(&mut self, transfers: &[SignedTx]) -> anyhow::Result<()> {
+    /// Sends the transactions of one block: these transfers, and a call of [`RARE_LOG_EMITTER`].
+    async fn send_block_transactions(&mut self, transfers: &[SignedTx]) -> anyhow::Result<()> {
         for batch in transfers.chunks(500) {
             let params = batch.iter().map(|tx| json!([tx.raw])).collect();
-            self.client.batch::<B256>("eth_sendRawTransaction", params).await?;
+            self.client.call_batch::<B256>("eth_sendRawTransaction", params).await?;
         }
-        let call = json!([{"from": self.user, "to": RARE, "gas": "0x10000"}]);
+        let call = json!([{"from": self.dev_account, "to": RARE_LOG_EMITTER, "gas": "0x10000"}]);
         self.call("eth_sendTransaction", call).await.map(drop)
     }
 
     /// Mines a block, which must have `count` transactions.
-    pub(super) async fn mine(&mut self, count: usize) -> anyhow::Result<Block> {
+    pub(super) async fn mine(&mut self, count: usize) -> anyhow::Result<MinedBlock> {
         self.call("evm_mine", json!([])).await?;
-        let block: Block =
+        let block: MinedBlock =
             self.client.call("eth_getBlockByNumber", json!(["latest", false])).await?;
         let mined = block.transactions.len();
         ensure!(mined == count, "the mined block contains {mined} transactions, expected {count}");
@@ -168,33 +172,33 @@ impl Node {
 
     /// Mines filler blocks until the existing blocks are in a segment file, and no longer among the
     /// latest 128 that stay in memory.
-    pub(super) async fn seal(&mut self) -> anyhow::Result<()> {
-        let data = Bytes::from(vec![0; FILLER_BYTES]);
-        let filler = json!([{"from": self.user, "to": self.user, "gas": "0x200000", "data": data}]);
-        for _ in 0..=(SEGMENT_BYTES as usize / FILLER_BYTES).max(128) {
+    pub(super) async fn move_blocks_to_segment(&mut self) -> anyhow::Result<()> {
+        let data = Bytes::from(vec![0; FILLER_TX_INPUT_BYTES]);
+        let filler = json!([{"from": self.dev_account, "to": self.dev_account, "gas": "0x200000", "data": data}]);
+        for _ in 0..=(SEGMENT_BYTES as usize / FILLER_TX_INPUT_BYTES).max(128) {
             self.call("eth_sendTransaction", filler.clone()).await?;
             self.mine(1).await?;
         }
         for _ in 0..10 {
-            self.wait_for_disk().await?;
+            self.wait_until_persisted().await?;
             if self.datadir.join("chain/segments").read_dir()?.next().is_some() {
-                return self.settle(IDLE_TIME).await;
+                return self.wait_until_idle(IDLE_DETECTION_PERIOD).await;
             }
         }
         bail!("the node did not move old blocks into a segment file in {}", self.datadir.display())
     }
 
-    pub(super) async fn wait_for_disk(&self) -> anyhow::Result<()> {
-        sleep(WRITE_DELAY).await;
-        self.settle(IDLE_TIME).await
+    pub(super) async fn wait_until_persisted(&self) -> anyhow::Result<()> {
+        sleep(BLOCK_PERSIST_DELAY).await;
+        self.wait_until_idle(IDLE_DETECTION_PERIOD).await
     }
 
     /// Sends one read request, and checks the shape of its result.
-    pub(super) async fn read(&mut self, row: &Row, params: &Value) -> anyhow::Result<()> {
+    pub(super) async fn send_read(&mut self, row: &ReadCase, params: &Value) -> anyhow::Result<()> {
         let result = self.call(row.method, params.clone()).await?;
         let len = result.as_array().map(Vec::len);
         ensure!(
-            !result.is_null() && len == row.len,
+            !result.is_null() && len == row.expected_result_len,
             "{}: unexpected result {:.200}",
             row.label,
             result.to_string()
@@ -204,15 +208,15 @@ impl Node {
 
     /// Returns the server's CPU time for one read request in milliseconds, as the median of three
     /// rounds.
-    pub(super) async fn cost_ms(&mut self, row: &Row) -> anyhow::Result<f64> {
-        let mut variants = row.variants.iter().cycle();
+    pub(super) async fn read_cpu_ms(&mut self, row: &ReadCase) -> anyhow::Result<f64> {
+        let mut variants = row.param_variants.iter().cycle();
         let mut rounds = Vec::new();
         for _ in 0..3 {
             let before = self.cpu_ms()?;
             for (count, params) in (1_u32..).zip(&mut variants) {
-                self.read(row, params).await?;
+                self.send_read(row, params).await?;
                 let used = self.cpu_ms()? - before;
-                if used >= ROUND_MS {
+                if used >= ROUND_CPU_MS_MIN {
                     rounds.push(used / f64::from(count));
                     break;
                 }
@@ -224,7 +228,7 @@ impl Node {
     /// Returns the CPU time of mining a block while `count` clients have a subscription. One block
     /// is mined for each batch and the minimum is returned, because background work inflates some
     /// of them.
-    pub(super) async fn block_cost_ms(
+    pub(super) async fn mining_cpu_ms(
         &mut self,
         batches: &[&[SignedTx]],
         params: &[Value],
@@ -242,8 +246,8 @@ impl Node {
         }
         let mut min_cpu_ms = f64::INFINITY;
         for batch in batches {
-            self.fill(batch).await?;
-            self.settle(IDLE_TIME).await?;
+            self.send_block_transactions(batch).await?;
+            self.wait_until_idle(IDLE_DETECTION_PERIOD).await?;
             let before = self.cpu_ms()?;
             self.call("evm_mine", json!([])).await?;
             if is_notified {
@@ -254,7 +258,7 @@ impl Node {
                 }
             }
             // Subscribers whose filter does not match get no notification that signals completion.
-            self.settle(IDLE_TIME / 10).await?;
+            self.wait_until_idle(IDLE_DETECTION_PERIOD / 10).await?;
             min_cpu_ms = min_cpu_ms.min(self.cpu_ms()? - before);
         }
         Ok(min_cpu_ms)
@@ -262,15 +266,21 @@ impl Node {
 
     /// Returns the median CPU time of an estimate at `pending` directly after a send, with these
     /// transfers in the pool.
-    pub(super) async fn pending_cost_ms(&mut self, transfers: &[SignedTx]) -> anyhow::Result<f64> {
-        self.fill(transfers).await?;
+    pub(super) async fn pending_estimate_cpu_ms(
+        &mut self,
+        transfers: &[SignedTx],
+    ) -> anyhow::Result<f64> {
+        self.send_block_transactions(transfers).await?;
         let mut costs = Vec::new();
         for _ in 0..9 {
-            self.fill(&[]).await?;
-            self.settle(IDLE_TIME / 10).await?;
+            self.send_block_transactions(&[]).await?;
+            self.wait_until_idle(IDLE_DETECTION_PERIOD / 10).await?;
             let before = self.cpu_ms()?;
-            self.call("eth_estimateGas", json!([{"from": self.user, "to": RARE}, "pending"]))
-                .await?;
+            self.call(
+                "eth_estimateGas",
+                json!([{"from": self.dev_account, "to": RARE_LOG_EMITTER}, "pending"]),
+            )
+            .await?;
             costs.push(self.cpu_ms()? - before);
         }
         self.mine(transfers.len() + 1 + costs.len()).await?;
@@ -278,7 +288,7 @@ impl Node {
     }
 
     /// Waits until the node has been idle for a period.
-    async fn settle(&self, period: Duration) -> anyhow::Result<()> {
+    async fn wait_until_idle(&self, period: Duration) -> anyhow::Result<()> {
         for _ in 0..500 {
             let before = self.cpu_ms()?;
             sleep(period).await;

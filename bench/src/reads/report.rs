@@ -6,21 +6,21 @@ use std::fmt;
 
 /// The server's CPU time for each read, program and block size, in the order of measurement.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Report {
-    cells: Vec<Cell>,
+pub(super) struct ReadCostReport {
+    cells: Vec<ReadCostCell>,
 }
 
 #[derive(Debug, Serialize)]
-struct Cell {
+struct ReadCostCell {
     read: String,
     column: String,
     block_size: usize,
     cpu_ms: f64,
 }
 
-impl Report {
+impl ReadCostReport {
     pub(super) fn add(&mut self, read: &str, column: &str, block_size: usize, cpu_ms: f64) {
-        self.cells.push(Cell {
+        self.cells.push(ReadCostCell {
             read: read.to_owned(),
             column: column.to_owned(),
             block_size,
@@ -29,7 +29,10 @@ impl Report {
     }
 
     /// Returns the distinct values of a field, in order of appearance.
-    fn distinct<'a, T: PartialEq>(&'a self, field: impl Fn(&'a Cell) -> T) -> Vec<T> {
+    fn distinct_values<'a, T: PartialEq>(
+        &'a self,
+        field: impl Fn(&'a ReadCostCell) -> T,
+    ) -> Vec<T> {
         let mut values = Vec::new();
         for value in self.cells.iter().map(field) {
             if !values.contains(&value) {
@@ -40,16 +43,16 @@ impl Report {
     }
 }
 
-impl ScenarioReport for Report {
+impl ScenarioReport for ReadCostReport {
     fn is_passed(&self) -> bool {
         !self.cells.is_empty()
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for ReadCostReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let columns = self.distinct(|it| it.column.as_str());
-        let sizes = self.distinct(|it| it.block_size);
+        let columns = self.distinct_values(|it| it.column.as_str());
+        let sizes = self.distinct_values(|it| it.block_size);
         let size_labels: Vec<_> = sizes.iter().map(usize::to_string).collect();
         writeln!(
             f,
@@ -58,8 +61,8 @@ impl fmt::Display for Report {
         )?;
         let headings = [&["read"], &columns[..]].concat();
         let table = TableLayout::Markdown(&headings);
-        write!(f, "{}", table.header())?;
-        for read in self.distinct(|it| it.read.as_str()) {
+        write!(f, "{}", table.format_header())?;
+        for read in self.distinct_values(|it| it.read.as_str()) {
             let mut cells = vec![read.to_owned()];
             for column in &columns {
                 let figure = |size: &usize| {
@@ -76,7 +79,7 @@ impl fmt::Display for Report {
                 cells.push(sizes.iter().map(figure).collect::<Vec<_>>().join("/"));
             }
             let cells: Vec<_> = cells.iter().map(String::as_str).collect();
-            write!(f, "\n{}", table.row(&cells))?;
+            write!(f, "\n{}", table.format_row(&cells))?;
         }
         Ok(())
     }

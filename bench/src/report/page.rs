@@ -1,42 +1,59 @@
 //! Renders the comparison report as one self-contained HTML file without scripts.
 
-use super::Data;
+use super::ComparisonPageData;
 use crate::{
-    compare::{ClusterRuns, Workloads, cpu, rate},
-    send::report::Report,
-    stats::Spread,
+    compare::{ClusterSizeRuns, WorkloadComparison, included_txs_per_second, total_cpu_ms_per_tx},
+    send::report::SendReport,
+    stats::SampleSpread,
 };
 use std::fmt::{Display, Write};
 
 /// One program's bar in a chart, with the range of its measurements.
-struct Bar {
+struct ChartBar {
     name: String,
-    spread: Spread,
-    is_ours: bool,
+    spread: SampleSpread,
+    is_blockraft: bool,
 }
 
 /// Maximum width of a chart's bars, in SVG units.
 const BAR_WIDTH: f64 = 420.0;
 /// Height of one row of a bar chart, in SVG units.
-const ROW_HEIGHT: usize = 30;
+const CHART_ROW_HEIGHT: usize = 30;
 
 /// Renders the complete HTML page.
-pub(super) fn html(data: &Data) -> String {
+pub(super) fn render_html_page(data: &ComparisonPageData) -> String {
     let mut page = String::new();
     write_page(&mut page, data).expect("writing to a string does not fail");
     page
 }
 
-fn write_page(page: &mut String, data: &Data) -> std::fmt::Result {
-    page.push_str(HEAD);
-    writeln!(page, "<p>{}<br><code>{}</code></p>", escape(&data.machine), escape(&data.command))?;
+fn write_page(page: &mut String, data: &ComparisonPageData) -> std::fmt::Result {
+    page.push_str(HTML_PROLOGUE);
+    writeln!(
+        page,
+        "<p>{}<br><code>{}</code></p>",
+        escape_html(&data.machine),
+        escape_html(&data.command)
+    )?;
     for file in &data.nodes.files {
         let name = file.file.file_stem().unwrap_or_default().to_string_lossy();
         let count = file.anvil.first().map_or(0, |report| report.count);
-        writeln!(page, "<h2>{count} {}, sent {}</h2>", escape(&name), file.sending)?;
-        chart(page, "Included a second", &bars(file, rate, 1.0))?;
-        chart(page, "CPU for each, µs, all nodes together", &bars(file, cpu, 1e3))?;
-        chart(page, "Acknowledged after, ms, 99th percentile", &bars(file, |r| r.ack.p99_ms, 1.0))?;
+        writeln!(page, "<h2>{count} {}, sent {}</h2>", escape_html(&name), file.sending)?;
+        write_bar_chart(
+            page,
+            "Included a second",
+            &chart_bars(file, included_txs_per_second, 1.0),
+        )?;
+        write_bar_chart(
+            page,
+            "CPU for each, µs, all nodes together",
+            &chart_bars(file, total_cpu_ms_per_tx, 1e3),
+        )?;
+        write_bar_chart(
+            page,
+            "Acknowledged after, ms, 99th percentile",
+            &chart_bars(file, |r| r.ack.p99_ms, 1.0),
+        )?;
         writeln!(
             page,
             "<p>The plain loop over revm takes {:.1} µs for each.</p>",
@@ -48,11 +65,11 @@ fn write_page(page: &mut String, data: &Data) -> std::fmt::Result {
          <p>Median of the repetitions, least and greatest. The plain loop keeps its state in memory and computes what a block needs.</p>\n\
          <table><tr><th>measured</th><th>ratio</th><th>plain loop to engine, for each transaction</th></tr>\n",
     );
-    for row in data.engine.rows_with_bounds() {
-        let Spread { min, value, max } = row.spread;
-        let what = escape(&row.what);
+    for row in data.engine.rows_with_required_bound() {
+        let SampleSpread { min, value, max } = row.spread;
+        let what = escape_html(&row.what);
         let unit = row.unit;
-        let detail = escape(&row.detail);
+        let detail = escape_html(&row.detail);
         writeln!(
             page,
             "<tr><td>{what}</td><td>{value:.2}{unit} ({min:.2} to {max:.2})</td><td>{detail}</td></tr>"
@@ -63,8 +80,12 @@ fn write_page(page: &mut String, data: &Data) -> std::fmt::Result {
 }
 
 /// Returns a chart bar for each measured program, BlockRaFT's first.
-fn bars(file: &Workloads, metric: fn(&Report) -> f64, scale: f64) -> Vec<Bar> {
-    let blockraft_runs = file.blockraft.iter().map(|ClusterRuns { nodes, runs, .. }| {
+fn chart_bars(
+    file: &WorkloadComparison,
+    metric: fn(&SendReport) -> f64,
+    scale: f64,
+) -> Vec<ChartBar> {
+    let blockraft_runs = file.blockraft.iter().map(|ClusterSizeRuns { nodes, runs, .. }| {
         let name = if *nodes == 1 {
             "blockraft dev".to_owned()
         } else {
@@ -75,30 +96,30 @@ fn bars(file: &Workloads, metric: fn(&Report) -> f64, scale: f64) -> Vec<Bar> {
     let others = [("anvil", &file.anvil), ("Hardhat's node", &file.hardhat)];
     let others = others.into_iter().map(|(name, runs)| (name.to_owned(), runs, false));
     let measured = blockraft_runs.chain(others).filter(|(_, runs, _)| !runs.is_empty());
-    let bar = |(name, runs, is_ours): (String, &Vec<Report>, bool)| {
-        let spread = Spread::of(runs.iter().map(|report| metric(report) * scale));
-        Bar { name, spread, is_ours }
+    let bar = |(name, runs, is_blockraft): (String, &Vec<SendReport>, bool)| {
+        let spread = SampleSpread::from_values(runs.iter().map(|report| metric(report) * scale));
+        ChartBar { name, spread, is_blockraft }
     };
     measured.map(bar).collect()
 }
 
 /// Writes a horizontal bar chart, with a whisker from the minimum to the maximum of each bar.
-fn chart(page: &mut String, title: &str, bars: &[Bar]) -> std::fmt::Result {
+fn write_bar_chart(page: &mut String, title: &str, bars: &[ChartBar]) -> std::fmt::Result {
     let max_value = bars.iter().map(|bar| bar.spread.max).fold(f64::MIN_POSITIVE, f64::max);
     let x = |value: f64| 160.0 + value / max_value * BAR_WIDTH;
-    let height = bars.len() * ROW_HEIGHT;
-    let title = escape(title);
+    let height = bars.len() * CHART_ROW_HEIGHT;
+    let title = escape_html(title);
     writeln!(
         page,
         "<figure><figcaption>{title}</figcaption><svg viewBox=\"0 0 680 {height}\" role=\"img\" aria-label=\"{title}\">"
     )?;
-    for (index, Bar { name, spread: Spread { min, value, max }, is_ours }) in
+    for (index, ChartBar { name, spread: SampleSpread { min, value, max }, is_blockraft }) in
         bars.iter().enumerate()
     {
-        let top = index * ROW_HEIGHT;
+        let top = index * CHART_ROW_HEIGHT;
         let middle = top + 13;
         let text = top + 18;
-        let class = if *is_ours { "ours" } else { "other" };
+        let class = if *is_blockraft { "ours" } else { "other" };
         writeln!(
             page,
             "<text x=\"150\" y=\"{text}\" text-anchor=\"end\">{name}</text>\
@@ -110,8 +131,8 @@ fn chart(page: &mut String, title: &str, bars: &[Bar]) -> std::fmt::Result {
             x(*min),
             x(*max),
             x(*max) + 8.0,
-            number(*value),
-            name = escape(name),
+            format_three_digits(*value),
+            name = escape_html(name),
         )?;
     }
     page.push_str("</svg></figure>\n");
@@ -119,7 +140,7 @@ fn chart(page: &mut String, title: &str, bars: &[Bar]) -> std::fmt::Result {
 }
 
 /// Formats a number with about three significant digits. The integer part is never shortened.
-pub(crate) fn number(value: f64) -> String {
+pub(crate) fn format_three_digits(value: f64) -> String {
     match value {
         value if value >= 100.0 => format!("{value:.0}"),
         value if value >= 10.0 => format!("{value:.1}"),
@@ -128,11 +149,11 @@ pub(crate) fn number(value: f64) -> String {
 }
 
 /// Escapes text for HTML and SVG.
-pub(crate) fn escape(text: &(impl Display + ?Sized)) -> String {
+pub(crate) fn escape_html(text: &(impl Display + ?Sized)) -> String {
     text.to_string().replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;")
 }
 
-const HEAD: &str = r#"<!doctype html>
+const HTML_PROLOGUE: &str = r#"<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
@@ -162,10 +183,14 @@ mod tests {
 
     #[test]
     fn chart_escapes_labels_and_shows_value_ranges() {
-        let spread = Spread { min: 50.0, value: 75.0, max: 100.0 };
+        let spread = SampleSpread { min: 50.0, value: 75.0, max: 100.0 };
         let mut page = String::new();
-        chart(&mut page, "a < b", &[Bar { name: "<i>".to_owned(), spread, is_ours: true }])
-            .unwrap();
+        write_bar_chart(
+            &mut page,
+            "a < b",
+            &[ChartBar { name: "<i>".to_owned(), spread, is_blockraft: true }],
+        )
+        .unwrap();
         let expected = "<figure><figcaption>a &lt; b</figcaption><svg viewBox=\"0 0 680 30\" role=\"img\" aria-label=\"a &lt; b\">\n\
             <text x=\"150\" y=\"18\" text-anchor=\"end\">&lt;i></text>\
             <rect class=\"ours\" x=\"160\" y=\"3\" width=\"315.0\" height=\"20\" rx=\"3\"/>\

@@ -5,17 +5,17 @@ use std::fmt;
 
 /// Lower-case fragments of geth's and anvil's error messages, which classify errors that have no
 /// specific code.
-const STANDARD_TEXTS: [(&str, ErrorKind); 5] = [
-    ("pool is full", ErrorKind::Transient),
-    ("already known", ErrorKind::Duplicate),
-    ("already imported", ErrorKind::Duplicate),
-    ("nonce too low", ErrorKind::Duplicate),
-    ("historical state", ErrorKind::Pruned),
+const ERROR_KINDS_BY_MESSAGE: [(&str, JsonRpcErrorKind); 5] = [
+    ("pool is full", JsonRpcErrorKind::Transient),
+    ("already known", JsonRpcErrorKind::Duplicate),
+    ("already imported", JsonRpcErrorKind::Duplicate),
+    ("nonce too low", JsonRpcErrorKind::Duplicate),
+    ("historical state", JsonRpcErrorKind::Pruned),
 ];
 
 /// A JSON-RPC error.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct RpcError {
+pub(crate) struct JsonRpcError {
     /// The JSON-RPC error code.
     pub(crate) code: i64,
     /// The error message.
@@ -24,7 +24,7 @@ pub(crate) struct RpcError {
 
 /// The classes of errors that the benchmarks handle differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ErrorKind {
+pub(crate) enum JsonRpcErrorKind {
     /// The node has no leader or is overloaded, so a retry may succeed.
     Transient,
     /// The node already has the transaction, or its nonce is used.
@@ -37,29 +37,29 @@ pub(crate) enum ErrorKind {
     Other,
 }
 
-impl RpcError {
+impl JsonRpcError {
     /// Classifies the error by its code, or by its standard text if the code is a general one.
-    pub(crate) fn kind(&self) -> ErrorKind {
+    pub(crate) fn kind(&self) -> JsonRpcErrorKind {
         match self.code {
-            -32002 | -32005 => ErrorKind::Transient,
-            -32602 => ErrorKind::InvalidParams,
-            4444 => ErrorKind::Pruned,
+            -32002 | -32005 => JsonRpcErrorKind::Transient,
+            -32602 => JsonRpcErrorKind::InvalidParams,
+            4444 => JsonRpcErrorKind::Pruned,
             _ => {
                 let message = self.message.to_lowercase();
-                let row = STANDARD_TEXTS.iter().find(|(text, _)| message.contains(text));
-                row.map_or(ErrorKind::Other, |(_, kind)| *kind)
+                let row = ERROR_KINDS_BY_MESSAGE.iter().find(|(text, _)| message.contains(text));
+                row.map_or(JsonRpcErrorKind::Other, |(_, kind)| *kind)
             }
         }
     }
 }
 
-impl fmt::Display for RpcError {
+impl fmt::Display for JsonRpcError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "error {}: {}", self.code, self.message)
     }
 }
 
-impl std::error::Error for RpcError {}
+impl std::error::Error for JsonRpcError {}
 
 #[cfg(test)]
 mod tests {
@@ -68,15 +68,15 @@ mod tests {
     #[test]
     fn errors_are_classified_by_code_or_standard_text() {
         for (code, message, expected) in [
-            (-32002, "any text", ErrorKind::Transient),
-            (-32602, "any text", ErrorKind::InvalidParams),
-            (4444, "any text", ErrorKind::Pruned),
-            (-32000, "historical state of block 1 is not available", ErrorKind::Pruned),
-            (-32003, "Transaction already imported", ErrorKind::Duplicate),
-            (-32000, "too many blobs in transaction", ErrorKind::Other),
+            (-32002, "any text", JsonRpcErrorKind::Transient),
+            (-32602, "any text", JsonRpcErrorKind::InvalidParams),
+            (4444, "any text", JsonRpcErrorKind::Pruned),
+            (-32000, "historical state of block 1 is not available", JsonRpcErrorKind::Pruned),
+            (-32003, "Transaction already imported", JsonRpcErrorKind::Duplicate),
+            (-32000, "too many blobs in transaction", JsonRpcErrorKind::Other),
         ] {
             assert_eq!(
-                RpcError { code, message: message.to_owned() }.kind(),
+                JsonRpcError { code, message: message.to_owned() }.kind(),
                 expected,
                 "{message}"
             );

@@ -3,34 +3,34 @@
 use crate::{
     scenario::ScenarioReport,
     stats::{self, median},
-    table::{Column, TableLayout},
+    table::{TableColumn, TableLayout},
 };
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt};
 
 /// Maximum calibration drift in percent. More indicates that another program used the machine.
-const DRIFT_MAX_PERCENT: f64 = 10.0;
+const CALIBRATION_DRIFT_PERCENT_MAX: f64 = 10.0;
 
 /// The columns of the text report.
-const TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
-    Column::Left("workload", 16),
-    Column::Right("nodes", 6),
-    Column::Right("quota", 8),
-    Column::Right("tx/s (min-max)", 24),
-    Column::Right("ratio", 8),
-    Column::Right("equal CPU", 11),
-    Column::Right("CPU us/tx, all nodes", 22),
-    Column::Right("leader", 9),
-    Column::Right("log/raw", 9),
-    Column::Right("wire B", 9),
-    Column::Right("followers", 11),
-    Column::Trailing("throttled"),
+const SCALE_TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
+    TableColumn::Left("workload", 16),
+    TableColumn::Right("nodes", 6),
+    TableColumn::Right("quota", 8),
+    TableColumn::Right("tx/s (min-max)", 24),
+    TableColumn::Right("ratio", 8),
+    TableColumn::Right("equal CPU", 11),
+    TableColumn::Right("CPU us/tx, all nodes", 22),
+    TableColumn::Right("leader", 9),
+    TableColumn::Right("log/raw", 9),
+    TableColumn::Right("wire B", 9),
+    TableColumn::Right("followers", 11),
+    TableColumn::Trailing("throttled"),
 ]);
 
 /// The measurements of one run of a workload on one cluster.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Run {
+pub(crate) struct ScaleRunResult {
     pub(crate) workload: String,
     pub(crate) nodes: u16,
     /// Percent of a core that each node had; 0 is no quota.
@@ -60,16 +60,17 @@ pub(crate) struct Run {
     pub(crate) clean: bool,
 }
 
-impl Run {
-    fn cpu_sum(&self) -> f64 {
+impl ScaleRunResult {
+    fn total_cpu_us(&self) -> f64 {
         self.cpu_us.iter().sum()
     }
 
-    fn leader_percent(&self) -> f64 {
-        100.0 * self.cpu_us.get(self.leader as usize - 1).unwrap_or(&0.0) / self.cpu_sum().max(1e-9)
+    fn leader_cpu_percent(&self) -> f64 {
+        100.0 * self.cpu_us.get(self.leader as usize - 1).unwrap_or(&0.0)
+            / self.total_cpu_us().max(1e-9)
     }
 
-    fn log_ratio(&self) -> f64 {
+    fn log_bytes_per_raw_byte(&self) -> f64 {
         self.log_bytes as f64 / self.raw_bytes.max(1) as f64
     }
 
@@ -77,16 +78,16 @@ impl Run {
         self.wire_bytes as f64 / self.transactions.max(1) as f64
     }
 
-    fn shared_percent(&self) -> f64 {
+    fn follower_executed_percent(&self) -> f64 {
         100.0 * self.shared as f64 / self.transactions.max(1) as f64
     }
 
-    fn is_throttled(&self) -> bool {
+    fn are_all_nodes_throttled(&self) -> bool {
         self.throttled.iter().all(|periods| *periods > 0)
     }
 }
 
-impl fmt::Display for Run {
+impl fmt::Display for ScaleRunResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cpu: Vec<_> = self.cpu_us.iter().map(|us| format!("{us:.0}")).collect();
         write!(
@@ -100,12 +101,12 @@ impl fmt::Display for Run {
             self.rate,
             cpu.join(" "),
             self.leader,
-            self.leader_percent(),
+            self.leader_cpu_percent(),
             self.loader_us,
             self.throttled,
             self.loader_throttled,
             self.blocks,
-            self.shared_percent(),
+            self.follower_executed_percent(),
         )
     }
 }
@@ -113,14 +114,14 @@ impl fmt::Display for Run {
 /// The range of CPU speeds, in hashes per millisecond, that a fixed loop measured before each run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Calibration {
+pub(crate) struct CpuSpeedCalibration {
     min: f64,
     max: f64,
 }
 
-impl Calibration {
+impl CpuSpeedCalibration {
     /// Records one measured speed, in hashes per millisecond.
-    pub(crate) fn add(&mut self, rate: f64) {
+    pub(crate) fn record_hash_rate(&mut self, rate: f64) {
         self.min = if self.min == 0.0 { rate } else { self.min.min(rate) };
         self.max = self.max.max(rate);
     }
@@ -133,15 +134,16 @@ impl Calibration {
 /// The median, minimum and maximum of repeated measurements, with the field names of this command's
 /// JSON report.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub(crate) struct Spread {
+pub(crate) struct MedianAndRange {
     median: f64,
     min: f64,
     max: f64,
 }
 
-impl Spread {
-    fn of(values: impl Iterator<Item = f64>) -> Self {
-        let stats::Spread { min, value: median, max } = stats::Spread::of(values);
+impl MedianAndRange {
+    fn from_values(values: impl Iterator<Item = f64>) -> Self {
+        let stats::SampleSpread { min, value: median, max } =
+            stats::SampleSpread::from_values(values);
         Self { median, min, max }
     }
 }
@@ -149,24 +151,24 @@ impl Spread {
 /// A row of the scaling report, which aggregates all runs of one configuration.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Row {
+struct ScaleReportRow {
     workload: String,
     nodes: u16,
     quota: u64,
     is_sharing_off: bool,
-    rate: Spread,
+    rate: MedianAndRange,
     /// Throughput relative to the workload's first configuration.
     ratio: f64,
     /// Throughput relative to one node with the CPU of all members; absent for a single node, and
     /// where that was not measured.
     ratio_at_equal_cpu: Option<f64>,
     /// CPU time of all nodes together, in microseconds.
-    cpu_us: Spread,
-    leader_percent: Spread,
-    log_ratio: Spread,
-    wire_bytes_per_tx: Spread,
+    cpu_us: MedianAndRange,
+    leader_percent: MedianAndRange,
+    log_ratio: MedianAndRange,
+    wire_bytes_per_tx: MedianAndRange,
     /// Percentage of transactions that a follower executed and whose outcome the leader kept.
-    shared_percent: Spread,
+    shared_percent: MedianAndRange,
     /// Whether the CPU quota was the bottleneck of every node in every run.
     throttled: bool,
     loader_throttled: bool,
@@ -175,18 +177,18 @@ struct Row {
 /// The geometric means of a cluster's ratios, over the workloads that also ran without sharing.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Mean {
+struct MeanSpeedup {
     nodes: u16,
     ratio: f64,
     ratio_without_sharing: f64,
 }
 
-impl Mean {
+impl MeanSpeedup {
     /// Returns the means of each cluster size.
-    fn of(rows: &[Row]) -> Vec<Self> {
+    fn per_cluster_size(rows: &[ScaleReportRow]) -> Vec<Self> {
         let mut logarithms: BTreeMap<u16, Vec<[f64; 2]>> = BTreeMap::new();
         for off in rows.iter().filter(|row| row.is_sharing_off) {
-            let is_shared = |row: &&Row| {
+            let is_shared = |row: &&ScaleReportRow| {
                 row.workload == off.workload && row.nodes == off.nodes && !row.is_sharing_off
             };
             let pair =
@@ -207,16 +209,16 @@ impl Mean {
 /// The result of the `scale` command.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Scale {
-    rows: Vec<Row>,
-    means: Vec<Mean>,
-    calibration: Calibration,
-    runs: Vec<Run>,
+pub(crate) struct ScaleReport {
+    rows: Vec<ScaleReportRow>,
+    means: Vec<MeanSpeedup>,
+    calibration: CpuSpeedCalibration,
+    runs: Vec<ScaleRunResult>,
 }
 
-impl Scale {
+impl ScaleReport {
     /// Aggregates the runs into one row for each configuration. There must be at least one run.
-    pub(crate) fn of(runs: Vec<Run>, calibration: Calibration) -> Self {
+    pub(crate) fn from_runs(runs: Vec<ScaleRunResult>, calibration: CpuSpeedCalibration) -> Self {
         let mut order = Vec::new();
         for run in &runs {
             let key = (run.workload.clone(), run.nodes, run.quota, run.is_sharing_off);
@@ -226,53 +228,55 @@ impl Scale {
         }
         let mut first_rates = BTreeMap::new();
         let rows = order.into_iter().map(|(workload, nodes, quota, is_sharing_off)| {
-            let config_runs: Vec<&Run> = runs
+            let config_runs: Vec<&ScaleRunResult> = runs
                 .iter()
                 .filter(|r| r.workload == workload && r.nodes == nodes && r.quota == quota)
                 .filter(|run| run.is_sharing_off == is_sharing_off)
                 .collect();
-            let spread =
-                |value: fn(&Run) -> f64| Spread::of(config_runs.iter().map(|run| value(run)));
+            let spread = |value: fn(&ScaleRunResult) -> f64| {
+                MedianAndRange::from_values(config_runs.iter().map(|run| value(run)))
+            };
             let rate = spread(|run| run.rate);
             let first = *first_rates.entry(workload.clone()).or_insert(rate.median);
-            let whole = |run: &&Run| {
+            let whole = |run: &&ScaleRunResult| {
                 (&run.workload, run.nodes, run.quota) == (&workload, 1, quota * u64::from(nodes))
             };
             let whole: Vec<f64> = runs.iter().filter(whole).map(|run| run.rate).collect();
             let is_comparable = nodes > 1 && quota > 0 && !whole.is_empty();
-            Row {
+            ScaleReportRow {
                 ratio_at_equal_cpu: is_comparable.then(|| rate.median / median(whole)),
                 nodes,
                 quota,
                 is_sharing_off,
                 ratio: rate.median / first,
                 rate,
-                cpu_us: spread(Run::cpu_sum),
-                leader_percent: spread(Run::leader_percent),
-                log_ratio: spread(Run::log_ratio),
-                wire_bytes_per_tx: spread(Run::wire_bytes_per_tx),
-                shared_percent: spread(Run::shared_percent),
-                throttled: config_runs.iter().all(|run| run.is_throttled()),
+                cpu_us: spread(ScaleRunResult::total_cpu_us),
+                leader_percent: spread(ScaleRunResult::leader_cpu_percent),
+                log_ratio: spread(ScaleRunResult::log_bytes_per_raw_byte),
+                wire_bytes_per_tx: spread(ScaleRunResult::wire_bytes_per_tx),
+                shared_percent: spread(ScaleRunResult::follower_executed_percent),
+                throttled: config_runs.iter().all(|run| run.are_all_nodes_throttled()),
                 loader_throttled: config_runs.iter().any(|run| run.loader_throttled > 0),
                 workload,
             }
         });
-        let rows: Vec<Row> = rows.collect();
-        Self { means: Mean::of(&rows), rows, calibration, runs }
+        let rows: Vec<ScaleReportRow> = rows.collect();
+        Self { means: MeanSpeedup::per_cluster_size(&rows), rows, calibration, runs }
     }
 }
 
-impl ScenarioReport for Scale {
+impl ScenarioReport for ScaleReport {
     fn is_passed(&self) -> bool {
         self.runs.iter().all(|run| run.clean)
     }
 }
 
-impl fmt::Display for Scale {
+impl fmt::Display for ScaleReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", TABLE.header())?;
+        writeln!(f, "{}", SCALE_TABLE.format_header())?;
         for row in &self.rows {
-            let spread = |s: &Spread| format!("{:.0} ({:.0}-{:.0})", s.median, s.min, s.max);
+            let spread =
+                |s: &MedianAndRange| format!("{:.0} ({:.0}-{:.0})", s.median, s.min, s.max);
             let nodes = format!("{}{}", row.nodes, if row.is_sharing_off { " off" } else { "" });
             let throttling = if row.quota == 0 {
                 "no quota"
@@ -283,7 +287,7 @@ impl fmt::Display for Scale {
             } else {
                 "nodes"
             };
-            let line = TABLE.row(&[
+            let line = SCALE_TABLE.format_row(&[
                 &row.workload,
                 &nodes,
                 &format!("{}%", row.quota),
@@ -305,7 +309,7 @@ impl fmt::Display for Scale {
             "ratio: against the first row of the workload; equal CPU: against one node with the quotas of all members\n\
              followers: transactions that a follower executed and the leader kept"
         )?;
-        for Mean { nodes, ratio, ratio_without_sharing } in &self.means {
+        for MeanSpeedup { nodes, ratio, ratio_without_sharing } in &self.means {
             writeln!(
                 f,
                 "{nodes} members on real contracts, geometric mean: {ratio:.2}x, and {ratio_without_sharing:.2}x with sharing off"
@@ -316,7 +320,7 @@ impl fmt::Display for Scale {
             f,
             "every block replayed serially: roots, receipts and gas are equal\ncalibration drift {drift:.1} %"
         )?;
-        if drift > DRIFT_MAX_PERCENT {
+        if drift > CALIBRATION_DRIFT_PERCENT_MAX {
             write!(f, ": something else used the machine, the rates do not count")?;
         }
         Ok(())
@@ -327,8 +331,8 @@ impl fmt::Display for Scale {
 mod tests {
     use super::*;
 
-    fn run(nodes: u16, rate: f64, cpu_us: &[f64]) -> Run {
-        Run {
+    fn run(nodes: u16, rate: f64, cpu_us: &[f64]) -> ScaleRunResult {
+        ScaleRunResult {
             workload: "transfer".to_owned(),
             nodes,
             quota: 20,
@@ -353,11 +357,11 @@ mod tests {
     fn runs_of_one_configuration_aggregate_into_one_report_row() {
         let runs = vec![run(1, 100.0, &[70.0]), run(3, 210.0, &[40.0, 30.0, 30.0])];
         let more = vec![run(1, 120.0, &[72.0]), run(3, 230.0, &[40.0, 30.0, 30.0])];
-        let scale = Scale::of([runs, more].concat(), Calibration::default());
+        let scale = ScaleReport::from_runs([runs, more].concat(), CpuSpeedCalibration::default());
         assert_eq!(scale.rows.len(), 2);
         let row = &scale.rows[1];
         assert_eq!((row.nodes, row.ratio, row.leader_percent.median), (3, 2.0, 40.0));
-        assert_eq!(row.rate, Spread { median: 220.0, min: 210.0, max: 230.0 });
+        assert_eq!(row.rate, MedianAndRange { median: 220.0, min: 210.0, max: 230.0 });
         assert!(row.throttled && scale.is_passed());
         assert_eq!(row.ratio_at_equal_cpu, None);
     }
@@ -369,22 +373,22 @@ mod tests {
             for (nodes, rate, is_sharing_off) in
                 [(1, 100.0, false), (3, shared, false), (3, off, true)]
             {
-                runs.push(Run {
+                runs.push(ScaleRunResult {
                     workload: workload.to_owned(),
                     is_sharing_off,
                     ..run(nodes, rate, &[40.0])
                 });
             }
         }
-        let text = Scale::of(runs, Calibration::default()).to_string();
+        let text = ScaleReport::from_runs(runs, CpuSpeedCalibration::default()).to_string();
         assert!(text.contains("geometric mean: 2.00x, and 1.00x with sharing off"), "{text}");
     }
 
     #[test]
     fn cluster_is_compared_with_a_single_node_of_equal_total_cpu() {
-        let whole = Run { quota: 60, ..run(1, 400.0, &[70.0]) };
+        let whole = ScaleRunResult { quota: 60, ..run(1, 400.0, &[70.0]) };
         let runs = vec![run(1, 100.0, &[70.0]), run(3, 200.0, &[40.0; 3]), whole];
-        let scale = Scale::of(runs, Calibration::default());
+        let scale = ScaleReport::from_runs(runs, CpuSpeedCalibration::default());
         let ratios: Vec<_> = scale.rows.iter().map(|row| row.ratio_at_equal_cpu).collect();
         assert_eq!(ratios, [None, Some(0.5), None]);
         assert!(scale.to_string().contains("2.00x      0.50x"), "{scale}");

@@ -2,10 +2,10 @@
 
 use crate::{
     generate::{
-        ACCOUNT_COUNT_MAX, GenArgs, Kind, generate,
-        traffic::{GeneratedTraffic, Traffic},
+        FUNDED_ACCOUNT_COUNT, GenerateArgs, WorkloadKind, generate_workload,
+        traffic::{GeneratedTraffic, TrafficKind},
     },
-    output::Format,
+    output::BenchOutputFormat,
 };
 use anyhow::ensure;
 use clap::{ValueEnum, builder::PossibleValue};
@@ -13,43 +13,47 @@ use std::{collections::BTreeMap, fmt, sync::LazyLock};
 
 /// A workload of the benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WorkloadKind {
+pub(super) enum ScaleWorkload {
     /// A workload of `gen`.
-    Synthetic(Kind),
+    Synthetic(WorkloadKind),
     /// Calls of real contracts, whose code comes from npm packages.
-    Real(Traffic),
+    Real(TrafficKind),
 }
 
 /// One value of `--workloads`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WorkloadChoice {
-    One(WorkloadKind),
+    Single(ScaleWorkload),
     AllReal,
 }
 
-impl WorkloadKind {
+impl ScaleWorkload {
     /// Signs `count` transactions, or three tenths as many if they are heavy.
     pub(super) fn generate(
         self,
         count: u64,
         accounts: usize,
-        format: Format,
+        format: BenchOutputFormat,
     ) -> anyhow::Result<GeneratedTraffic> {
         let is_heavy = match self {
             Self::Synthetic(kind) => kind.is_heavy(),
-            Self::Real(traffic) => traffic != Traffic::Token,
+            Self::Real(traffic) => traffic != TrafficKind::Token,
         };
         let count = if is_heavy { count * 3 / 10 } else { count };
         match self {
             Self::Synthetic(kind) => {
                 let accounts = accounts.min(count.max(1) as usize);
-                let workload = generate(&GenArgs { count, accounts, ..GenArgs::of(kind) })?;
+                let workload = generate_workload(&GenerateArgs {
+                    count,
+                    accounts,
+                    ..GenerateArgs::with_defaults(kind)
+                })?;
                 Ok(GeneratedTraffic { workload, contracts: BTreeMap::new() })
             }
             Self::Real(traffic) => {
                 ensure!(
-                    (1..=ACCOUNT_COUNT_MAX).contains(&accounts),
-                    "--accounts must be from 1 to {ACCOUNT_COUNT_MAX}, the number that the genesis funds"
+                    (1..=FUNDED_ACCOUNT_COUNT).contains(&accounts),
+                    "--accounts must be from 1 to {FUNDED_ACCOUNT_COUNT}, the number that the genesis funds"
                 );
                 traffic.generate(count, accounts, format)
             }
@@ -64,7 +68,7 @@ impl WorkloadKind {
     }
 }
 
-impl fmt::Display for WorkloadKind {
+impl fmt::Display for ScaleWorkload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.possible_value().expect("no workload is hidden").get_name())
     }
@@ -72,11 +76,11 @@ impl fmt::Display for WorkloadKind {
 
 impl WorkloadChoice {
     /// Returns the workloads that the value stands for.
-    pub(super) fn kinds(self) -> Vec<WorkloadKind> {
+    pub(super) fn workload_kinds(self) -> Vec<ScaleWorkload> {
         match self {
-            Self::One(kind) => vec![kind],
+            Self::Single(kind) => vec![kind],
             Self::AllReal => {
-                Traffic::value_variants().iter().copied().map(WorkloadKind::Real).collect()
+                TrafficKind::value_variants().iter().copied().map(ScaleWorkload::Real).collect()
             }
         }
     }
@@ -85,16 +89,17 @@ impl WorkloadChoice {
 impl ValueEnum for WorkloadChoice {
     fn value_variants<'a>() -> &'a [Self] {
         static ALL: LazyLock<Vec<WorkloadChoice>> = LazyLock::new(|| {
-            let synthetic = Kind::value_variants().iter().copied().map(WorkloadKind::Synthetic);
-            let kinds = synthetic.chain(WorkloadChoice::AllReal.kinds());
-            kinds.map(WorkloadChoice::One).chain([WorkloadChoice::AllReal]).collect()
+            let synthetic =
+                WorkloadKind::value_variants().iter().copied().map(ScaleWorkload::Synthetic);
+            let kinds = synthetic.chain(WorkloadChoice::AllReal.workload_kinds());
+            kinds.map(WorkloadChoice::Single).chain([WorkloadChoice::AllReal]).collect()
         });
         &ALL
     }
 
     fn to_possible_value(&self) -> Option<PossibleValue> {
         match self {
-            Self::One(kind) => kind.possible_value(),
+            Self::Single(kind) => kind.possible_value(),
             Self::AllReal => Some(
                 PossibleValue::new("real")
                     .help("The workloads from `token` to `mix`, with contracts from npm"),

@@ -13,60 +13,65 @@ use std::{
 };
 
 /// Length of the period over which a CPU quota is enforced, in microseconds.
-pub(crate) const PERIOD_US: u64 = 10_000;
+pub(crate) const CPU_QUOTA_PERIOD_US: u64 = 10_000;
 /// The smallest CPU quota per period that the kernel accepts, in microseconds. A tiny share
 /// therefore needs a longer period.
-const QUOTA_US_MIN: u64 = 1_000;
+const CPU_QUOTA_US_MIN: u64 = 1_000;
 /// Name prefix of the parent group; this process's id follows.
-const NAME: &str = "blockraft-scale-";
+const PARENT_CGROUP_PREFIX: &str = "blockraft-scale-";
 /// How long a group may stay busy after its last process has ended.
-const REMOVE_WITHIN: Duration = Duration::from_secs(5);
+const CGROUP_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The version of the kernel's cgroup interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Version {
-    One,
-    Two,
+enum CgroupVersion {
+    V1,
+    V2,
 }
 
 /// The control groups of one run, under a common parent. Dropping the value moves this process back
 /// to its original group and removes them.
 #[derive(Debug)]
-pub(crate) struct Groups {
-    version: Version,
+pub(crate) struct CgroupTree {
+    version: CgroupVersion,
     /// The parent cgroup of all groups of this run.
-    top: PathBuf,
+    parent_path: PathBuf,
     /// The cgroup that this process was in originally.
-    home: PathBuf,
-    made: Vec<PathBuf>,
+    original_path: PathBuf,
+    child_paths: Vec<PathBuf>,
 }
 
 /// A control group that limits the CPU time of its processes.
 #[derive(Clone, Debug)]
-pub(crate) struct Group {
-    version: Version,
+pub(crate) struct CpuCgroup {
+    version: CgroupVersion,
     path: PathBuf,
 }
 
-impl Groups {
+impl CgroupTree {
     /// Finds the system's `cpu` controller, removes the groups that killed runs left behind, and
     /// creates the parent group.
     pub(crate) fn new() -> anyhow::Result<Self> {
         let mounts = fs::read_to_string("/proc/mounts").context("cannot read /proc/mounts")?;
-        let (version, root) = controller(&mounts).context(
+        let (version, root) = find_cpu_controller(&mounts).context(
             "this system has no cpu cgroup controller: give --quota 0 to run without quotas",
         )?;
-        remove_leftovers(&root);
-        let top = root.join(format!("{NAME}{}", std::process::id()));
-        fs::create_dir(&top).with_context(|| {
+        remove_stale_cgroups(&root);
+        let parent_path = root.join(format!("{PARENT_CGROUP_PREFIX}{}", std::process::id()));
+        fs::create_dir(&parent_path).with_context(|| {
             format!(
                 "cannot create the cgroup {}: quotas need root; give --quota 0 to run without them",
-                top.display()
+                parent_path.display()
             )
         })?;
-        let groups = Self { version, home: own_group(version, &root), top, made: Vec::new() };
-        if version == Version::Two {
-            for parent in [root.as_path(), &groups.top] {
+        let groups = Self {
+            version,
+            original_path: current_cgroup_dir(version, &root),
+            parent_path,
+            child_paths: Vec::new(),
+        };
+        if version == CgroupVersion::V2 {
+            for parent in [root.as_path(), &groups.parent_path] {
                 fs::write(parent.join("cgroup.subtree_control"), "+cpu").with_context(|| {
                     format!("the cpu cgroup controller is not available under {}", parent.display())
                 })?;
@@ -76,57 +81,57 @@ impl Groups {
     }
 
     /// Creates a child control group without a CPU limit.
-    pub(crate) fn make(&mut self, name: &str) -> anyhow::Result<Group> {
-        let path = self.top.join(name);
+    pub(crate) fn create_child(&mut self, name: &str) -> anyhow::Result<CpuCgroup> {
+        let path = self.parent_path.join(name);
         fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        self.made.push(path.clone());
-        Ok(Group { version: self.version, path })
+        self.child_paths.push(path.clone());
+        Ok(CpuCgroup { version: self.version, path })
     }
 
     /// Moves this process into a group.
-    pub(crate) fn enter(&self, group: &Group) -> anyhow::Result<()> {
-        join(&group.path)
+    pub(crate) fn enter(&self, group: &CpuCgroup) -> anyhow::Result<()> {
+        join_cgroup(&group.path)
     }
 
     /// Moves this process back to its original control group.
     pub(crate) fn leave(&self) -> anyhow::Result<()> {
-        join(&self.home)
+        join_cgroup(&self.original_path)
     }
 
     /// Removes a group whose processes have ended.
-    pub(crate) fn remove(&mut self, group: &Group) -> anyhow::Result<()> {
-        self.made.retain(|path| *path != group.path);
-        remove(&group.path)
+    pub(crate) fn remove(&mut self, group: &CpuCgroup) -> anyhow::Result<()> {
+        self.child_paths.retain(|path| *path != group.path);
+        remove_cgroup(&group.path)
     }
 }
 
-impl Drop for Groups {
+impl Drop for CgroupTree {
     fn drop(&mut self) {
         // Cleanup is best effort. The next run removes any leftovers.
         let _ = self.leave();
-        for path in &self.made {
-            let _ = remove(path);
+        for path in &self.child_paths {
+            let _ = remove_cgroup(path);
         }
-        let _ = remove(&self.top);
+        let _ = remove_cgroup(&self.parent_path);
     }
 }
 
-impl Group {
+impl CpuCgroup {
     /// Returns the path of `cgroup.procs`, to which a process id is written to join the group.
-    pub(crate) fn procs(&self) -> PathBuf {
+    pub(crate) fn procs_file(&self) -> PathBuf {
         self.path.join("cgroup.procs")
     }
 
     /// Sets the group's CPU quota in percent of one core. `None` removes the limit.
-    pub(crate) fn limit(&self, percent: Option<u64>) -> anyhow::Result<()> {
+    pub(crate) fn set_cpu_quota(&self, percent: Option<u64>) -> anyhow::Result<()> {
         let (period, quota) = period_and_quota(percent);
         match self.version {
-            Version::One => {
+            CgroupVersion::V1 => {
                 self.write("cpu.cfs_period_us", &period.to_string())?;
                 let quota = quota.map_or_else(|| "-1".to_owned(), |quota| quota.to_string());
                 self.write("cpu.cfs_quota_us", &quota)
             }
-            Version::Two => {
+            CgroupVersion::V2 => {
                 let quota = quota.map_or_else(|| "max".to_owned(), |quota| quota.to_string());
                 self.write("cpu.max", &format!("{quota} {period}"))
             }
@@ -134,10 +139,10 @@ impl Group {
     }
 
     /// Returns the number of periods in which the group was throttled by its CPU quota.
-    pub(crate) fn throttled(&self) -> anyhow::Result<u64> {
+    pub(crate) fn throttled_periods(&self) -> anyhow::Result<u64> {
         let path = self.path.join("cpu.stat");
         let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-        throttled(&text).with_context(|| {
+        parse_throttled_periods(&text).with_context(|| {
             format!("the cgroup statistics in {} have no nr_throttled field", path.display())
         })
     }
@@ -149,12 +154,12 @@ impl Group {
 }
 
 fn period_and_quota(percent: Option<u64>) -> (u64, Option<u64>) {
-    let Some(percent) = percent else { return (PERIOD_US, None) };
-    let period = PERIOD_US.max(QUOTA_US_MIN * 100 / percent.max(1));
-    (period, Some((period * percent / 100).max(QUOTA_US_MIN)))
+    let Some(percent) = percent else { return (CPU_QUOTA_PERIOD_US, None) };
+    let period = CPU_QUOTA_PERIOD_US.max(CPU_QUOTA_US_MIN * 100 / percent.max(1));
+    (period, Some((period * percent / 100).max(CPU_QUOTA_US_MIN)))
 }
 
-fn join(group: &Path) -> anyhow::Result<()> {
+fn join_cgroup(group: &Path) -> anyhow::Result<()> {
     let path = group.join("cgroup.procs");
     fs::write(&path, std::process::id().to_string())
         .with_context(|| format!("cannot move the process into cgroup {}", group.display()))
@@ -162,8 +167,8 @@ fn join(group: &Path) -> anyhow::Result<()> {
 
 /// Removes a control group, with retries, because a process that was just killed keeps its group
 /// busy for a moment.
-fn remove(path: &Path) -> anyhow::Result<()> {
-    let deadline = Instant::now() + REMOVE_WITHIN;
+fn remove_cgroup(path: &Path) -> anyhow::Result<()> {
+    let deadline = Instant::now() + CGROUP_REMOVAL_TIMEOUT;
     loop {
         match fs::remove_dir(path) {
             Err(_) if Instant::now() < deadline && path.exists() => {
@@ -178,10 +183,13 @@ fn remove(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Removes the cgroups of killed runs, which are empty and whose owning process no longer exists.
-fn remove_leftovers(root: &Path) {
+fn remove_stale_cgroups(root: &Path) {
     for entry in fs::read_dir(root).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let Some(pid) = name.to_str().and_then(|name| name.strip_prefix(NAME)) else { continue };
+        let Some(pid) = name.to_str().and_then(|name| name.strip_prefix(PARENT_CGROUP_PREFIX))
+        else {
+            continue;
+        };
         if Path::new("/proc").join(pid).exists() {
             continue;
         }
@@ -196,36 +204,36 @@ fn remove_leftovers(root: &Path) {
 
 /// Returns the mount point of the first cgroup v1 `cpu` hierarchy, or else of the cgroup v2
 /// hierarchy.
-fn controller(mounts: &str) -> Option<(Version, PathBuf)> {
+fn find_cpu_controller(mounts: &str) -> Option<(CgroupVersion, PathBuf)> {
     let fields = || mounts.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let v1_mount = fields().find(|mount| {
         matches!(mount[..], [_, _, "cgroup", options, ..] if options.split(',').any(|o| o == "cpu"))
     });
     let v2_mount = || fields().find(|mount| matches!(mount[..], [_, _, "cgroup2", ..]));
     v1_mount
-        .map(|mount| (Version::One, mount[1].into()))
-        .or_else(|| v2_mount().map(|mount| (Version::Two, mount[1].into())))
+        .map(|mount| (CgroupVersion::V1, mount[1].into()))
+        .or_else(|| v2_mount().map(|mount| (CgroupVersion::V2, mount[1].into())))
 }
 
-fn own_group(version: Version, root: &Path) -> PathBuf {
+fn current_cgroup_dir(version: CgroupVersion, root: &Path) -> PathBuf {
     let text = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    root.join(own_path(version, &text).unwrap_or("").trim_start_matches('/'))
+    root.join(parse_cgroup_path(version, &text).unwrap_or("").trim_start_matches('/'))
 }
 
 /// Parses this process's cgroup path from the text of `/proc/self/cgroup`.
-fn own_path(version: Version, text: &str) -> Option<&str> {
+fn parse_cgroup_path(version: CgroupVersion, text: &str) -> Option<&str> {
     text.lines().find_map(|line| {
         let (_, rest) = line.split_once(':')?;
         let (controllers, path) = rest.split_once(':')?;
         let is_cpu_hierarchy = match version {
-            Version::One => controllers.split(',').any(|name| name == "cpu"),
-            Version::Two => controllers.is_empty(),
+            CgroupVersion::V1 => controllers.split(',').any(|name| name == "cpu"),
+            CgroupVersion::V2 => controllers.is_empty(),
         };
         is_cpu_hierarchy.then_some(path)
     })
 }
 
-fn throttled(stat: &str) -> Option<u64> {
+fn parse_throttled_periods(stat: &str) -> Option<u64> {
     stat.lines().find_map(|line| line.strip_prefix("nr_throttled ")?.parse().ok())
 }
 
@@ -237,11 +245,11 @@ mod tests {
     fn cpu_controller_is_found_in_cgroup_v1_and_v2() {
         let both = "cgroup /sys/fs/cgroup/cpu,cpuacct cgroup rw,cpu,cpuacct 0 0\n\
                     cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n";
-        let found = controller(both);
-        assert_eq!(found, Some((Version::One, "/sys/fs/cgroup/cpu,cpuacct".into())));
-        let found = controller("cgroup2 /sys/fs/cgroup cgroup2 rw,nosuid 0 0\n");
-        assert_eq!(found, Some((Version::Two, "/sys/fs/cgroup".into())));
-        assert_eq!(controller("proc /proc proc rw 0 0\n"), None);
+        let found = find_cpu_controller(both);
+        assert_eq!(found, Some((CgroupVersion::V1, "/sys/fs/cgroup/cpu,cpuacct".into())));
+        let found = find_cpu_controller("cgroup2 /sys/fs/cgroup cgroup2 rw,nosuid 0 0\n");
+        assert_eq!(found, Some((CgroupVersion::V2, "/sys/fs/cgroup".into())));
+        assert_eq!(find_cpu_controller("proc /proc proc rw 0 0\n"), None);
     }
 
     #[test]
@@ -255,9 +263,12 @@ mod tests {
     #[test]
     fn cgroup_path_and_throttle_count_are_parsed() {
         let text = "5:cpuset:/\n4:cpu,cpuacct:/a/b\n0::/c\n";
-        assert_eq!(own_path(Version::One, text), Some("/a/b"));
-        assert_eq!(own_path(Version::Two, text), Some("/c"));
-        assert_eq!(throttled("nr_periods 10\nnr_throttled 7\nthrottled_time 5\n"), Some(7));
-        assert_eq!(throttled(""), None);
+        assert_eq!(parse_cgroup_path(CgroupVersion::V1, text), Some("/a/b"));
+        assert_eq!(parse_cgroup_path(CgroupVersion::V2, text), Some("/c"));
+        assert_eq!(
+            parse_throttled_periods("nr_periods 10\nnr_throttled 7\nthrottled_time 5\n"),
+            Some(7)
+        );
+        assert_eq!(parse_throttled_periods(""), None);
     }
 }

@@ -1,18 +1,18 @@
 //! The transfers that are sent while a cluster is disrupted, and their outcomes.
 
-use super::check_agreement;
+use super::verify_chain_agreement;
 use crate::{
     accounts::DEV_ACCOUNT_COUNT,
-    cluster::Cluster,
-    generate::{GenArgs, Kind, generate},
+    cluster::LocalCluster,
+    generate::{GenerateArgs, WorkloadKind, generate_workload},
     genesis::CHAIN_ID,
-    http::Endpoint,
+    http::HttpEndpoint,
     send::{
-        expected_hashes,
-        lane::{Load, SenderReport, Verdict},
-        report::Latency,
-        run_lanes,
-        watch::{AnyNode, Receipts},
+        accepted_tx_hashes,
+        lane::{SubmissionLog, SubmissionOutcome, TransactionLoad},
+        report::LatencyPercentiles,
+        submit_load,
+        watch::{CollectedReceipts, FailoverClient},
     },
 };
 use anyhow::ensure;
@@ -28,46 +28,46 @@ use std::{
 use tokio::task::JoinSet;
 
 /// Number of connections over which the load is sent.
-const CONNECTIONS: usize = 18;
+const LOAD_CONNECTION_COUNT: usize = 18;
 /// Timeout for the remaining receipts after sending has stopped.
-const RECEIPTS_WITHIN: Duration = Duration::from_secs(60);
+const FINAL_RECEIPTS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A steady load of transfers that is sent in the background while a scenario runs.
 #[derive(Debug)]
-pub(crate) struct RunningLoad {
-    load: Arc<Load>,
-    lanes: JoinSet<SenderReport>,
+pub(crate) struct ScenarioLoad {
+    load: Arc<TransactionLoad>,
+    send_task: JoinSet<SubmissionLog>,
 }
 
-impl RunningLoad {
+impl ScenarioLoad {
     /// Sends `tps` transfers a second over all members, for `seconds` at most.
-    pub(crate) fn start(cluster: &Cluster, tps: f64, seconds: f64) -> anyhow::Result<Self> {
-        let workload = generate(&GenArgs {
+    pub(crate) fn start(cluster: &LocalCluster, tps: f64, seconds: f64) -> anyhow::Result<Self> {
+        let workload = generate_workload(&GenerateArgs {
             count: (tps * seconds) as u64,
             accounts: DEV_ACCOUNT_COUNT,
             chain_id: CHAIN_ID,
-            ..GenArgs::of(Kind::Transfer)
+            ..GenerateArgs::with_defaults(WorkloadKind::Transfer)
         })?;
-        let start = Instant::now();
-        let load = Arc::new(Load {
+        let started_at = Instant::now();
+        let load = Arc::new(TransactionLoad {
             txs: workload.measured,
             endpoints: cluster.endpoints(),
-            batch: 1,
+            batch_len_max: 1,
             tps: Some(tps),
-            start,
-            deadline: start + Duration::from_secs_f64(2.0 * seconds) + RECEIPTS_WITHIN,
-            stop: AtomicBool::new(false),
+            started_at,
+            deadline: started_at + Duration::from_secs_f64(2.0 * seconds) + FINAL_RECEIPTS_TIMEOUT,
+            stop_requested: AtomicBool::new(false),
         });
-        let mut lanes = JoinSet::new();
+        let mut send_task = JoinSet::new();
         let shared = Arc::clone(&load);
-        lanes.spawn(async move { run_lanes(&shared, CONNECTIONS).await });
-        Ok(Self { load, lanes })
+        send_task.spawn(async move { submit_load(&shared, LOAD_CONNECTION_COUNT).await });
+        Ok(Self { load, send_task })
     }
 
     /// Fails if the load has already finished.
-    pub(crate) fn check(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn ensure_running(&mut self) -> anyhow::Result<()> {
         ensure!(
-            self.lanes.try_join_next().is_none(),
+            self.send_task.try_join_next().is_none(),
             "the load generator stopped before the scenario finished"
         );
         Ok(())
@@ -75,44 +75,53 @@ impl RunningLoad {
 
     /// Stops sending, waits for every receipt and for all members to reach one height, and verifies
     /// that they have the same chain.
-    pub(crate) async fn finish(self, cluster: &mut Cluster) -> anyhow::Result<LoadReport> {
-        let report = self.confirm(&cluster.endpoints()).await?;
-        check_agreement(cluster, report.height).await?;
+    pub(crate) async fn finish(
+        self,
+        cluster: &mut LocalCluster,
+    ) -> anyhow::Result<ScenarioLoadReport> {
+        let report = self.stop_and_collect_receipts(&cluster.endpoints()).await?;
+        verify_chain_agreement(cluster, report.height).await?;
         Ok(report)
     }
 
     /// Stops sending, and waits for every receipt at `endpoints`, which must retain all blocks.
-    pub(crate) async fn confirm(mut self, endpoints: &[Endpoint]) -> anyhow::Result<LoadReport> {
-        self.load.stop.store(true, Ordering::Relaxed);
-        let submissions = self.lanes.join_next().await.expect("the load was still running")?;
-        let expected = expected_hashes(&self.load, &submissions.sent);
-        let mut node = AnyNode::new(endpoints);
-        let deadline = Instant::now() + RECEIPTS_WITHIN;
+    pub(crate) async fn stop_and_collect_receipts(
+        mut self,
+        endpoints: &[HttpEndpoint],
+    ) -> anyhow::Result<ScenarioLoadReport> {
+        self.load.stop_requested.store(true, Ordering::Relaxed);
+        let submissions = self.send_task.join_next().await.expect("the load was still running")?;
+        let expected = accepted_tx_hashes(&self.load, &submissions.sent);
+        let mut node = FailoverClient::new(endpoints);
+        let deadline = Instant::now() + FINAL_RECEIPTS_TIMEOUT;
         let (height, receipts) = loop {
-            let head = node.head().await?;
-            let receipts = Receipts::read(&mut node, 1, head).await?;
-            if receipts.check(&expected).lost.is_empty() || Instant::now() >= deadline {
+            let head = node.head_number().await?;
+            let receipts = CollectedReceipts::fetch_all(&mut node, 1, head).await?;
+            if receipts.summarize(&expected).lost.is_empty() || Instant::now() >= deadline {
                 break (head, receipts);
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         };
-        let summary = receipts.check(&expected);
-        let count =
-            |wanted: Verdict| submissions.sent.iter().filter(|s| s.verdict == wanted).count();
-        let refusal = |verdict: &Verdict| match verdict {
-            Verdict::Rejected(text) => Some(text.clone()),
+        let summary = receipts.summarize(&expected);
+        let count = |wanted: SubmissionOutcome| {
+            submissions.sent.iter().filter(|s| s.outcome == wanted).count()
+        };
+        let refusal = |verdict: &SubmissionOutcome| match verdict {
+            SubmissionOutcome::Rejected(text) => Some(text.clone()),
             _ => None,
         };
         let refusals: Vec<_> =
-            submissions.sent.iter().filter_map(|s| refusal(&s.verdict)).collect();
-        Ok(LoadReport {
+            submissions.sent.iter().filter_map(|s| refusal(&s.outcome)).collect();
+        Ok(ScenarioLoadReport {
             sent: submissions.sent.len(),
-            acked: count(Verdict::Acked),
-            known: count(Verdict::Known),
+            acked: count(SubmissionOutcome::Acked),
+            known: count(SubmissionOutcome::Known),
             rejected: refusals.len(),
             refusals: refusals.into_iter().take(5).collect(),
             retries: submissions.retries,
-            ack: Latency::of(submissions.sent.iter().map(|s| s.until_us.saturating_sub(s.from_us))),
+            ack: LatencyPercentiles::from_micros(
+                submissions.sent.iter().map(|s| s.finished_us.saturating_sub(s.started_us)),
+            ),
             lost: summary.lost.len(),
             failed: summary.failed.len(),
             duplicated: receipts.duplicates.len(),
@@ -124,7 +133,7 @@ impl RunningLoad {
 /// Outcomes of the submitted transactions.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct LoadReport {
+pub(crate) struct ScenarioLoadReport {
     /// Number of transactions that were sent.
     pub(crate) sent: usize,
     /// Number of transactions that were acknowledged with their hash.
@@ -138,7 +147,7 @@ pub(crate) struct LoadReport {
     /// Number of requests that were retried.
     pub(crate) retries: u64,
     /// Latency from a transaction's scheduled time to its response, including retries.
-    pub(crate) ack: Latency,
+    pub(crate) ack: LatencyPercentiles,
     /// Number of acknowledged transactions without a receipt.
     pub(crate) lost: usize,
     /// Number of acknowledged transactions whose receipt has status 0.
@@ -149,14 +158,14 @@ pub(crate) struct LoadReport {
     pub(crate) height: u64,
 }
 
-impl LoadReport {
+impl ScenarioLoadReport {
     /// Returns whether no transaction was refused, lost, failed or included twice.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn all_succeeded_once(&self) -> bool {
         self.rejected + self.lost + self.failed + self.duplicated == 0
     }
 }
 
-impl fmt::Display for LoadReport {
+impl fmt::Display for ScenarioLoadReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { sent, acked, known, rejected, retries, lost, failed, duplicated, .. } = self;
         writeln!(

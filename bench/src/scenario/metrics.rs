@@ -1,6 +1,6 @@
 //! Fetches a node's `/metrics` page, and reads values from it.
 
-use crate::http::Endpoint;
+use crate::http::HttpEndpoint;
 use anyhow::Context;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{
@@ -8,31 +8,31 @@ use tokio::{
     net::TcpStream,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const METRICS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The unparsed response of a node's `/metrics` endpoint.
 #[derive(Debug)]
-pub(crate) struct Metrics {
+pub(crate) struct MetricsSnapshot {
     text: String,
 }
 
 /// Fetches a node's Prometheus metrics.
-pub(crate) async fn read(endpoint: &Endpoint) -> anyhow::Result<Metrics> {
+pub(crate) async fn fetch_metrics(endpoint: &HttpEndpoint) -> anyhow::Result<MetricsSnapshot> {
     let request = async {
-        let mut stream = TcpStream::connect(endpoint.address()).await?;
+        let mut stream = TcpStream::connect(endpoint.host_and_port()).await?;
         stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").await?;
         let mut text = String::new();
         stream.read_to_string(&mut text).await?;
-        anyhow::Ok(Metrics { text })
+        anyhow::Ok(MetricsSnapshot { text })
     };
-    tokio::time::timeout(TIMEOUT, request)
+    tokio::time::timeout(METRICS_REQUEST_TIMEOUT, request)
         .await
         .context("the metrics request timed out")
         .flatten()
         .with_context(|| format!("cannot fetch metrics from {endpoint}"))
 }
 
-impl Metrics {
+impl MetricsSnapshot {
     /// Returns the full metrics text.
     pub(crate) fn text(&self) -> &str {
         &self.text
@@ -41,17 +41,17 @@ impl Metrics {
     /// Returns the integer value of a series, or 0 if it does not exist. `series` includes the
     /// labels.
     pub(crate) fn value(&self, series: &str) -> u64 {
-        self.real(series) as u64
+        self.value_f64(series) as u64
     }
 
     /// Returns the floating-point value of a series, or 0 if it does not exist.
-    pub(crate) fn real(&self, series: &str) -> f64 {
+    pub(crate) fn value_f64(&self, series: &str) -> f64 {
         let value = |line: &str| line.strip_prefix(series)?.strip_prefix(' ')?.parse::<f64>().ok();
         self.text.lines().find_map(value).unwrap_or_default()
     }
 
     /// Returns the values of a metric that has one label, by the value of that label.
-    pub(crate) fn by_label(&self, name: &str, label: &str) -> BTreeMap<String, f64> {
+    pub(crate) fn values_by_label(&self, name: &str, label: &str) -> BTreeMap<String, f64> {
         let prefix = format!("{name}{{{label}=\"");
         let entry = |line: &str| {
             let (key, value) = line.strip_prefix(&prefix)?.split_once("\"} ")?;
@@ -61,7 +61,7 @@ impl Metrics {
     }
 
     /// Returns the sum of a metric over all of its label values.
-    pub(crate) fn sum(&self, name: &str) -> u64 {
+    pub(crate) fn sum_over_labels(&self, name: &str) -> u64 {
         let value = |line: &str| {
             let (series, value) = line.rsplit_once(' ')?;
             let is_match = series == name || series.split_once('{').is_some_and(|(n, _)| n == name);
@@ -78,9 +78,9 @@ mod tests {
     #[test]
     fn metric_lookup_sums_over_labels_and_matches_the_exact_name() {
         let text = "# TYPE a counter\na 3\na{b=\"c d\"} 4\na_total 9\nnone\n".to_owned();
-        let metrics = Metrics { text };
-        assert_eq!(metrics.sum("a"), 7);
-        assert_eq!(metrics.by_label("a", "b"), [("c d".to_owned(), 4.0)].into());
+        let metrics = MetricsSnapshot { text };
+        assert_eq!(metrics.sum_over_labels("a"), 7);
+        assert_eq!(metrics.values_by_label("a", "b"), [("c d".to_owned(), 4.0)].into());
         assert_eq!(["a{b=\"c d\"}", "a", "b"].map(|series| metrics.value(series)), [4, 3, 0]);
     }
 }

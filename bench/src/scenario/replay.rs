@@ -3,24 +3,25 @@
 use anyhow::{Context, ensure};
 use blockraft_execution::execute_block;
 use blockraft_primitives::MemoryState;
-use blockraft_storage::{Store, read_genesis};
+use blockraft_storage::{Store, read_stored_genesis};
 use blockraft_trie::StateTrie;
 use std::path::Path;
 
 /// Re-executes every block of a data directory and compares gas used, receipts, receipts root,
 /// bloom and state root with the stored values. Returns the number of blocks. An error names the
 /// first mismatching block and field.
-pub(crate) fn replay(datadir: &Path) -> anyhow::Result<u64> {
+pub(crate) fn reexecute_stored_chain(datadir: &Path) -> anyhow::Result<u64> {
     let store = Store::open(datadir).with_context(|| datadir.display().to_string())?;
     let genesis = store.genesis();
     // The store's genesis has no accounts.
-    let allocation =
-        read_genesis(datadir)?.context("the genesis is missing from the data directory")?.state();
+    let allocation = read_stored_genesis(datadir)?
+        .context("the genesis is missing from the data directory")?
+        .to_state_diff();
     let mut state = MemoryState::default();
     state.apply(&allocation);
     state.block_hashes.insert(0, genesis.hash());
     let mut trie = StateTrie::new();
-    trie.push(&allocation)?;
+    trie.try_update(&allocation)?;
     let head = store.head().number;
     for number in 1..=head {
         let block = store.block(number)?.with_context(|| {
@@ -40,7 +41,7 @@ pub(crate) fn replay(datadir: &Path) -> anyhow::Result<u64> {
             executed.receipts == block.receipts,
             "the replayed receipts of block {number} differ from the stored receipts"
         );
-        trie.push(&executed.diff)?;
+        trie.try_update(&executed.diff)?;
         let got = trie.root();
         let expected = block.header.state_root;
         ensure!(

@@ -7,7 +7,7 @@ use std::fmt;
 /// Latency percentiles, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Latency {
+pub(crate) struct LatencyPercentiles {
     /// Median latency.
     pub(crate) p50_ms: f64,
     /// 90th percentile.
@@ -20,9 +20,9 @@ pub(crate) struct Latency {
     pub(crate) max_ms: f64,
 }
 
-impl Latency {
+impl LatencyPercentiles {
     /// Computes the percentiles of durations in microseconds, to three significant digits.
-    pub(crate) fn of(durations_us: impl IntoIterator<Item = u64>) -> Self {
+    pub(crate) fn from_micros(durations_us: impl IntoIterator<Item = u64>) -> Self {
         let mut histogram = Histogram::<u64>::new(3).expect("three digits are allowed");
         for duration_us in durations_us {
             histogram.record(duration_us).expect("the histogram grows by itself");
@@ -38,7 +38,7 @@ impl Latency {
     }
 }
 
-impl fmt::Display for Latency {
+impl fmt::Display for LatencyPercentiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { p50_ms, p90_ms, p99_ms, p999_ms, max_ms } = self;
         write!(
@@ -51,7 +51,7 @@ impl fmt::Display for Latency {
 /// Statistics of the non-empty blocks that were produced during a load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Blocks {
+pub(crate) struct BlockProductionStats {
     /// Number of the first block with a transaction.
     pub(crate) first: u64,
     /// Number of the last block with a transaction.
@@ -63,7 +63,7 @@ pub(crate) struct Blocks {
     /// Median number of transactions per block.
     pub(crate) tx_p50: u64,
     /// Time between consecutive blocks, at the resolution of the polling interval.
-    pub(crate) interval: Latency,
+    pub(crate) interval: LatencyPercentiles,
     /// Total gas used by all transactions.
     pub(crate) gas_total: u64,
 }
@@ -71,7 +71,7 @@ pub(crate) struct Blocks {
 /// CPU time that one process used during the run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Cpu {
+pub(crate) struct ProcessCpuUsage {
     /// Process id.
     pub(crate) pid: u32,
     /// User and system time of all its threads, in milliseconds.
@@ -83,7 +83,7 @@ pub(crate) struct Cpu {
 /// The result of sending a workload: transaction outcomes, throughput, latency and CPU time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Report {
+pub(crate) struct SendReport {
     /// The client version that the node reports.
     pub(crate) client: String,
     /// Number of transactions in the workload, excluding setup transactions.
@@ -116,31 +116,31 @@ pub(crate) struct Report {
     pub(crate) included_per_s: f64,
     /// Latency from sending a transaction (or its scheduled time, with a rate) to its
     /// acknowledgement.
-    pub(crate) ack: Latency,
+    pub(crate) ack: LatencyPercentiles,
     /// Latency from sending a transaction (or its scheduled time) until its block was seen, at the
     /// resolution of the polling interval.
-    pub(crate) inclusion: Latency,
+    pub(crate) inclusion: LatencyPercentiles,
     /// Statistics of the produced blocks.
-    pub(crate) blocks: Blocks,
+    pub(crate) blocks: BlockProductionStats,
     /// Number of HTTP requests that carried transactions.
     pub(crate) requests: u64,
     /// Number of requests that were retried.
     pub(crate) retries: u64,
     /// CPU usage of each process under test.
-    pub(crate) cpu: Vec<Cpu>,
+    pub(crate) cpu: Vec<ProcessCpuUsage>,
     /// CPU usage of the load generator itself.
-    pub(crate) own_cpu: Option<Cpu>,
+    pub(crate) own_cpu: Option<ProcessCpuUsage>,
 }
 
-impl Report {
+impl SendReport {
     /// Returns whether every transaction of the workload was accepted and succeeded exactly once.
-    pub(crate) fn is_clean(&self) -> bool {
+    pub(crate) fn all_succeeded_once(&self) -> bool {
         self.rejected + self.unanswered + self.failed + self.lost + self.duplicated == 0
             && self.succeeded == self.count as u64
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for SendReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.client)?;
         writeln!(
@@ -164,17 +164,18 @@ impl fmt::Display for Report {
         writeln!(f, "  included      {:.0}/s over {:.2} s", self.included_per_s, self.include_s)?;
         writeln!(f, "  ack           {}", self.ack)?;
         writeln!(f, "  inclusion     {}", self.inclusion)?;
-        let Blocks { first, last, count, tx_max, tx_p50, interval, gas_total } = self.blocks;
+        let BlockProductionStats { first, last, count, tx_max, tx_p50, interval, gas_total } =
+            self.blocks;
         writeln!(
             f,
             "  blocks        {count} with transactions ({first} to {last}), p50 {tx_p50}, max {tx_max} transactions, {:.1} Mgas/s",
             gas_total as f64 / 1e6 / self.include_s.max(1e-9)
         )?;
         writeln!(f, "  block time    {interval}")?;
-        for Cpu { pid, ms, ms_per_tx } in &self.cpu {
+        for ProcessCpuUsage { pid, ms, ms_per_tx } in &self.cpu {
             writeln!(f, "  cpu pid {pid:<6} {ms} ms, {ms_per_tx:.4} ms a transaction")?;
         }
-        if let Some(Cpu { ms, ms_per_tx, .. }) = &self.own_cpu {
+        if let Some(ProcessCpuUsage { ms, ms_per_tx, .. }) = &self.own_cpu {
             write!(f, "  cpu loader    {ms} ms, {ms_per_tx:.4} ms a transaction")?;
         }
         Ok(())
@@ -187,28 +188,28 @@ mod tests {
 
     #[test]
     fn load_test_percentiles_are_computed_over_all_samples() {
-        let latency = Latency::of((1..=1000).map(|ms| ms * 1000));
-        let Latency { p50_ms, p90_ms, p99_ms, max_ms, .. } = latency;
+        let latency = LatencyPercentiles::from_micros((1..=1000).map(|ms| ms * 1000));
+        let LatencyPercentiles { p50_ms, p90_ms, p99_ms, max_ms, .. } = latency;
         for (found, expected) in
             [(p50_ms, 500.0), (p90_ms, 900.0), (p99_ms, 990.0), (max_ms, 1000.0)]
         {
             assert!((found / expected - 1.0).abs() < 0.002, "{found} {expected}");
         }
-        assert_eq!(Latency::of([]), Latency::default());
+        assert_eq!(LatencyPercentiles::from_micros([]), LatencyPercentiles::default());
     }
 
     #[test]
     fn load_test_passes_only_if_every_transaction_succeeded_exactly_once() {
-        let clean = || Report { count: 2, acked: 2, succeeded: 2, ..Default::default() };
-        assert!(clean().is_clean());
+        let clean = || SendReport { count: 2, acked: 2, succeeded: 2, ..Default::default() };
+        assert!(clean().all_succeeded_once());
         for dirty in [
-            Report { succeeded: 1, lost: 1, ..clean() },
-            Report { succeeded: 1, failed: 1, ..clean() },
-            Report { rejected: 1, ..clean() },
-            Report { duplicated: 1, ..clean() },
-            Report { unanswered: 1, ..clean() },
+            SendReport { succeeded: 1, lost: 1, ..clean() },
+            SendReport { succeeded: 1, failed: 1, ..clean() },
+            SendReport { rejected: 1, ..clean() },
+            SendReport { duplicated: 1, ..clean() },
+            SendReport { unanswered: 1, ..clean() },
         ] {
-            assert!(!dirty.is_clean(), "{dirty:?}");
+            assert!(!dirty.all_succeeded_once(), "{dirty:?}");
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Polls for new blocks while a load runs, and afterwards fetches their receipts.
 
 use crate::{
-    http::Endpoint,
-    rpc::Client,
-    send::lane::{Load, SentTransaction},
+    http::HttpEndpoint,
+    rpc::JsonRpcClient,
+    send::lane::{SentTransaction, TransactionLoad},
 };
 use alloy_primitives::{B256, U64, map::B256Map};
 use anyhow::Context;
@@ -21,7 +21,7 @@ const HEIGHTS_PER_REQUEST: usize = 200;
 const RECEIPTS_PER_REQUEST: u64 = 5_000;
 
 /// Number of receipts per request when only a sample is fetched.
-const SAMPLES_PER_REQUEST: usize = 20;
+const SAMPLED_RECEIPTS_PER_REQUEST: usize = 20;
 
 /// A new block, and the time at which polling first saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,36 +36,36 @@ pub(crate) struct SeenBlock {
 
 /// A client for several nodes that fails over to the next one when a node does not respond.
 #[derive(Debug)]
-pub(crate) struct AnyNode {
-    clients: Vec<Client>,
+pub(crate) struct FailoverClient {
+    clients: Vec<JsonRpcClient>,
     current: usize,
 }
 
-impl AnyNode {
+impl FailoverClient {
     /// Creates a client that starts with the first of these endpoints.
-    pub(crate) fn new(endpoints: &[Endpoint]) -> Self {
-        Self { clients: endpoints.iter().cloned().map(Client::new).collect(), current: 0 }
+    pub(crate) fn new(endpoints: &[HttpEndpoint]) -> Self {
+        Self { clients: endpoints.iter().cloned().map(JsonRpcClient::new).collect(), current: 0 }
     }
 
     /// Returns the client of the node that is currently in use.
-    pub(crate) fn client(&mut self) -> &mut Client {
+    pub(crate) fn current_client(&mut self) -> &mut JsonRpcClient {
         &mut self.clients[self.current]
     }
 
     /// Switches to the next node.
-    pub(crate) fn rotate(&mut self) {
+    pub(crate) fn fail_over(&mut self) {
         self.current = (self.current + 1) % self.clients.len();
     }
 
     /// Returns the number of the latest block.
-    pub(crate) async fn head(&mut self) -> anyhow::Result<u64> {
-        Ok(self.client().call::<U64>("eth_blockNumber", json!([])).await?.to())
+    pub(crate) async fn head_number(&mut self) -> anyhow::Result<u64> {
+        Ok(self.current_client().call::<U64>("eth_blockNumber", json!([])).await?.to())
     }
 
     async fn tx_counts(&mut self, heights: &[u64]) -> anyhow::Result<Vec<u64>> {
         let params = heights.iter().map(|height| json!([U64::from(*height)])).collect();
         let method = "eth_getBlockTransactionCountByNumber";
-        let counts: Vec<U64> = self.client().batch(method, params).await?;
+        let counts: Vec<U64> = self.current_client().call_batch(method, params).await?;
         Ok(counts.into_iter().map(|count| count.to()).collect())
     }
 }
@@ -73,26 +73,26 @@ impl AnyNode {
 /// Records blocks above `after` until they hold as many transactions as `expected` says (`None`
 /// while that is not known yet), or until the load's deadline.
 pub(crate) async fn watch_blocks(
-    load: Arc<Load>,
+    load: Arc<TransactionLoad>,
     after: u64,
     poll_interval: Duration,
     expected: watch::Receiver<Option<u64>>,
 ) -> Vec<SeenBlock> {
-    let mut node = AnyNode::new(&load.endpoints);
+    let mut node = FailoverClient::new(&load.endpoints);
     let mut seen = Vec::new();
     let mut total = 0;
     let mut head = after;
     while Instant::now() < load.deadline {
-        match new_blocks(&mut node, head).await {
+        match new_block_tx_counts(&mut node, head).await {
             Ok(counts) => {
-                let seen_us = load.now_us();
+                let seen_us = load.elapsed_us();
                 for tx_count in counts {
                     head += 1;
                     total += tx_count;
                     seen.push(SeenBlock { number: head, tx_count, seen_us });
                 }
             }
-            Err(_) => node.rotate(),
+            Err(_) => node.fail_over(),
         }
         if expected.borrow().is_some_and(|expected| total >= expected) {
             break;
@@ -102,8 +102,8 @@ pub(crate) async fn watch_blocks(
     seen
 }
 
-async fn new_blocks(node: &mut AnyNode, head: u64) -> anyhow::Result<Vec<u64>> {
-    let new_head = node.head().await?;
+async fn new_block_tx_counts(node: &mut FailoverClient, head: u64) -> anyhow::Result<Vec<u64>> {
+    let new_head = node.head_number().await?;
     let heights: Vec<u64> = (head + 1..=new_head).take(HEIGHTS_PER_REQUEST).collect();
     node.tx_counts(&heights).await
 }
@@ -111,7 +111,7 @@ async fn new_blocks(node: &mut AnyNode, head: u64) -> anyhow::Result<Vec<u64>> {
 /// The fields of a JSON-RPC receipt that the load generator needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Receipt {
+pub(crate) struct ReceiptResponse {
     transaction_hash: B256,
     /// Number of the block that includes the transaction.
     pub(crate) block_number: U64,
@@ -124,7 +124,7 @@ pub(crate) struct Receipt {
 /// The number, gas used and transaction hashes from an `eth_getBlockByNumber` response.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Contents {
+struct BlockTxHashesResponse {
     number: U64,
     gas_used: U64,
     transactions: Vec<B256>,
@@ -132,16 +132,20 @@ struct Contents {
 
 /// The receipts of all transactions in a range of blocks.
 #[derive(Debug, Default)]
-pub(crate) struct Receipts {
+pub(crate) struct CollectedReceipts {
     /// Receipts by transaction hash. For a duplicated hash, the first receipt is kept.
-    pub(crate) by_hash: B256Map<Receipt>,
+    pub(crate) by_hash: B256Map<ReceiptResponse>,
     /// Hashes of the transactions that have more than one receipt.
     pub(crate) duplicates: Vec<B256>,
 }
 
-impl Receipts {
+impl CollectedReceipts {
     /// Reads the receipts of blocks `from..=to`.
-    pub(crate) async fn read(node: &mut AnyNode, from: u64, to: u64) -> anyhow::Result<Self> {
+    pub(crate) async fn fetch_all(
+        node: &mut FailoverClient,
+        from: u64,
+        to: u64,
+    ) -> anyhow::Result<Self> {
         let mut receipts = Self::default();
         let heights: Vec<u64> = (from..=to).collect();
         for heights in heights.chunks(HEIGHTS_PER_REQUEST) {
@@ -150,7 +154,7 @@ impl Receipts {
             let mut group_tx_count = 0;
             for (height, tx_count) in heights.iter().zip(counts) {
                 if group_tx_count + tx_count > RECEIPTS_PER_REQUEST {
-                    receipts.read_group(node, std::mem::take(&mut group)).await?;
+                    receipts.fetch_block_receipts(node, std::mem::take(&mut group)).await?;
                     group_tx_count = 0;
                 }
                 if tx_count > 0 {
@@ -158,7 +162,7 @@ impl Receipts {
                     group_tx_count += tx_count;
                 }
             }
-            receipts.read_group(node, group).await?;
+            receipts.fetch_block_receipts(node, group).await?;
         }
         Ok(receipts)
     }
@@ -169,8 +173,8 @@ impl Receipts {
     ///
     /// Sampling exists because anvil's time for a block's receipts is quadratic in the number of
     /// transactions.
-    pub(crate) async fn read_some(
-        node: &mut AnyNode,
+    pub(crate) async fn fetch_sample(
+        node: &mut FailoverClient,
         from: u64,
         to: u64,
         sample: usize,
@@ -179,11 +183,12 @@ impl Receipts {
         let mut hashes = Vec::new();
         for height in from..=to {
             let params = json!([U64::from(height), false]);
-            let block: Contents = node.client().call("eth_getBlockByNumber", params).await?;
+            let block: BlockTxHashesResponse =
+                node.current_client().call("eth_getBlockByNumber", params).await?;
             let count = U64::from(block.transactions.len().max(1));
             for transaction_hash in block.transactions {
                 hashes.push(transaction_hash);
-                let receipt = Receipt {
+                let receipt = ReceiptResponse {
                     transaction_hash,
                     block_number: block.number,
                     status: U64::ONE,
@@ -196,9 +201,11 @@ impl Receipts {
         }
         let step = hashes.len().div_ceil(sample.max(1)).max(1);
         let sampled: Vec<_> = hashes.iter().step_by(step).map(|hash| json!([hash])).collect();
-        for group in sampled.chunks(SAMPLES_PER_REQUEST) {
-            let read: Vec<Receipt> =
-                node.client().batch("eth_getTransactionReceipt", group.to_vec()).await?;
+        for group in sampled.chunks(SAMPLED_RECEIPTS_PER_REQUEST) {
+            let read: Vec<ReceiptResponse> = node
+                .current_client()
+                .call_batch("eth_getTransactionReceipt", group.to_vec())
+                .await?;
             for receipt in read {
                 receipts.by_hash.insert(receipt.transaction_hash, receipt);
             }
@@ -206,16 +213,16 @@ impl Receipts {
         Ok(receipts)
     }
 
-    async fn read_group(
+    async fn fetch_block_receipts(
         &mut self,
-        node: &mut AnyNode,
+        node: &mut FailoverClient,
         params: Vec<serde_json::Value>,
     ) -> anyhow::Result<()> {
-        let blocks: Vec<Vec<Receipt>> =
-            node.client()
-                .batch("eth_getBlockReceipts", params)
-                .await
-                .context("cannot fetch receipts with eth_getBlockReceipts")?;
+        let blocks: Vec<Vec<ReceiptResponse>> = node
+            .current_client()
+            .call_batch("eth_getBlockReceipts", params)
+            .await
+            .context("cannot fetch receipts with eth_getBlockReceipts")?;
         for receipt in blocks.into_iter().flatten() {
             if self.by_hash.insert(receipt.transaction_hash, receipt).is_some() {
                 self.duplicates.push(receipt.transaction_hash);
@@ -225,7 +232,10 @@ impl Receipts {
     }
 
     /// Counts the transactions that succeeded, and lists those that failed or have no receipt.
-    pub(crate) fn check<'a>(&self, hashes: impl IntoIterator<Item = &'a B256>) -> ReceiptSummary {
+    pub(crate) fn summarize<'a>(
+        &self,
+        hashes: impl IntoIterator<Item = &'a B256>,
+    ) -> ReceiptSummary {
         let mut summary = ReceiptSummary::default();
         for hash in hashes {
             match self.by_hash.get(hash) {
@@ -252,9 +262,9 @@ pub(crate) struct ReceiptSummary {
 /// Returns the microseconds from sending to seeing the block, for each transaction that has a
 /// receipt.
 pub(crate) fn inclusion_latencies(
-    load: &Load,
+    load: &TransactionLoad,
     sent: &[SentTransaction],
-    receipts: &Receipts,
+    receipts: &CollectedReceipts,
     seen: &[SeenBlock],
 ) -> Vec<u64> {
     let seen_us = |number: u64| {
@@ -263,7 +273,7 @@ pub(crate) fn inclusion_latencies(
     };
     let latency = |sent: &SentTransaction| {
         let receipt = receipts.by_hash.get(&load.txs[sent.index].hash)?;
-        Some(seen_us(receipt.block_number.to())?.saturating_sub(sent.from_us))
+        Some(seen_us(receipt.block_number.to())?.saturating_sub(sent.started_us))
     };
     sent.iter().filter_map(latency).collect()
 }
@@ -275,15 +285,15 @@ mod tests {
     #[test]
     fn each_transaction_is_classified_as_confirmed_failed_or_lost() {
         let hash = B256::with_last_byte;
-        let receipt = |last_byte, status: u64| Receipt {
+        let receipt = |last_byte, status: u64| ReceiptResponse {
             transaction_hash: hash(last_byte),
             block_number: U64::from(1),
             status: U64::from(status),
             gas_used: U64::from(21_000),
         };
         let by_hash = [(hash(1), receipt(1, 1)), (hash(2), receipt(2, 0))].into_iter().collect();
-        let receipts = Receipts { by_hash, duplicates: Vec::new() };
+        let receipts = CollectedReceipts { by_hash, duplicates: Vec::new() };
         let expected = ReceiptSummary { succeeded: 1, failed: vec![hash(2)], lost: vec![hash(3)] };
-        assert_eq!(receipts.check(&[hash(1), hash(2), hash(3)]), expected);
+        assert_eq!(receipts.summarize(&[hash(1), hash(2), hash(3)]), expected);
     }
 }

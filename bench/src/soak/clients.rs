@@ -1,6 +1,6 @@
 //! Clients that use the cluster alongside the load. Each client runs until it detects an error.
 
-use crate::{http::Endpoint, rpc::Client};
+use crate::{http::HttpEndpoint, rpc::JsonRpcClient};
 use alloy_primitives::{B256, U64, U128};
 use anyhow::{Context, ensure};
 use jsonrpsee::{
@@ -13,7 +13,7 @@ use serde_json::json;
 use std::{convert::Infallible, time::Duration};
 
 /// Interval between two polls of the filters.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FILTER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between two rounds of read calls.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of polls after which a client abandons its filters and installs new ones, as a crashed
@@ -21,24 +21,24 @@ const READ_INTERVAL: Duration = Duration::from_millis(100);
 const POLLS_PER_FILTER: u32 = 60;
 /// Maximum number of notifications that a subscription buffers. The logs of a large block arrive at
 /// once.
-const NOTIFICATION_COUNT_MAX: usize = 100_000;
+const BUFFERED_NOTIFICATIONS_MAX: usize = 100_000;
 /// A funded development account, which the read calls query.
-const ACCOUNT: &str = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266";
+const FUNDED_ACCOUNT: &str = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266";
 
 /// The block number from a `newHeads` notification.
 #[derive(Debug, Deserialize)]
-struct Head {
+struct SubscribedBlockHeader {
     number: U64,
 }
 
 /// Subscribes to blocks, logs and pending transactions over WebSocket. Fails if a block is skipped.
-pub(super) async fn subscribe(endpoint: Endpoint) -> anyhow::Result<Infallible> {
-    let (host, port) = endpoint.address();
+pub(super) async fn run_subscriber(endpoint: HttpEndpoint) -> anyhow::Result<Infallible> {
+    let (host, port) = endpoint.host_and_port();
     let client = WsClientBuilder::default()
-        .max_buffer_capacity_per_subscription(NOTIFICATION_COUNT_MAX)
+        .max_buffer_capacity_per_subscription(BUFFERED_NOTIFICATIONS_MAX)
         .build(format!("ws://{host}:{port}"))
         .await?;
-    let mut heads: Subscription<Head> =
+    let mut heads: Subscription<SubscribedBlockHeader> =
         client.subscribe("eth_subscribe", rpc_params!["newHeads"], "eth_unsubscribe").await?;
     let mut logs: Subscription<IgnoredAny> = client
         .subscribe("eth_subscribe", rpc_params!["logs", json!({})], "eth_unsubscribe")
@@ -64,8 +64,8 @@ pub(super) async fn subscribe(endpoint: Endpoint) -> anyhow::Result<Infallible> 
 }
 
 /// Polls a block, a log and a pending transaction filter. Fails if the block filter misses a block.
-pub(super) async fn poll_filters(endpoint: Endpoint) -> anyhow::Result<Infallible> {
-    let mut client = Client::new(endpoint);
+pub(super) async fn run_filter_poller(endpoint: HttpEndpoint) -> anyhow::Result<Infallible> {
+    let mut client = JsonRpcClient::new(endpoint);
     loop {
         let before: U64 = client.call("eth_blockNumber", json!([])).await?;
         let blocks: U128 = client.call("eth_newBlockFilter", json!([])).await?;
@@ -74,7 +74,7 @@ pub(super) async fn poll_filters(endpoint: Endpoint) -> anyhow::Result<Infallibl
         let after: U64 = client.call("eth_blockNumber", json!([])).await?;
         let mut seen = 0;
         for _ in 0..POLLS_PER_FILTER {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(FILTER_POLL_INTERVAL).await;
             let new: Vec<B256> = client.call("eth_getFilterChanges", json!([blocks])).await?;
             seen += new.len() as u64;
             let _: Vec<IgnoredAny> = client.call("eth_getFilterChanges", json!([logs])).await?;
@@ -92,14 +92,15 @@ pub(super) async fn poll_filters(endpoint: Endpoint) -> anyhow::Result<Infallibl
 }
 
 /// Repeatedly makes the read calls that are typical of wallets and explorers.
-pub(super) async fn read(endpoint: Endpoint) -> anyhow::Result<Infallible> {
-    let mut client = Client::new(endpoint);
+pub(super) async fn run_reader(endpoint: HttpEndpoint) -> anyhow::Result<Infallible> {
+    let mut client = JsonRpcClient::new(endpoint);
     loop {
         let _: IgnoredAny = client.call("eth_getBlockByNumber", json!(["latest", true])).await?;
-        let _: IgnoredAny = client.call("eth_getBalance", json!([ACCOUNT, "latest"])).await?;
+        let _: IgnoredAny =
+            client.call("eth_getBalance", json!([FUNDED_ACCOUNT, "latest"])).await?;
         let _: IgnoredAny = client.call("eth_feeHistory", json!(["0x5", "latest", [50]])).await?;
         let _: IgnoredAny = client.call("eth_getBlockReceipts", json!(["latest"])).await?;
-        let call = json!([{ "to": ACCOUNT, "data": "0x" }, "latest"]);
+        let call = json!([{ "to": FUNDED_ACCOUNT, "data": "0x" }, "latest"]);
         let _: IgnoredAny = client.call("eth_call", call).await?;
         tokio::time::sleep(READ_INTERVAL).await;
     }

@@ -1,7 +1,7 @@
 //! The soak report: the members' resource usage and its growth over the run.
 
 use crate::{
-    send::report::{Latency, Report},
+    send::report::{LatencyPercentiles, SendReport},
     stats::median,
 };
 use anyhow::Context;
@@ -9,15 +9,15 @@ use serde::Serialize;
 use std::{fmt, fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
 /// Memory growth that is tolerated for a process in the second half of a run, in bytes.
-const GROWN_BYTES_MAX: f64 = 16.0 * MIB;
+const MEMORY_GROWTH_BYTES_MAX: f64 = 16.0 * MIB;
 /// Growth in open files, and in threads, that is tolerated in the second half of a run.
-const GROWN_COUNT_MAX: f64 = 4.0;
+const FILE_OR_THREAD_GROWTH_MAX: f64 = 4.0;
 const MIB: f64 = (1 << 20) as f64;
 
 /// Resource usage of one process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ResourceUse {
+pub(crate) struct ProcessResourceUsage {
     /// Anonymous memory, in bytes.
     memory: u64,
     /// The part of the memory that the member reports as caches, in bytes.
@@ -29,16 +29,16 @@ pub(crate) struct ResourceUse {
 /// Resource usage of all members at one point in time.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Sample {
+pub(crate) struct ClusterResourceSample {
     seconds: f64,
     /// The resource use of each member.
-    members: Vec<ResourceUse>,
+    members: Vec<ProcessResourceUsage>,
     /// Disk usage of all data directories, in bytes.
     disk: u64,
 }
 
-impl ResourceUse {
-    fn of(pid: u32, caches: u64) -> anyhow::Result<Self> {
+impl ProcessResourceUsage {
+    fn read_from_proc(pid: u32, caches: u64) -> anyhow::Result<Self> {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let value = |name: &str| -> anyhow::Result<u64> {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
@@ -50,13 +50,17 @@ impl ResourceUse {
     }
 }
 
-impl Sample {
+impl ClusterResourceSample {
     /// Reads the members' current resource usage. `members` has the process id and the cache bytes
     /// of each member.
-    pub(super) fn take(time: Duration, members: &[(u32, u64)], dir: &Path) -> anyhow::Result<Self> {
+    pub(super) fn collect(
+        time: Duration,
+        members: &[(u32, u64)],
+        dir: &Path,
+    ) -> anyhow::Result<Self> {
         let members = members
             .iter()
-            .map(|(pid, caches)| ResourceUse::of(*pid, *caches))
+            .map(|(pid, caches)| ProcessResourceUsage::read_from_proc(*pid, *caches))
             .collect::<anyhow::Result<_>>()?;
         Ok(Self { seconds: time.as_secs_f64(), members, disk: disk_bytes(dir)? })
     }
@@ -78,11 +82,11 @@ fn disk_bytes(dir: &Path) -> anyhow::Result<u64> {
     Ok(sum)
 }
 
-impl fmt::Display for Sample {
+impl fmt::Display for ClusterResourceSample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seconds, members, disk } = self;
         write!(f, "{:6.1} min  disk {:5.0} MiB", seconds / 60.0, *disk as f64 / MIB)?;
-        for (id, ResourceUse { memory, caches, files, threads }) in (1..).zip(members) {
+        for (id, ProcessResourceUsage { memory, caches, files, threads }) in (1..).zip(members) {
             let memory = *memory as f64 / MIB;
             let caches = *caches as f64 / MIB;
             write!(
@@ -98,17 +102,17 @@ impl fmt::Display for Sample {
 /// fit of its samples.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Growth {
+struct ResourceGrowth {
     memory: f64,
     files: f64,
     threads: f64,
 }
 
-impl Growth {
-    fn of(samples: &[Sample], member: usize) -> Self {
-        let grown = |value: fn(&ResourceUse) -> u64| {
+impl ResourceGrowth {
+    fn from_samples(samples: &[ClusterResourceSample], member: usize) -> Self {
+        let grown = |value: fn(&ProcessResourceUsage) -> u64| {
             let points = samples.iter().map(|s| (s.seconds, value(&s.members[member]) as f64));
-            rise(&points.collect::<Vec<_>>())
+            least_squares_rise(&points.collect::<Vec<_>>())
         };
         Self {
             memory: grown(|h| h.memory),
@@ -118,12 +122,13 @@ impl Growth {
     }
 
     fn is_flat(&self) -> bool {
-        self.memory <= GROWN_BYTES_MAX && self.files.max(self.threads) <= GROWN_COUNT_MAX
+        self.memory <= MEMORY_GROWTH_BYTES_MAX
+            && self.files.max(self.threads) <= FILE_OR_THREAD_GROWTH_MAX
     }
 }
 
 /// Returns how much the least-squares line through `points` rises from the first point to the last.
-fn rise(points: &[(f64, f64)]) -> f64 {
+fn least_squares_rise(points: &[(f64, f64)]) -> f64 {
     let count = points.len() as f64;
     let mean = |value: fn(&(f64, f64)) -> f64| points.iter().map(value).sum::<f64>() / count;
     let x = mean(|p| p.0);
@@ -138,7 +143,7 @@ fn rise(points: &[(f64, f64)]) -> f64 {
 
 /// Returns a member's memory at the end of the run, relative to the end of its first fifth. Each is
 /// the median of five samples.
-fn memory_ratio(samples: &[Sample], member: usize) -> f64 {
+fn memory_growth_ratio(samples: &[ClusterResourceSample], member: usize) -> f64 {
     let memory_after = |count: usize| {
         let last = samples[..count].iter().rev().take(5);
         median(last.map(|sample| sample.members[member].memory as f64))
@@ -149,46 +154,52 @@ fn memory_ratio(samples: &[Sample], member: usize) -> f64 {
 /// The result of a soak test: transaction outcomes and the growth of resource usage.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Soak {
+pub(crate) struct SoakReport {
     minutes: f64,
     sent: usize,
     included: u64,
     clean: bool,
-    ack: Latency,
+    ack: LatencyPercentiles,
     /// Growth during the second half of the run, per member.
-    growth: Vec<Growth>,
-    /// The [`memory_ratio`] of each member.
+    growth: Vec<ResourceGrowth>,
+    /// The [`memory_growth_ratio`] of each member.
     memory_ratios: Vec<f64>,
     /// Growth of disk usage in the second half of the run, in bytes.
     disk_growth: u64,
-    samples: Vec<Sample>,
+    samples: Vec<ClusterResourceSample>,
 }
 
-impl Soak {
-    pub(super) fn of(minutes: f64, sent: &Report, samples: Vec<Sample>) -> Self {
+impl SoakReport {
+    pub(super) fn new(
+        minutes: f64,
+        sent: &SendReport,
+        samples: Vec<ClusterResourceSample>,
+    ) -> Self {
         let half = &samples[samples.len() / 2..];
         let members = half.first().map_or(0, |sample| sample.members.len());
-        let disk = |sample: Option<&Sample>| sample.map_or(0, |sample| sample.disk);
+        let disk = |sample: Option<&ClusterResourceSample>| sample.map_or(0, |sample| sample.disk);
         Self {
             minutes,
             sent: sent.count,
             included: sent.succeeded,
-            clean: sent.is_clean(),
+            clean: sent.all_succeeded_once(),
             ack: sent.ack,
-            growth: (0..members).map(|member| Growth::of(half, member)).collect(),
-            memory_ratios: (0..members).map(|member| memory_ratio(&samples, member)).collect(),
+            growth: (0..members).map(|member| ResourceGrowth::from_samples(half, member)).collect(),
+            memory_ratios: (0..members)
+                .map(|member| memory_growth_ratio(&samples, member))
+                .collect(),
             disk_growth: disk(half.last()).saturating_sub(disk(half.first())),
             samples,
         }
     }
 
     /// Returns whether nothing was lost and resource usage was flat in the second half of the run.
-    pub(super) fn holds(&self) -> bool {
-        self.clean && self.growth.iter().all(Growth::is_flat)
+    pub(super) fn is_passed(&self) -> bool {
+        self.clean && self.growth.iter().all(ResourceGrowth::is_flat)
     }
 }
 
-impl fmt::Display for Soak {
+impl fmt::Display for SoakReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { minutes, sent, included, ack, growth, disk_growth, .. } = self;
         writeln!(f, "{included} of {sent} transactions included in {minutes} minutes; ack {ack}")?;
@@ -196,7 +207,7 @@ impl fmt::Display for Soak {
         writeln!(f, "memory at the end, relative to a fifth of the run: {}", ratios.join(", "))?;
         writeln!(f, "second half:")?;
         for (id, growth) in (1..).zip(growth) {
-            let Growth { memory, files, threads } = growth;
+            let ResourceGrowth { memory, files, threads } = growth;
             let verdict = if growth.is_flat() { "flat" } else { "GROWS" };
             let memory = memory / MIB;
             writeln!(
@@ -212,14 +223,14 @@ impl fmt::Display for Soak {
 mod tests {
     use super::*;
 
-    fn samples(memory: impl Fn(u64) -> u64) -> Vec<Sample> {
-        let usage = |minute| ResourceUse {
+    fn samples(memory: impl Fn(u64) -> u64) -> Vec<ClusterResourceSample> {
+        let usage = |minute| ProcessResourceUsage {
             memory: memory(minute) << 20,
             caches: 0,
             files: 90 + minute % 2,
             threads: 40,
         };
-        let sample = |minute| Sample {
+        let sample = |minute| ClusterResourceSample {
             seconds: 60.0 * minute as f64,
             members: vec![usage(minute)],
             disk: minute,
@@ -229,15 +240,16 @@ mod tests {
 
     #[test]
     fn soak_report_ignores_growth_in_the_first_half_of_the_run() {
-        let sent = Report { count: 0, ..Report::default() };
-        let flat = Soak::of(60.0, &sent, samples(|minute| 200 + 10 * minute.min(25) + minute % 3));
-        assert!(flat.holds(), "{flat}");
-        let grows = Soak::of(60.0, &sent, samples(|minute| 200 + minute + minute % 3));
-        assert!(!grows.holds(), "{grows}");
+        let sent = SendReport { count: 0, ..SendReport::default() };
+        let flat =
+            SoakReport::new(60.0, &sent, samples(|minute| 200 + 10 * minute.min(25) + minute % 3));
+        assert!(flat.is_passed(), "{flat}");
+        let grows = SoakReport::new(60.0, &sent, samples(|minute| 200 + minute + minute % 3));
+        assert!(!grows.is_passed(), "{grows}");
         assert!((grows.growth[0].memory / MIB - 29.0).abs() < 1.0, "{grows}");
         assert_eq!(grows.memory_ratios, [258.0 / 210.0]);
-        let lost = Report { count: 1, ..Report::default() };
-        assert!(!Soak::of(60.0, &lost, samples(|_| 200)).holds());
+        let lost = SendReport { count: 1, ..SendReport::default() };
+        assert!(!SoakReport::new(60.0, &lost, samples(|_| 200)).is_passed());
     }
 
     #[test]
@@ -245,7 +257,9 @@ mod tests {
     fn process_resources_and_directory_size_are_sampled() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("file"), vec![1; 10_000]).unwrap();
-        let sample = Sample::take(Duration::ZERO, &[(std::process::id(), 0)], dir.path()).unwrap();
+        let sample =
+            ClusterResourceSample::collect(Duration::ZERO, &[(std::process::id(), 0)], dir.path())
+                .unwrap();
         assert!(sample.disk >= 10_000 && sample.members[0].memory > 0, "{sample}");
     }
 }

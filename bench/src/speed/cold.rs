@@ -1,13 +1,14 @@
 //! The measurements that read a large data directory which is not in the page cache.
 
 use super::{
-    Bench,
-    loads::{IN_BATCHES, send},
-    nodes::{BLOCK_TIME, Program, Role},
-    requests::NO_BLOCKS,
+    SpeedBenchmark,
+    loads::{BATCHED_SENDING, send_and_verify},
+    nodes::{BLOCK_TIME_SECONDS, ComparedProgram, ProgramRole},
+    requests::UNREACHED_BLOCK_TIME_SECONDS,
 };
 use crate::{
-    accounts, compare::Sending, generate, genesis::CHAIN_ID, process::Process, workload::SignedTx,
+    accounts, compare::SendingMode, generate, genesis::CHAIN_ID, process::ChildProcess,
+    workload::SignedTx,
 };
 use alloy_primitives::{Address, B256, U64, U256};
 use alloy_signer_local::PrivateKeySigner;
@@ -23,65 +24,73 @@ use std::{
 
 /// Code of a contract that adds 1 to [`SLOTS_PER_CALL`] consecutive slots. The first word of the
 /// input names the lowest.
-pub(super) const COUNTER: &str = "0x5f3560c881015b600190038054600101815581811160065700";
+pub(super) const COUNTER_CONTRACT_CODE: &str =
+    "0x5f3560c881015b600190038054600101815581811160065700";
 /// Number of counter contracts. There are several because a contract's storage lies in one shard.
-pub(super) const COUNTER_COUNT: u64 = 16;
+pub(super) const COUNTER_CONTRACT_COUNT: u64 = 16;
 const SLOTS_PER_CALL: u64 = 200;
-const CALL_GAS: u64 = 4_600_000;
+const COUNTER_CALL_GAS_LIMIT: u64 = 4_600_000;
 /// Number of calls per batch while the chain is prefilled. They use less than half a block, so that
 /// the base fee does not rise.
-const FILL_CALLS: u64 = 100;
+const CALLS_PER_FILL_BATCH: u64 = 100;
 /// Number of calls in one measurement of cold storage slots. They fit in one block.
-const COLD_CALLS: u64 = 200;
+const CALLS_PER_COLD_MEASUREMENT: u64 = 200;
 /// Timeout of a backup, a verification or a scrub.
-const COMMAND_WITHIN: Duration = Duration::from_secs(1_800);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// A chain that the baseline program has prefilled with storage slots. Each program has its own
 /// copy of the data directory.
-pub(super) struct Filled {
+pub(super) struct ColdCacheChain {
     signers: Vec<PrivateKeySigner>,
     /// Number of calls that write every slot once.
-    calls: u64,
+    fill_call_count: u64,
     /// The head block number after prefilling.
     head: u64,
     /// Number of calls sent so far to the baseline's copy and to the tested program's copy.
-    sent: [u64; 2],
+    sent_calls_by_role: [u64; 2],
     /// Whether a backup of the program under test has been verified.
-    is_verified: bool,
+    is_backup_verified: bool,
 }
 
-impl Filled {
-    const fn keys(&self) -> u64 {
-        self.calls * SLOTS_PER_CALL
+impl ColdCacheChain {
+    const fn slot_count(&self) -> u64 {
+        self.fill_call_count * SLOTS_PER_CALL
     }
 
     /// Returns the contract and the lowest slot of a call. After the fill, calls update the same
     /// slots again.
-    fn target(&self, number: u64) -> (Address, B256) {
-        let index = number % self.calls;
-        (counter_address(index % COUNTER_COUNT), U256::from(index * SLOTS_PER_CALL).into())
+    fn call_target(&self, number: u64) -> (Address, B256) {
+        let index = number % self.fill_call_count;
+        (counter_address(index % COUNTER_CONTRACT_COUNT), U256::from(index * SLOTS_PER_CALL).into())
     }
 
-    fn sign(&self, numbers: Range<u64>) -> Vec<SignedTx> {
+    fn sign_calls(&self, numbers: Range<u64>) -> Vec<SignedTx> {
         let senders = self.signers.len() as u64;
         let sign = |number: u64| {
             let signer = &self.signers[(number % senders) as usize];
-            let (to, slot) = self.target(number);
-            generate::call(signer, CHAIN_ID, number / senders, to, slot.into(), CALL_GAS)
+            let (to, slot) = self.call_target(number);
+            generate::sign_contract_call(
+                signer,
+                CHAIN_ID,
+                number / senders,
+                to,
+                slot.into(),
+                COUNTER_CALL_GAS_LIMIT,
+            )
         };
         numbers.map(sign).collect()
     }
 }
 
-impl Bench<'_> {
+impl SpeedBenchmark<'_> {
     /// Fills a data directory through the baseline and copies it for each program, unless that has
     /// been done already.
-    pub(super) async fn fill(&mut self) -> anyhow::Result<()> {
-        if self.filled.is_some() {
+    pub(super) async fn prefill_datadirs(&mut self) -> anyhow::Result<()> {
+        if self.filled_chain.is_some() {
             return Ok(());
         }
         let (Some(baseline), Some(tested)) =
-            (self.program(Role::Baseline), self.program(Role::Tested))
+            (self.program(ProgramRole::Baseline), self.program(ProgramRole::Tested))
         else {
             anyhow::bail!(
                 "the cold-cache benchmarks need both the current binary and the baseline binary (--baseline)"
@@ -92,26 +101,39 @@ impl Bench<'_> {
             !original.exists(),
             "cannot run this benchmark: an earlier step failed to fill the data directory with test data"
         );
-        let calls = self.args.keys.div_ceil(SLOTS_PER_CALL);
-        let signers = accounts::senders(self.args.accounts.into());
-        let mut filled = Filled { signers, calls, head: 0, sent: [calls; 2], is_verified: false };
+        let fill_call_count = self.args.keys.div_ceil(SLOTS_PER_CALL);
+        let signers = accounts::workload_senders(self.args.accounts.into());
+        let mut filled = ColdCacheChain {
+            signers,
+            fill_call_count,
+            head: 0,
+            sent_calls_by_role: [fill_call_count; 2],
+            is_backup_verified: false,
+        };
         let mut node = self.start_dev(baseline, &original, 0.0).await?;
-        for first in (0..calls).step_by(FILL_CALLS as usize) {
-            if first.is_multiple_of(25 * FILL_CALLS) {
+        for first in (0..fill_call_count).step_by(CALLS_PER_FILL_BATCH as usize) {
+            if first.is_multiple_of(25 * CALLS_PER_FILL_BATCH) {
                 let done = first * SLOTS_PER_CALL;
-                let keys = filled.keys();
-                self.scenario.format.note(format_args!("  filling: {done} of {keys} keys"));
+                let keys = filled.slot_count();
+                self.scenario
+                    .format
+                    .print_progress(format_args!("  filling: {done} of {keys} keys"));
             }
-            let transactions = filled.sign(first..calls.min(first + FILL_CALLS));
-            send(&node, transactions, Sending { connections: 1, batch: FILL_CALLS as usize })
-                .await?;
+            let transactions =
+                filled.sign_calls(first..fill_call_count.min(first + CALLS_PER_FILL_BATCH));
+            send_and_verify(
+                &node,
+                transactions,
+                SendingMode { connections: 1, batch: CALLS_PER_FILL_BATCH as usize },
+            )
+            .await?;
         }
         filled.head = node.client.call::<U64>("eth_blockNumber", json!([])).await?.to();
         node.stop()?;
         // Both programs get a copy, because a copy is less fragmented on disk than the original.
         for program in [baseline, tested] {
             let copy = self.datadir(program);
-            for file in files(&original)? {
+            for file in list_files_recursively(&original)? {
                 let target = copy.join(file.strip_prefix(&original)?);
                 fs::create_dir_all(
                     target
@@ -121,10 +143,10 @@ impl Bench<'_> {
                 fs::copy(&file, target)?;
             }
             // The first start may migrate the directory, which is not measured.
-            self.start_dev(program, &copy, NO_BLOCKS).await?.stop()?;
+            self.start_dev(program, &copy, UNREACHED_BLOCK_TIME_SECONDS).await?.stop()?;
         }
         fs::remove_dir_all(original)?;
-        self.filled = Some(filled);
+        self.filled_chain = Some(filled);
         Ok(())
     }
 
@@ -132,43 +154,43 @@ impl Bench<'_> {
     /// backup of the program under test is also verified.
     pub(super) async fn backup_rate(
         &mut self,
-        program: &Program,
+        program: &ComparedProgram,
         dir: &Path,
     ) -> anyhow::Result<f64> {
         let datadir = self.evicted_datadir(program)?;
         let file = dir.join("backup");
-        let node = self.start_dev(program, &datadir, NO_BLOCKS).await?;
+        let node = self.start_dev(program, &datadir, UNREACHED_BLOCK_TIME_SECONDS).await?;
         let mut save = Command::new(&program.path);
         save.args(["snapshot", "save"]).arg(&file).arg("--datadir").arg(&datadir);
         let (saved, seconds) = run_timed(save, &dir.join("save.log")).await?;
         node.stop()?;
-        let filled = self.filled()?;
+        let filled = self.prefilled_chain_mut()?;
         let is_complete = saved["block"].as_u64() >= Some(filled.head)
-            && fs::metadata(&file)?.len() >= filled.keys();
+            && fs::metadata(&file)?.len() >= filled.slot_count();
         ensure!(
             is_complete,
             "the backup is incomplete: it ends before the test chain's head, or is too small to hold its state; \
              `blockraft snapshot save` reported {saved}"
         );
-        if program.role == Role::Tested && !filled.is_verified {
+        if program.role == ProgramRole::Tested && !filled.is_backup_verified {
             let mut verify = Command::new(&program.path);
             verify.args(["snapshot", "verify"]).arg(&file);
             run_timed(verify, &dir.join("verify.log")).await?;
-            filled.is_verified = true;
+            filled.is_backup_verified = true;
         }
-        Ok(filled.keys() as f64 / seconds)
+        Ok(filled.slot_count() as f64 / seconds)
     }
 
     /// Returns the scrub speed in keys per second.
     pub(super) async fn scrub_rate(
         &mut self,
-        program: &Program,
+        program: &ComparedProgram,
         dir: &Path,
     ) -> anyhow::Result<f64> {
         let mut scrub = Command::new(&program.path);
         scrub.args(["db", "scrub", "--datadir"]).arg(self.evicted_datadir(program)?);
         let (report, seconds) = run_timed(scrub, &dir.join("scrub.log")).await?;
-        let keys = self.filled()?.keys();
+        let keys = self.prefilled_chain_mut()?.slot_count();
         ensure!(
             report["slots"].as_u64() >= Some(keys),
             "the scrub did not check all storage slots: {report}"
@@ -178,17 +200,21 @@ impl Bench<'_> {
 
     /// Returns the storage slots per second that calls update on a node that has just started, from
     /// the first send to the last block.
-    pub(super) async fn cold_slot_rate(&mut self, program: &Program) -> anyhow::Result<f64> {
+    pub(super) async fn cold_slot_rate(
+        &mut self,
+        program: &ComparedProgram,
+    ) -> anyhow::Result<f64> {
         let datadir = self.evicted_datadir(program)?;
-        let mut node = self.start_dev(program, &datadir, BLOCK_TIME).await?;
-        let filled = self.filled()?;
-        let sent = &mut filled.sent[usize::from(program.role == Role::Tested)];
-        let numbers = *sent..*sent + COLD_CALLS.min(filled.calls);
+        let mut node = self.start_dev(program, &datadir, BLOCK_TIME_SECONDS).await?;
+        let filled = self.prefilled_chain_mut()?;
+        let sent = &mut filled.sent_calls_by_role[usize::from(program.role == ProgramRole::Tested)];
+        let numbers = *sent..*sent + CALLS_PER_COLD_MEASUREMENT.min(filled.fill_call_count);
         *sent = numbers.end;
-        let report = send(&node, filled.sign(numbers.clone()), IN_BATCHES).await?;
+        let report =
+            send_and_verify(&node, filled.sign_calls(numbers.clone()), BATCHED_SENDING).await?;
         for number in numbers {
-            let (contract, slot) = filled.target(number);
-            let expected = number / filled.calls + 1;
+            let (contract, slot) = filled.call_target(number);
+            let expected = number / filled.fill_call_count + 1;
             let params = json!([contract, slot, "latest"]);
             let value: U256 = node.client.call("eth_getStorageAt", params).await?;
             ensure!(
@@ -200,18 +226,18 @@ impl Bench<'_> {
         Ok(report.included_per_s * SLOTS_PER_CALL as f64)
     }
 
-    fn filled(&mut self) -> anyhow::Result<&mut Filled> {
-        self.filled.as_mut().context("the data directory has not been filled with test data")
+    fn prefilled_chain_mut(&mut self) -> anyhow::Result<&mut ColdCacheChain> {
+        self.filled_chain.as_mut().context("the data directory has not been filled with test data")
     }
 
-    fn datadir(&self, program: &Program) -> PathBuf {
+    fn datadir(&self, program: &ComparedProgram) -> PathBuf {
         self.scenario.dir.join(format!("filled-{program}"))
     }
 
     /// Removes a program's data directory from the page cache, and returns its path.
-    fn evicted_datadir(&self, program: &Program) -> anyhow::Result<PathBuf> {
+    fn evicted_datadir(&self, program: &ComparedProgram) -> anyhow::Result<PathBuf> {
         let datadir = self.datadir(program);
-        for path in files(&datadir)? {
+        for path in list_files_recursively(&datadir)? {
             let file = File::open(path)?;
             // The kernel keeps dirty pages.
             file.sync_data()?;
@@ -234,14 +260,14 @@ pub(super) const fn counter_address(index: u64) -> Address {
 
 /// Returns whether files in a folder can be removed from the page cache.
 #[cfg(target_os = "linux")]
-pub(super) fn can_evict(dir: &Path) -> anyhow::Result<bool> {
+pub(super) fn can_evict_page_cache(dir: &Path) -> anyhow::Result<bool> {
     use nix::sys::statfs::{TMPFS_MAGIC, statfs};
     Ok(statfs(dir)?.filesystem_type() != TMPFS_MAGIC)
 }
 
 /// Returns false, because only Linux has the call that removes a file from the page cache.
 #[cfg(not(target_os = "linux"))]
-pub(super) fn can_evict(_: &Path) -> anyhow::Result<bool> {
+pub(super) fn can_evict_page_cache(_: &Path) -> anyhow::Result<bool> {
     Ok(false)
 }
 
@@ -249,7 +275,9 @@ pub(super) fn can_evict(_: &Path) -> anyhow::Result<bool> {
 /// seconds.
 async fn run_timed(mut command: Command, log: &Path) -> anyhow::Result<(Value, f64)> {
     let start = Instant::now();
-    Process::start(command.args(["-o", "json"]), log)?.succeed(COMMAND_WITHIN).await?;
+    ChildProcess::start(command.args(["-o", "json"]), log)?
+        .wait_for_success(COMMAND_TIMEOUT)
+        .await?;
     let seconds = start.elapsed().as_secs_f64();
     // Progress lines precede the result.
     let text = fs::read_to_string(log)?;
@@ -262,12 +290,12 @@ async fn run_timed(mut command: Command, log: &Path) -> anyhow::Result<(Value, f
 }
 
 /// Returns the regular files in a folder and below it.
-fn files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn list_files_recursively(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
         if path.is_dir() {
-            all.extend(files(&path)?);
+            all.extend(list_files_recursively(&path)?);
         } else if path.is_file() {
             all.push(path);
         }

@@ -1,14 +1,14 @@
 //! Starts the programs that are compared, and reads their CPU time.
 
-use super::Bench;
+use super::SpeedBenchmark;
 use crate::{
     accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
-    cluster::{Cluster, ClusterPlan},
+    cluster::{LocalCluster, LocalClusterConfig},
     cpu::precise_cpu_ms,
     genesis::CHAIN_ID,
-    launcher::{NodeLauncher, RunningNode},
-    rpc::Client,
-    scenario::SETTLED_WITHIN,
+    launcher::{LaunchedNode, NodeLauncher},
+    rpc::JsonRpcClient,
+    scenario::CLUSTER_SETTLE_TIMEOUT,
 };
 use anyhow::Context;
 use std::{
@@ -18,18 +18,18 @@ use std::{
 };
 
 /// Seconds between blocks under a load.
-pub(super) const BLOCK_TIME: f64 = 0.25;
+pub(super) const BLOCK_TIME_SECONDS: f64 = 0.25;
 
 /// The role of a program in a comparison. The baseline and anvil are displayed as the flags that
 /// provide them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum ProgramRole {
     Tested,
     Baseline,
     Anvil,
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for ProgramRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Tested => "tested",
@@ -41,58 +41,58 @@ impl fmt::Display for Role {
 
 /// A program that is measured.
 #[derive(Clone, Debug)]
-pub(super) struct Program {
-    pub(super) role: Role,
+pub(super) struct ComparedProgram {
+    pub(super) role: ProgramRole,
     pub(super) path: PathBuf,
 }
 
-impl fmt::Display for Program {
+impl fmt::Display for ComparedProgram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.role.fmt(f)
     }
 }
 
 /// Returns the CPU time that the processes have used so far, in microseconds.
-pub(super) fn cpu_us(pids: &[u32]) -> anyhow::Result<f64> {
+pub(super) fn total_cpu_us(pids: &[u32]) -> anyhow::Result<f64> {
     let read = |pid: &u32| {
         precise_cpu_ms(*pid).with_context(|| format!("cannot read the CPU time of process {pid}"))
     };
     Ok(pids.iter().map(read).sum::<anyhow::Result<f64>>()? * 1e3)
 }
 
-impl Bench<'_> {
+impl SpeedBenchmark<'_> {
     /// Starts `blockraft dev` on `datadir`, which may hold a chain already. Its log is beside that
     /// directory.
     pub(super) async fn start_dev(
         &self,
-        program: &Program,
+        program: &ComparedProgram,
         datadir: &Path,
         block_time: f64,
-    ) -> anyhow::Result<RunningNode> {
+    ) -> anyhow::Result<LaunchedNode> {
         let mut command = Command::new(&program.path);
         command.args(["dev", "--block-time", &block_time.to_string()]);
         command.arg("--genesis").arg(self.genesis_path()).arg("--datadir").arg(datadir);
-        self.start(command, &datadir.with_extension("log")).await
+        self.launch_node(command, &datadir.with_extension("log")).await
     }
 
     /// Starts anvil or `blockraft anvil`, with more arguments.
     pub(super) async fn start_anvil(
         &self,
-        program: &Program,
+        program: &ComparedProgram,
         dir: &Path,
         arguments: &[&str],
-    ) -> anyhow::Result<RunningNode> {
+    ) -> anyhow::Result<LaunchedNode> {
         let mut command = Command::new(&program.path);
-        if program.role != Role::Anvil {
+        if program.role != ProgramRole::Anvil {
             command.arg("anvil");
         }
         command.args(["--hardfork", "shanghai", "--mnemonic", DEV_MNEMONIC]);
         command.args(["--accounts", &DEV_ACCOUNT_COUNT.to_string()]);
         command.args(["--chain-id", &CHAIN_ID.to_string()]).args(arguments);
-        self.start(command, &dir.join("anvil.log")).await
+        self.launch_node(command, &dir.join("anvil.log")).await
     }
 
-    async fn start(&self, mut command: Command, log: &Path) -> anyhow::Result<RunningNode> {
+    async fn launch_node(&self, mut command: Command, log: &Path) -> anyhow::Result<LaunchedNode> {
         let port = self.args.port;
         // With any `RUST_LOG`, anvil logs every call.
         command.env_remove("RUST_LOG").args(["--silent", "--port", &port.to_string()]);
@@ -102,24 +102,24 @@ impl Bench<'_> {
     /// Starts three members, and returns them with a client of their leader.
     pub(super) async fn start_cluster(
         &self,
-        program: &Program,
+        program: &ComparedProgram,
         dir: &Path,
         block_time: f64,
-    ) -> anyhow::Result<(Cluster, Client)> {
-        let mut cluster = Cluster::start(&ClusterPlan {
+    ) -> anyhow::Result<(LocalCluster, JsonRpcClient)> {
+        let mut cluster = LocalCluster::start(&LocalClusterConfig {
             binary: &program.path,
             genesis: &self.genesis_path(),
             dir,
-            count: 3,
-            port: self.args.port,
-            raft_proxy: None,
-            env: Vec::new(),
-            settings: &format!("block-time = {block_time:?}\n"),
-            join: Vec::new(),
+            voter_count: 3,
+            first_rpc_port: self.args.port,
+            first_raft_proxy_port: None,
+            member_envs: Vec::new(),
+            extra_settings: &format!("block-time = {block_time:?}\n"),
+            cgroup_files: Vec::new(),
         })
         .await?;
-        let (leader, _) = cluster.wait_for_leader(SETTLED_WITHIN).await?;
-        let leader = Client::new(cluster.endpoints().swap_remove(leader as usize - 1));
+        let (leader, _) = cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
+        let leader = JsonRpcClient::new(cluster.endpoints().swap_remove(leader as usize - 1));
         Ok((cluster, leader))
     }
 }

@@ -1,32 +1,32 @@
 //! The table of `blockraft-bench speed`.
 
-use super::Row;
+use super::SpeedMeasurement;
 use crate::{
     scenario::ScenarioReport,
-    stats::{Spread, median},
-    table::{Column, TableLayout},
+    stats::{SampleSpread, median},
+    table::{TableColumn, TableLayout},
 };
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt};
 
 /// The columns of the text report.
-const TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
-    Column::Left("row", 17),
-    Column::Left("unit", 12),
-    Column::Right("tested (min-max)", 28),
-    Column::Right("reference", 28),
-    Column::Right("tested / reference", 21),
+const SPEED_TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
+    TableColumn::Left("row", 17),
+    TableColumn::Left("unit", 12),
+    TableColumn::Right("tested (min-max)", 28),
+    TableColumn::Right("reference", 28),
+    TableColumn::Right("tested / reference", 21),
 ]);
 
 /// One measurement of one program, in the unit of its row.
 #[derive(Clone, Debug)]
-pub(super) struct Sample {
+pub(super) struct SpeedSample {
     pub(super) value: f64,
     /// The parts of a serial time, by stage; empty in other rows.
     pub(super) stages: BTreeMap<String, f64>,
 }
 
-impl From<f64> for Sample {
+impl From<f64> for SpeedSample {
     fn from(value: f64) -> Self {
         Self { value, stages: BTreeMap::new() }
     }
@@ -35,13 +35,13 @@ impl From<f64> for Sample {
 /// The medians and ranges of a row's repetitions.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Summary {
-    tested: Spread,
+pub(super) struct SpeedSummary {
+    tested: SampleSpread,
     #[serde(skip_serializing_if = "Option::is_none")]
-    reference: Option<Spread>,
+    reference: Option<SampleSpread>,
     /// The tested program's value divided by the reference's, taken within each repetition.
     #[serde(skip_serializing_if = "Option::is_none")]
-    ratio: Option<Spread>,
+    ratio: Option<SampleSpread>,
     /// The median serial time of each stage, in microseconds.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     stages: BTreeMap<String, f64>,
@@ -51,12 +51,13 @@ pub(super) struct Summary {
     ceiling_per_s: Option<f64>,
 }
 
-impl Summary {
+impl SpeedSummary {
     /// Summarizes the samples of both programs, which are in the order of the repetitions.
-    pub(super) fn of(tested: &[Sample], reference: Option<&[Sample]>) -> Self {
-        let values = |samples: &[Sample]| Spread::of(samples.iter().map(|s| s.value));
-        let ratios = |reference: &[Sample]| {
-            Spread::of(tested.iter().zip(reference).map(|(a, b)| a.value / b.value))
+    pub(super) fn from_samples(tested: &[SpeedSample], reference: Option<&[SpeedSample]>) -> Self {
+        let values =
+            |samples: &[SpeedSample]| SampleSpread::from_values(samples.iter().map(|s| s.value));
+        let ratios = |reference: &[SpeedSample]| {
+            SampleSpread::from_values(tested.iter().zip(reference).map(|(a, b)| a.value / b.value))
         };
         let stage = |name: &String| {
             let times = tested.iter().map(|s| s.stages.get(name).copied().unwrap_or_default());
@@ -77,8 +78,8 @@ impl Summary {
 /// The outcome of one speed measurement: its summary, or the reason why it was skipped or failed.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) enum Outcome {
-    Measured(Summary),
+pub(super) enum MeasurementOutcome {
+    Measured(SpeedSummary),
     /// The row cannot run; the text says what it needs.
     Skipped(String),
     /// The row ended with this error.
@@ -87,66 +88,76 @@ pub(super) enum Outcome {
 
 /// A row of the speed report: a measurement's name, unit and outcome.
 #[derive(Debug, Serialize)]
-pub(super) struct Line {
+pub(super) struct SpeedReportRow {
     row: String,
     unit: &'static str,
     /// The program that the row compares with.
     #[serde(skip_serializing_if = "Option::is_none")]
     against: Option<String>,
     #[serde(flatten)]
-    outcome: Outcome,
+    outcome: MeasurementOutcome,
 }
 
 /// The result of the `speed` command, with one row for each selected measurement.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Report {
-    rows: Vec<Line>,
+pub(super) struct SpeedReport {
+    rows: Vec<SpeedReportRow>,
 }
 
-impl Report {
+impl SpeedReport {
     /// Appends a row's result, and returns its line.
-    pub(super) fn add(&mut self, row: Row, outcome: Outcome) -> &Line {
-        let against = row.reference().map(|role| role.to_string());
-        self.rows.push(Line { row: row.name(), unit: row.unit(), against, outcome });
+    pub(super) fn add(
+        &mut self,
+        row: SpeedMeasurement,
+        outcome: MeasurementOutcome,
+    ) -> &SpeedReportRow {
+        let against = row.reference_role().map(|role| role.to_string());
+        self.rows.push(SpeedReportRow { row: row.name(), unit: row.unit(), against, outcome });
         &self.rows[self.rows.len() - 1]
     }
 }
 
-impl ScenarioReport for Report {
+impl ScenarioReport for SpeedReport {
     fn is_passed(&self) -> bool {
-        !self.rows.iter().any(|line| matches!(line.outcome, Outcome::Failed(_)))
+        !self.rows.iter().any(|line| matches!(line.outcome, MeasurementOutcome::Failed(_)))
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for SpeedReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", TABLE.header())?;
+        write!(f, "{}", SPEED_TABLE.format_header())?;
         self.rows.iter().try_for_each(|line| write!(f, "\n{line}"))
     }
 }
 
-impl fmt::Display for Line {
+impl fmt::Display for SpeedReportRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { row, unit, against, outcome } = self;
         let summary = match outcome {
-            Outcome::Measured(summary) => summary,
-            Outcome::Skipped(reason) => {
-                return f.write_str(&TABLE.row(&[row, &format!("SKIPPED: {reason}")]));
+            MeasurementOutcome::Measured(summary) => summary,
+            MeasurementOutcome::Skipped(reason) => {
+                return f.write_str(&SPEED_TABLE.format_row(&[row, &format!("SKIPPED: {reason}")]));
             }
-            Outcome::Failed(error) => {
-                return f.write_str(&TABLE.row(&[row, &format!("FAILED: {error}")]));
+            MeasurementOutcome::Failed(error) => {
+                return f.write_str(&SPEED_TABLE.format_row(&[row, &format!("FAILED: {error}")]));
             }
         };
-        let tested = range(&summary.tested);
+        let tested = format_median_and_range(&summary.tested);
         if let Some(reference) = &summary.reference
             && let Some(ratio) = &summary.ratio
             && let Some(against) = against
         {
             let ratio = format!("{:.2}x ({:.2}-{:.2})", ratio.value, ratio.min, ratio.max);
-            let line = TABLE.row(&[row, unit, &tested, &range(reference), &ratio]);
+            let line = SPEED_TABLE.format_row(&[
+                row,
+                unit,
+                &tested,
+                &format_median_and_range(reference),
+                &ratio,
+            ]);
             write!(f, "{line}  against {against}")?;
         } else {
-            f.write_str(&TABLE.row(&[row, unit, &tested]))?;
+            f.write_str(&SPEED_TABLE.format_row(&[row, unit, &tested]))?;
         }
         if let Some(ceiling) = summary.ceiling_per_s {
             write!(f, "  ceiling: {ceiling:.0} transactions/s")?;
@@ -156,8 +167,8 @@ impl fmt::Display for Line {
 }
 
 /// Formats a median with its minimum and maximum.
-fn range(spread: &Spread) -> String {
-    let Spread { min, value, max } = spread;
+fn format_median_and_range(spread: &SampleSpread) -> String {
+    let SampleSpread { min, value, max } = spread;
     let decimals = usize::from(*value < 100.0);
     format!("{value:.decimals$} ({min:.decimals$}-{max:.decimals$})")
 }
@@ -171,13 +182,16 @@ mod tests {
     fn speedup_ratios_are_computed_per_repetition() {
         let tested = [10.0, 40.0, 30.0];
         let reference = [20.0, 40.0, 120.0];
-        let summary = Summary::of(&tested.map(Sample::from), Some(&reference.map(Sample::from)));
+        let summary = SpeedSummary::from_samples(
+            &tested.map(SpeedSample::from),
+            Some(&reference.map(SpeedSample::from)),
+        );
         assert_eq!(json!(summary)["ratio"], json!({"min": 0.25, "value": 0.5, "max": 1.0}));
     }
 
     #[test]
     fn speedup_ceiling_is_derived_from_the_median_serial_time() {
-        let samples = [2.0, 6.0, 14.0].map(|apply| Sample {
+        let samples = [2.0, 6.0, 14.0].map(|apply| SpeedSample {
             value: apply + 2.0,
             stages: [("apply".to_owned(), apply), ("cut".to_owned(), 2.0)].into(),
         });
@@ -186,15 +200,18 @@ mod tests {
             "stages": {"apply": 6.0, "cut": 2.0},
             "ceilingPerS": 125_000.0,
         });
-        assert_eq!(json!(Summary::of(&samples, None)), expected);
+        assert_eq!(json!(SpeedSummary::from_samples(&samples, None)), expected);
     }
 
     #[test]
     fn benchmark_fails_only_if_a_report_row_fails() {
-        let mut report = Report::default();
-        report.add(Row::Scrub, Outcome::Skipped("needs --baseline PROGRAM".to_owned()));
+        let mut report = SpeedReport::default();
+        report.add(
+            SpeedMeasurement::Scrub,
+            MeasurementOutcome::Skipped("needs --baseline PROGRAM".to_owned()),
+        );
         assert!(report.is_passed());
-        report.add(Row::Backup, Outcome::Failed("no space".to_owned()));
+        report.add(SpeedMeasurement::Backup, MeasurementOutcome::Failed("no space".to_owned()));
         assert!(!report.is_passed());
     }
 }

@@ -1,18 +1,18 @@
 //! Compares the cost of storing a block in the tables with that of append-only files.
 
 use super::{
-    Report,
-    chain::{BenchChain, address},
-    seconds,
+    BoundCheckReport,
+    chain::{SyntheticChainStore, numbered_address},
+    clock_seconds,
 };
-use crate::{bounds::FREE, cpu::PROCESS_CPU, stats::Spread};
+use crate::{bounds::NO_BOUNDS, cpu::PROCESS_CPU_CLOCK, stats::SampleSpread};
 use alloy_consensus::{Eip658Value, Signed, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_primitives::{B256, Signature, TxKind, U256};
 use blockraft_primitives::{
-    Receipt, StateDiff, Transaction, encode_receipts, encode_transactions,
+    Receipt, StateDiff, Transaction, encode_stored_receipts, encode_stored_transactions,
     limits::MDBX_MAP_BYTES_MAX,
 };
-use blockraft_storage::PlainTables;
+use blockraft_storage::MdbxBaselineTables;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{
     fs::File,
@@ -23,64 +23,73 @@ use std::{
     sync::Arc,
 };
 
-const TRANSACTIONS_A_BLOCK: usize = 100;
-const BLOCKS_A_BATCH: usize = 100;
-const BATCHES: usize = 30;
+const TRANSACTIONS_PER_BLOCK: usize = 100;
+const BLOCKS_PER_BATCH: usize = 100;
+const BATCH_COUNT: usize = 30;
 /// Number of unmeasured batches at the start, during which files and memory are allocated.
-const WARMING: usize = 3;
-const READS: usize = 20_000;
+const WARM_UP_BATCH_COUNT: usize = 3;
+const RANDOM_READ_COUNT: usize = 20_000;
 
 /// Encoded values, each keyed by its big-endian block number.
-type Records = Vec<([u8; 8], Vec<u8>)>;
+type RecordsByBlockNumber = Vec<([u8; 8], Vec<u8>)>;
 
 /// Measures the total cost of persisting blocks, and compares MDBX tables with append-only files
 /// for their bodies and receipts.
-pub(super) fn measure(dir: &Path, report: &mut Report) -> anyhow::Result<()> {
+pub(super) fn measure_block_storage(
+    dir: &Path,
+    report: &mut BoundCheckReport,
+) -> anyhow::Result<()> {
     let dir = tempfile::tempdir_in(dir)?;
-    let mut chain = BenchChain::new(&dir.path().join("store"))?;
-    let tables = PlainTables::open(&dir.path().join("tables"), MDBX_MAP_BYTES_MAX)?;
-    let mut files =
-        [Segment::new(&dir.path().join("bodies"))?, Segment::new(&dir.path().join("receipts"))?];
+    let mut chain = SyntheticChainStore::new(&dir.path().join("store"))?;
+    let tables = MdbxBaselineTables::open(&dir.path().join("tables"), MDBX_MAP_BYTES_MAX)?;
+    let mut files = [
+        AppendOnlyValueFile::new(&dir.path().join("bodies"))?,
+        AppendOnlyValueFile::new(&dir.path().join("receipts"))?,
+    ];
     let mut rng = SmallRng::seed_from_u64(9);
     let mut persist_us_per_tx = Vec::new();
     let mut ratios = Vec::new();
     let mut tables_min = f64::MAX;
     let mut files_min = f64::MAX;
-    for batch in 0..BATCHES {
-        let mut bodies = Records::new();
-        let mut receipts = Records::new();
-        for number in batch * BLOCKS_A_BATCH..(batch + 1) * BLOCKS_A_BATCH {
-            let (transactions, results) = block(&mut rng);
+    for batch in 0..BATCH_COUNT {
+        let mut bodies = RecordsByBlockNumber::new();
+        let mut receipts = RecordsByBlockNumber::new();
+        for number in batch * BLOCKS_PER_BATCH..(batch + 1) * BLOCKS_PER_BATCH {
+            let (transactions, results) = random_transfer_block(&mut rng);
             let key = (number as u64).to_be_bytes();
-            bodies.push((key, encode_transactions(&transactions)));
-            receipts.push((key, encode_receipts(&results)));
+            bodies.push((key, encode_stored_transactions(&transactions)));
+            receipts.push((key, encode_stored_receipts(&results)));
             chain.apply_block(StateDiff::default(), transactions, results);
         }
-        let store = cpu(|| chain.store.persist().map(drop))?;
-        let in_tables = cpu(|| tables.upsert(&bodies, &receipts))?;
-        let in_files = cpu(|| {
+        let store = process_cpu_seconds(|| chain.store.persist().map(drop))?;
+        let in_tables = process_cpu_seconds(|| tables.upsert(&bodies, &receipts))?;
+        let in_files = process_cpu_seconds(|| {
             files[0].append(&bodies)?;
             files[1].append(&receipts)
         })?;
-        if batch >= WARMING {
-            persist_us_per_tx.push(store * 1e6 / (BLOCKS_A_BATCH * TRANSACTIONS_A_BLOCK) as f64);
+        if batch >= WARM_UP_BATCH_COUNT {
+            persist_us_per_tx
+                .push(store * 1e6 / (BLOCKS_PER_BATCH * TRANSACTIONS_PER_BLOCK) as f64);
             ratios.push(in_tables / in_files);
             tables_min = tables_min.min(in_tables);
             files_min = files_min.min(in_files);
         }
     }
-    let Spread { min, value, max } = Spread::of(persist_us_per_tx);
+    let SampleSpread { min, value, max } = SampleSpread::from_values(persist_us_per_tx);
     report.add(
         format!(
-            "persistence CPU of a transaction with its receipt, blocks of {TRANSACTIONS_A_BLOCK}"
+            "persistence CPU of a transaction with its receipt, blocks of {TRANSACTIONS_PER_BLOCK}"
         ),
         value,
         "us",
-        format!("{min:.2} to {max:.2} in {} batches of {BLOCKS_A_BATCH} blocks", BATCHES - WARMING),
-        FREE,
+        format!(
+            "{min:.2} to {max:.2} in {} batches of {BLOCKS_PER_BATCH} blocks",
+            BATCH_COUNT - WARM_UP_BATCH_COUNT
+        ),
+        NO_BOUNDS,
     );
-    let Spread { min, value, max } = Spread::of(ratios);
-    let to_us_per_tx = 1e6 / (BLOCKS_A_BATCH * TRANSACTIONS_A_BLOCK) as f64;
+    let SampleSpread { min, value, max } = SampleSpread::from_values(ratios);
+    let to_us_per_tx = 1e6 / (BLOCKS_PER_BATCH * TRANSACTIONS_PER_BLOCK) as f64;
     report.add(
         "writing bodies and receipts to MDBX tables against files that are appended to, synced",
         value,
@@ -90,41 +99,47 @@ pub(super) fn measure(dir: &Path, report: &mut Report) -> anyhow::Result<()> {
             tables_min * to_us_per_tx,
             files_min * to_us_per_tx
         ),
-        FREE,
+        NO_BOUNDS,
     );
-    reads(&tables, &files[0], report)
+    measure_body_reads(&tables, &files[0], report)
 }
 
 /// Compares reading the bodies of random blocks from an MDBX table and from a file, both in the
 /// page cache.
-fn reads(tables: &PlainTables, file: &Segment, report: &mut Report) -> anyhow::Result<()> {
+fn measure_body_reads(
+    tables: &MdbxBaselineTables,
+    file: &AppendOnlyValueFile,
+    report: &mut BoundCheckReport,
+) -> anyhow::Result<()> {
     let mut rng = SmallRng::seed_from_u64(10);
-    let picks: Vec<u64> =
-        (0..READS).map(|_| rng.random_range(0..(BATCHES * BLOCKS_A_BATCH) as u64)).collect();
-    let from_tables = cpu(|| {
-        picks
-            .iter()
-            .try_for_each(|n| tables.read(&n.to_be_bytes()).map(|body| drop(black_box(body))))
+    let picks: Vec<u64> = (0..RANDOM_READ_COUNT)
+        .map(|_| rng.random_range(0..(BATCH_COUNT * BLOCKS_PER_BATCH) as u64))
+        .collect();
+    let from_tables = process_cpu_seconds(|| {
+        picks.iter().try_for_each(|n| {
+            tables.read_account(&n.to_be_bytes()).map(|body| drop(black_box(body)))
+        })
     })?;
-    let from_file =
-        cpu(|| picks.iter().try_for_each(|n| file.read(*n).map(|body| drop(black_box(body)))))?;
+    let from_file = process_cpu_seconds(|| {
+        picks.iter().try_for_each(|n| file.read(*n).map(|body| drop(black_box(body))))
+    })?;
     report.add(
         "reading the body of a random block from an MDBX table against a file",
         from_tables / from_file,
         "x",
         format!(
             "{:.2} us against {:.2} us",
-            from_tables * 1e6 / READS as f64,
-            from_file * 1e6 / READS as f64
+            from_tables * 1e6 / RANDOM_READ_COUNT as f64,
+            from_file * 1e6 / RANDOM_READ_COUNT as f64
         ),
-        FREE,
+        NO_BOUNDS,
     );
     Ok(())
 }
 
 /// Returns one block's random transfers, with unchecked signatures, and their receipts.
-fn block(rng: &mut SmallRng) -> (Vec<Transaction>, Vec<Receipt>) {
-    (0..TRANSACTIONS_A_BLOCK)
+fn random_transfer_block(rng: &mut SmallRng) -> (Vec<Transaction>, Vec<Receipt>) {
+    (0..TRANSACTIONS_PER_BLOCK)
         .map(|index| {
             let tx = TxEip1559 {
                 chain_id: 1337,
@@ -132,14 +147,14 @@ fn block(rng: &mut SmallRng) -> (Vec<Transaction>, Vec<Receipt>) {
                 gas_limit: 21_000,
                 max_fee_per_gas: rng.random_range(0..1 << 40),
                 max_priority_fee_per_gas: rng.random_range(0..1 << 30),
-                to: TxKind::Call(address(rng.random_range(0..1 << 40))),
+                to: TxKind::Call(numbered_address(rng.random_range(0..1 << 40))),
                 value: U256::from(rng.random::<u64>()),
                 ..TxEip1559::default()
             };
             let signature = Signature::new(rng.random(), rng.random(), rng.random());
             let hash = B256::from(rng.random::<[u8; 32]>());
             let signed = TxEnvelope::Eip1559(Signed::new_unchecked(tx, signature, hash));
-            let sender = address(rng.random_range(0..1 << 40));
+            let sender = numbered_address(rng.random_range(0..1 << 40));
             let receipt = Receipt {
                 status: Eip658Value::success(),
                 cumulative_gas_used: 21_000 * (index as u64 + 1),
@@ -151,50 +166,54 @@ fn block(rng: &mut SmallRng) -> (Vec<Transaction>, Vec<Receipt>) {
 }
 
 /// Returns the CPU time that the whole process uses during `run`, in seconds.
-fn cpu<E>(run: impl FnOnce() -> Result<(), E>) -> Result<f64, E> {
-    let start = seconds(PROCESS_CPU);
+fn process_cpu_seconds<E>(run: impl FnOnce() -> Result<(), E>) -> Result<f64, E> {
+    let start = clock_seconds(PROCESS_CPU_CLOCK);
     run()?;
-    Ok(seconds(PROCESS_CPU) - start)
+    Ok(clock_seconds(PROCESS_CPU_CLOCK) - start)
 }
 
 /// A file of concatenated values and a file of their end offsets: the minimal custom layout.
-struct Segment {
+struct AppendOnlyValueFile {
     values: File,
-    ends: File,
-    end: u64,
+    end_offsets: File,
+    values_len: u64,
 }
 
-impl Segment {
+impl AppendOnlyValueFile {
     fn new(path: &Path) -> std::io::Result<Self> {
         let create =
             |path: &Path| File::options().read(true).append(true).create_new(true).open(path);
-        Ok(Self { values: create(path)?, ends: create(&path.with_extension("ends"))?, end: 0 })
+        Ok(Self {
+            values: create(path)?,
+            end_offsets: create(&path.with_extension("ends"))?,
+            values_len: 0,
+        })
     }
 
-    fn append(&mut self, records: &Records) -> std::io::Result<()> {
+    fn append(&mut self, records: &RecordsByBlockNumber) -> std::io::Result<()> {
         let mut values = BufWriter::new(&self.values);
-        let mut ends = BufWriter::new(&self.ends);
+        let mut ends = BufWriter::new(&self.end_offsets);
         for (_, value) in records {
             values.write_all(value)?;
-            self.end += value.len() as u64;
-            ends.write_all(&self.end.to_be_bytes())?;
+            self.values_len += value.len() as u64;
+            ends.write_all(&self.values_len.to_be_bytes())?;
         }
         values.flush()?;
         ends.flush()?;
         self.values.sync_data()?;
-        self.ends.sync_data()
+        self.end_offsets.sync_data()
     }
 
     fn read(&self, number: u64) -> std::io::Result<Vec<u8>> {
         let mut at = [0; 16];
         let (start, end) = match number.checked_sub(1) {
             None => {
-                self.ends.read_exact_at(&mut at[..8], 0)?;
-                (0, number_at(&at, 0))
+                self.end_offsets.read_exact_at(&mut at[..8], 0)?;
+                (0, read_u64_at(&at, 0))
             }
             Some(before) => {
-                self.ends.read_exact_at(&mut at, before * 8)?;
-                (number_at(&at, 0), number_at(&at, 8))
+                self.end_offsets.read_exact_at(&mut at, before * 8)?;
+                (read_u64_at(&at, 0), read_u64_at(&at, 8))
             }
         };
         let mut value = vec![0; (end - start) as usize];
@@ -203,6 +222,6 @@ impl Segment {
     }
 }
 
-fn number_at(bytes: &[u8; 16], at: usize) -> u64 {
+fn read_u64_at(bytes: &[u8; 16], at: usize) -> u64 {
     u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }

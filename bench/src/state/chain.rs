@@ -7,30 +7,30 @@ use blockraft_primitives::{
     AdmissionId, AppliedPosition, ClusterGenesis, CommittedBlock, LogPosition, Receipt,
     SealedBlock, StateDiff, Transaction,
 };
-use blockraft_storage::{AppliedStep, Identity, Store, StoreOptions, init};
+use blockraft_storage::{NodeIdentity, StateMachineStep, Store, StoreOptions, init_datadir};
 use std::{path::Path, sync::Arc};
 
 /// A store to which a benchmark appends generated blocks.
-pub(super) struct BenchChain {
+pub(super) struct SyntheticChainStore {
     pub(super) store: Store,
     head: Sealed<Header>,
 }
 
-impl BenchChain {
+impl SyntheticChainStore {
     /// Creates an empty chain that retains all of its history.
     pub(super) fn new(datadir: &Path) -> anyhow::Result<Self> {
         let json = r#"{"config": {"chainId": 1337, "blockraft": {"shards": 4}},
             "difficulty": "0x0", "gasLimit": "0x1c9c380", "alloc": {}}"#;
         let genesis = ClusterGenesis::from_json(json)?;
-        init(datadir, &genesis, &Identity { cluster_id: genesis.hash(), node_id: 1 })?;
+        init_datadir(datadir, &genesis, &NodeIdentity { cluster_id: genesis.hash(), node_id: 1 })?;
         let options = StoreOptions { history_blocks: u64::MAX, ..StoreOptions::default() };
-        let store = Store::open_with(datadir, options)?;
+        let store = Store::open_with_options(datadir, options)?;
         let head = store.head();
         Ok(Self { store, head })
     }
 
     /// Adds a block without transactions, in memory.
-    pub(super) fn apply(&mut self, diff: StateDiff, logs: Vec<Log>) {
+    pub(super) fn apply_diff(&mut self, diff: StateDiff, logs: Vec<Log>) {
         let receipt = Receipt { status: Eip658Value::success(), cumulative_gas_used: 21_000, logs };
         self.apply_block(diff, Vec::new(), vec![receipt]);
     }
@@ -53,8 +53,8 @@ impl BenchChain {
         };
         self.head = block.header.clone();
         let position = Some(LogPosition { term: 1, leader: 1, index: number });
-        self.store.apply(AppliedStep {
-            applied: AppliedPosition {
+        self.store.apply(StateMachineStep {
+            applied_position: AppliedPosition {
                 position,
                 membership: Vec::new(),
                 next_admission: AdmissionId(0),
@@ -64,7 +64,7 @@ impl BenchChain {
                 diff: Arc::new(diff),
                 access_list: None,
             }),
-            pool: Vec::new(),
+            pool_changes: Vec::new(),
             settings: None,
             development: None,
         });
@@ -72,11 +72,11 @@ impl BenchChain {
 }
 
 /// Returns the address whose bytes encode `n`.
-pub(super) fn address(n: usize) -> Address {
+pub(super) fn numbered_address(n: usize) -> Address {
     Address::left_padding_from(&(n as u64).to_be_bytes())
 }
 
 /// Returns the log topic whose bytes encode `n`.
-pub(super) fn topic(n: usize) -> B256 {
+pub(super) fn numbered_topic(n: usize) -> B256 {
     B256::left_padding_from(&(n as u64).to_be_bytes())
 }

@@ -1,117 +1,123 @@
 //! Compares the cost of persisting a changed key with that of a write to a bare table.
 
 use super::{
-    Report,
-    chain::{BenchChain, address},
-    seconds,
+    BoundCheckReport,
+    chain::{SyntheticChainStore, numbered_address},
+    clock_seconds,
 };
 use crate::{
-    bounds::at_most,
-    cpu::PROCESS_CPU,
-    stats::{Spread, median},
+    bounds::upper_bounds,
+    cpu::PROCESS_CPU_CLOCK,
+    stats::{SampleSpread, median},
 };
 use alloy_primitives::{B256, U256, keccak256};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, SlotChange, StateDiff, limits::MDBX_MAP_BYTES_MAX,
 };
-use blockraft_storage::PlainTables;
+use blockraft_storage::MdbxBaselineTables;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use rayon::ThreadPoolBuilder;
 use std::{collections::BTreeMap, path::Path};
 
 /// Number of changed keys per batch: half of them accounts, half slots.
-const BATCH_KEYS: usize = 50_000;
+const KEYS_PER_BATCH: usize = 50_000;
 /// Number of blocks over which a batch's changes are spread.
-const BATCH_BLOCKS: usize = 50;
-const BATCHES: usize = 12;
+const BLOCKS_PER_BATCH: usize = 50;
+const BATCH_COUNT: usize = 12;
 /// Number of contracts that own the storage slots.
-const CONTRACTS: usize = 200;
+const CONTRACT_COUNT: usize = 200;
 
 /// Measures the cost of persisting changes to a state of `keys` keys, and adds it to the report.
-pub(super) fn measure(dir: &Path, keys: usize, report: &mut Report) -> anyhow::Result<()> {
+pub(super) fn measure_persistence(
+    dir: &Path,
+    keys: usize,
+    report: &mut BoundCheckReport,
+) -> anyhow::Result<()> {
     let dir = tempfile::tempdir_in(dir)?;
-    let mut chain = BenchChain::new(&dir.path().join("store"))?;
-    let plain = PlainTables::open(&dir.path().join("plain"), MDBX_MAP_BYTES_MAX)?;
+    let mut chain = SyntheticChainStore::new(&dir.path().join("store"))?;
+    let plain = MdbxBaselineTables::open(&dir.path().join("plain"), MDBX_MAP_BYTES_MAX)?;
     // Run all work on one thread, because the comparison uses the CPU time of the whole process.
     let pool = ThreadPoolBuilder::new().num_threads(1).build()?;
     let mut rng = SmallRng::seed_from_u64(4);
     let mut batch = |picks: Vec<usize>, blocks: usize| -> anyhow::Result<(f64, f64)> {
-        let diffs: Vec<StateDiff> =
-            picks.chunks(picks.len().div_ceil(blocks)).map(|picks| diff(&mut rng, picks)).collect();
-        let (accounts, slots) = plain_records(&diffs);
+        let diffs: Vec<StateDiff> = picks
+            .chunks(picks.len().div_ceil(blocks))
+            .map(|picks| random_state_diff(&mut rng, picks))
+            .collect();
+        let (accounts, slots) = bare_table_records(&diffs);
         for diff in diffs {
-            chain.apply(diff, Vec::new());
+            chain.apply_diff(diff, Vec::new());
         }
         let store = &chain.store;
-        let store_seconds = timed(|| pool.install(|| while_queued(store)))?;
-        let bare_table_seconds = timed(|| Ok(plain.upsert(&accounts, &slots)?))?;
+        let store_seconds = process_cpu_seconds(|| pool.install(|| persist_backlog(store)))?;
+        let bare_table_seconds = process_cpu_seconds(|| Ok(plain.upsert(&accounts, &slots)?))?;
         Ok((store_seconds, bare_table_seconds))
     };
     // Odd numbers are slots, even ones accounts.
-    for start in (0..keys).step_by(BATCH_KEYS) {
-        batch((start..(start + BATCH_KEYS).min(keys)).collect(), 1)?;
+    for start in (0..keys).step_by(KEYS_PER_BATCH) {
+        batch((start..(start + KEYS_PER_BATCH).min(keys)).collect(), 1)?;
     }
     let mut pick = SmallRng::seed_from_u64(5);
     let mut times = Vec::new();
-    for _ in 0..BATCHES {
-        let count = BATCH_KEYS.min(keys);
+    for _ in 0..BATCH_COUNT {
+        let count = KEYS_PER_BATCH.min(keys);
         times.push((
-            batch(rand::seq::index::sample(&mut pick, keys, count).into_vec(), BATCH_BLOCKS)?,
+            batch(rand::seq::index::sample(&mut pick, keys, count).into_vec(), BLOCKS_PER_BATCH)?,
             count,
         ));
     }
     let ratios = times
         .iter()
         .map(|((store_seconds, bare_table_seconds), _)| store_seconds / bare_table_seconds);
-    let Spread { min, value, max } = Spread::of(ratios);
+    let SampleSpread { min, value, max } = SampleSpread::from_values(ratios);
     let micros = |of: fn(&((f64, f64), usize)) -> f64| {
         median(times.iter().map(|t| of(t) * 1e6 / t.1 as f64))
     };
     report.add(
-        format!("persistence CPU per changed key, batches of {BATCH_KEYS} of {keys} keys, against plain sorted MDBX upserts"),
+        format!("persistence CPU per changed key, batches of {KEYS_PER_BATCH} of {keys} keys, against plain sorted MDBX upserts"),
         value,
         "x",
         format!(
-            "{min:.2} to {max:.2} in {BATCHES} batches; {:.2} us against {:.2} us a key",
+            "{min:.2} to {max:.2} in {BATCH_COUNT} batches; {:.2} us against {:.2} us a key",
             micros(|((store_seconds, _), _)| *store_seconds),
             micros(|((_, bare_table_seconds), _)| *bare_table_seconds)
         ),
-        at_most(1.3, 1.1),
+        upper_bounds(1.3, 1.1),
     );
     Ok(())
 }
 
-fn timed(run: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
-    let start = seconds(PROCESS_CPU);
+fn process_cpu_seconds(run: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
+    let start = clock_seconds(PROCESS_CPU_CLOCK);
     run()?;
-    Ok(seconds(PROCESS_CPU) - start)
+    Ok(clock_seconds(PROCESS_CPU_CLOCK) - start)
 }
 
-fn while_queued(store: &blockraft_storage::Store) -> anyhow::Result<()> {
-    while store.backlog().blocks > 0 {
+fn persist_backlog(store: &blockraft_storage::Store) -> anyhow::Result<()> {
+    while store.unpersisted_backlog().block_count > 0 {
         store.persist()?;
     }
     Ok(())
 }
 
 /// Returns a state diff that sets these keys to random values.
-fn diff(rng: &mut SmallRng, picks: &[usize]) -> StateDiff {
+fn random_state_diff(rng: &mut SmallRng, picks: &[usize]) -> StateDiff {
     let mut accounts = BTreeMap::new();
     let unchanged = |n| AccountDiff {
-        address: address(n),
+        address: numbered_address(n),
         change: AccountChange::Unchanged,
         storage_wiped: false,
         storage: Vec::new(),
     };
     for &key in picks {
-        let n = CONTRACTS + key;
+        let n = CONTRACT_COUNT + key;
         if key % 2 == 0 {
             let balance = U256::from(rng.random::<u64>());
             let account =
                 Account { nonce: rng.random_range(0..1000), balance, ..Account::default() };
             accounts.entry(n).or_insert_with(|| unchanged(n)).change = AccountChange::Set(account);
         } else {
-            let contract = key / 2 % CONTRACTS;
+            let contract = key / 2 % CONTRACT_COUNT;
             let value = U256::from(rng.random::<u64>() | 1);
             let slot = keccak256(n.to_be_bytes()).into();
             let change = SlotChange { slot, value };
@@ -127,10 +133,10 @@ fn diff(rng: &mut SmallRng, picks: &[usize]) -> StateDiff {
 }
 
 /// The encoded account records and storage slot records, each sorted by key.
-type Records = (Vec<(B256, Vec<u8>)>, Vec<(Vec<u8>, Vec<u8>)>);
+type BareTableRecords = (Vec<(B256, Vec<u8>)>, Vec<(Vec<u8>, Vec<u8>)>);
 
 /// Returns the keys and values of `diffs`, sorted, as a table without history would store them.
-fn plain_records(diffs: &[StateDiff]) -> Records {
+fn bare_table_records(diffs: &[StateDiff]) -> BareTableRecords {
     let mut accounts = BTreeMap::new();
     let mut slots = BTreeMap::new();
     for account in diffs.iter().flat_map(|diff| &diff.accounts) {

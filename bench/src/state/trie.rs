@@ -1,12 +1,12 @@
 //! Measures the state trie: batched keccak, updates and root computation on one and two cores, and
 //! memory usage.
 
-use super::{Report, cpu, least, seconds};
-use crate::bounds::{FREE, at_least, at_most};
+use super::{BoundCheckReport, clock_seconds, min_elapsed_seconds, min_thread_cpu_seconds};
+use crate::bounds::{NO_BOUNDS, lower_bounds, upper_bounds};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_rlp::Encodable;
 use alloy_trie::{EMPTY_ROOT_HASH, HashBuilder, Nibbles, TrieAccount};
-use blockraft_keccak::hash_all;
+use blockraft_keccak::keccak256_batch;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange, StateDiff};
 use blockraft_trie::{StateTrie, SubtrieBuilder, TrieError};
 use nix::time::ClockId;
@@ -20,28 +20,28 @@ const CHANGED_ACCOUNTS: usize = 10_000;
 const CHANGED_SLOTS: usize = 50_000;
 
 /// Measures the trie on a state of `accounts` accounts, and adds the results to the report.
-pub(super) fn measure(accounts: usize, report: &mut Report) -> anyhow::Result<()> {
+pub(super) fn measure_trie(accounts: usize, report: &mut BoundCheckReport) -> anyhow::Result<()> {
     for len in [136, 532] {
-        keccak(len, report);
+        measure_batched_keccak(len, report);
     }
     let pools = (
         ThreadPoolBuilder::new().num_threads(1).build()?,
         ThreadPoolBuilder::new().num_threads(2).build()?,
     );
-    update_accounts(accounts, &pools, report)?;
-    update_hot_contract(accounts, &pools, report);
+    measure_account_updates(accounts, &pools, report)?;
+    measure_contract_storage_updates(accounts, &pools, report);
     Ok(())
 }
 
-fn keccak(len: usize, report: &mut Report) {
+fn measure_batched_keccak(len: usize, report: &mut BoundCheckReport) {
     let messages: Vec<Vec<u8>> = (0..1000usize).map(|n| vec![n as u8; len]).collect();
-    let one_by_one = cpu(15, || {
+    let one_by_one = min_thread_cpu_seconds(15, || {
         for message in &messages {
             black_box(keccak256(black_box(message)));
         }
     });
-    let batched = cpu(15, || {
-        black_box(hash_all(&messages, |message, out| out.extend_from_slice(message)));
+    let batched = min_thread_cpu_seconds(15, || {
+        black_box(keccak256_batch(&messages, |message, out| out.extend_from_slice(message)));
     });
     let nanos = |seconds: f64| seconds * 1e9 / messages.len() as f64;
     report.add(
@@ -49,25 +49,25 @@ fn keccak(len: usize, report: &mut Report) {
         one_by_one / batched,
         "x",
         format!("{:.0} ns to {:.0} ns", nanos(one_by_one), nanos(batched)),
-        at_least(1.6, 1.9),
+        lower_bounds(1.6, 1.9),
     );
 }
 
-fn address(n: usize) -> Address {
+fn numbered_address(n: usize) -> Address {
     Address::left_padding_from(&(n as u64).to_be_bytes())
 }
 
-fn account(rng: &mut SmallRng) -> Account {
+fn random_account(rng: &mut SmallRng) -> Account {
     let balance = U256::from(rng.random::<u64>());
     Account { nonce: rng.random_range(0..1000), balance, ..Account::default() }
 }
 
 /// Returns a state diff that sets these accounts to random values.
-fn set_accounts(rng: &mut SmallRng, mut picks: Vec<usize>) -> StateDiff {
+fn random_values_diff(rng: &mut SmallRng, mut picks: Vec<usize>) -> StateDiff {
     picks.sort_unstable();
     let accounts = picks.into_iter().map(|n| AccountDiff {
-        address: address(n),
-        change: AccountChange::Set(account(rng)),
+        address: numbered_address(n),
+        change: AccountChange::Set(random_account(rng)),
         storage_wiped: false,
         storage: Vec::new(),
     });
@@ -77,23 +77,24 @@ fn set_accounts(rng: &mut SmallRng, mut picks: Vec<usize>) -> StateDiff {
 /// Returns a state diff that changes `count` random accounts out of `total`.
 fn random_diff(rng: &mut SmallRng, total: usize, count: usize) -> StateDiff {
     let picks = rand::seq::index::sample(rng, total, count.min(total)).into_vec();
-    set_accounts(rng, picks)
+    random_values_diff(rng, picks)
 }
 
-fn update_accounts(
+fn measure_account_updates(
     total: usize,
     pools: &(ThreadPool, ThreadPool),
-    report: &mut Report,
+    report: &mut BoundCheckReport,
 ) -> anyhow::Result<()> {
     let mut rng = SmallRng::seed_from_u64(1);
     let mut flat: Vec<(B256, Account)> =
-        (0..total).map(|n| (keccak256(address(n)), account(&mut rng))).collect();
+        (0..total).map(|n| (keccak256(numbered_address(n)), random_account(&mut rng))).collect();
     flat.sort_unstable_by_key(|(key, _)| *key);
     let (full, full_root) = rebuild_with_hash_builder(&flat);
 
     let (mut trie, build_seconds) = pools.0.install(|| {
-        let start = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
-        build(&flat).map(|trie| (trie, seconds(ClockId::CLOCK_THREAD_CPUTIME_ID) - start))
+        let start = clock_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
+        build_trie(&flat)
+            .map(|trie| (trie, clock_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID) - start))
     })?;
     anyhow::ensure!(
         trie.root() == full_root,
@@ -104,10 +105,10 @@ fn update_accounts(
         full / build_seconds,
         "x",
         format!("{:.0} ns a leaf", build_seconds * 1e9 / total as f64),
-        FREE,
+        NO_BOUNDS,
     );
     let bytes_each = |trie: &StateTrie| trie.memory_bytes() as f64 / total as f64;
-    let bounds = at_most(220.0, 150.0);
+    let bounds = upper_bounds(220.0, 150.0);
     report.add("trie memory per account", bytes_each(&trie), " B", "just built", bounds);
 
     for count in [1_000, CHANGED_ACCOUNTS, 50_000] {
@@ -115,7 +116,7 @@ fn update_accounts(
         let diffs: Vec<_> = (0..runs).map(|_| random_diff(&mut rng, total, count)).collect();
         let one_core = pools.0.install(|| {
             let mut next = diffs.iter();
-            cpu(diffs.len(), || {
+            min_thread_cpu_seconds(diffs.len(), || {
                 trie.update(next.next().expect("one for each run"));
                 black_box(trie.root());
             })
@@ -125,13 +126,13 @@ fn update_accounts(
             full / one_core,
             "x",
             format!("{:.0} ms to {:.2} ms", full * 1e3, one_core * 1e3),
-            if count == CHANGED_ACCOUNTS { at_least(30.0, 60.0) } else { FREE },
+            if count == CHANGED_ACCOUNTS { lower_bounds(30.0, 60.0) } else { NO_BOUNDS },
         );
     }
     let diffs: Vec<_> = (0..60).map(|_| random_diff(&mut rng, total, CHANGED_ACCOUNTS)).collect();
-    let (ratio, detail) = two_cores(&mut trie, &diffs, pools);
+    let (ratio, detail) = two_core_speedup(&mut trie, &diffs, pools);
     let what = format!("the same ({CHANGED_ACCOUNTS}) on two cores against one");
-    report.add(what, ratio, "x", detail, at_least(1.7, 1.9));
+    report.add(what, ratio, "x", detail, lower_bounds(1.7, 1.9));
     drop(trie);
 
     // Insert every account into an empty trie through the update path, in random order.
@@ -139,7 +140,7 @@ fn update_accounts(
     order.shuffle(&mut rng);
     let mut grown = StateTrie::new();
     for chunk in order.chunks(5_000) {
-        grown.update(&set_accounts(&mut rng, chunk.to_vec()));
+        grown.update(&random_values_diff(&mut rng, chunk.to_vec()));
     }
     grown.root();
     report.add(
@@ -163,7 +164,7 @@ fn rebuild_with_hash_builder(flat: &[(B256, Account)]) -> (f64, B256) {
     };
     let leaves: Vec<(Nibbles, Vec<u8>)> = flat.iter().map(leaf).collect();
     let mut root = B256::ZERO;
-    let min_seconds = cpu(3, || {
+    let min_seconds = min_thread_cpu_seconds(3, || {
         let mut builder = HashBuilder::default();
         for (path, value) in &leaves {
             builder.add_leaf(*path, value);
@@ -173,7 +174,7 @@ fn rebuild_with_hash_builder(flat: &[(B256, Account)]) -> (f64, B256) {
     (min_seconds, root)
 }
 
-fn build(flat: &[(B256, Account)]) -> Result<StateTrie, TrieError> {
+fn build_trie(flat: &[(B256, Account)]) -> Result<StateTrie, TrieError> {
     StateTrie::build(|prefix, builder: &mut SubtrieBuilder| {
         let from = flat.partition_point(|(key, _)| key.0[0] < prefix);
         let of_prefix = flat[from..].iter().take_while(|(key, _)| key.0[0] == prefix);
@@ -186,7 +187,7 @@ fn build(flat: &[(B256, Account)]) -> Result<StateTrie, TrieError> {
 
 /// Returns the best wall time for update and root on one thread, divided by that on two. The two
 /// run alternately.
-fn two_cores(
+fn two_core_speedup(
     trie: &mut StateTrie,
     diffs: &[StateDiff],
     pools: &(ThreadPool, ThreadPool),
@@ -195,7 +196,7 @@ fn two_cores(
     for (run, diff) in diffs.iter().enumerate() {
         let pool = if run % 2 == 0 { &pools.0 } else { &pools.1 };
         let seconds = pool.install(|| {
-            least(ClockId::CLOCK_MONOTONIC, 1, &mut || {
+            min_elapsed_seconds(ClockId::CLOCK_MONOTONIC, 1, &mut || {
                 trie.update(diff);
                 black_box(trie.root());
             })
@@ -205,7 +206,11 @@ fn two_cores(
     (best[0] / best[1], format!("{:.2} ms to {:.2} ms", best[0] * 1e3, best[1] * 1e3))
 }
 
-fn update_hot_contract(total: usize, pools: &(ThreadPool, ThreadPool), report: &mut Report) {
+fn measure_contract_storage_updates(
+    total: usize,
+    pools: &(ThreadPool, ThreadPool),
+    report: &mut BoundCheckReport,
+) {
     let mut rng = SmallRng::seed_from_u64(2);
     let contract = Account { nonce: 1, code_hash: B256::repeat_byte(1), ..Account::default() };
     let mut change = |slots: Vec<usize>| {
@@ -214,7 +219,7 @@ fn update_hot_contract(total: usize, pools: &(ThreadPool, ThreadPool), report: &
             value: U256::from(rng.random::<u64>() | 1),
         });
         let account = AccountDiff {
-            address: address(1),
+            address: numbered_address(1),
             change: AccountChange::Set(contract),
             storage_wiped: false,
             storage: storage.collect(),
@@ -227,7 +232,7 @@ fn update_hot_contract(total: usize, pools: &(ThreadPool, ThreadPool), report: &
     }
     trie.root();
     let bytes = trie.memory_bytes() as f64 / total as f64;
-    report.add("trie memory per slot", bytes, " B", "grown in 20 steps", FREE);
+    report.add("trie memory per slot", bytes, " B", "grown in 20 steps", NO_BOUNDS);
     let mut pick = SmallRng::seed_from_u64(3);
     let diffs: Vec<_> = (0..40)
         .map(|_| {
@@ -237,7 +242,7 @@ fn update_hot_contract(total: usize, pools: &(ThreadPool, ThreadPool), report: &
             change(slots)
         })
         .collect();
-    let (ratio, detail) = two_cores(&mut trie, &diffs, pools);
+    let (ratio, detail) = two_core_speedup(&mut trie, &diffs, pools);
     report.add(
         format!(
             "root of {CHANGED_SLOTS} dirty of {total} slots of one contract, two cores against one"
@@ -245,6 +250,6 @@ fn update_hot_contract(total: usize, pools: &(ThreadPool, ThreadPool), report: &
         ratio,
         "x",
         detail,
-        at_least(1.6, 1.85),
+        lower_bounds(1.6, 1.85),
     );
 }

@@ -1,19 +1,19 @@
 //! The report of the straggler benchmark, by phase.
 
 use crate::{
-    scenario::{ScenarioReport, metrics::Metrics},
-    send::report::{Latency, Report},
+    scenario::{ScenarioReport, metrics::MetricsSnapshot},
+    send::report::{LatencyPercentiles, SendReport},
 };
 use serde::Serialize;
 use std::fmt;
 
 /// Limit of the 99th percentile of block times, relative to healthy members.
-const RATIO_MAX: f64 = 2.0;
+const BLOCK_TIME_SLOWDOWN_MAX: f64 = 2.0;
 
 /// A phase of the straggler benchmark, named after the condition of the impaired member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum Phase {
+pub(crate) enum StragglerPhase {
     /// An unmeasured phase in which members learn each other's speed.
     WarmUp,
     /// All members run at the same speed.
@@ -27,7 +27,7 @@ pub(crate) enum Phase {
 /// Counts of the work units that the leader sent to other members, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Units {
+pub(crate) struct WorkUnitCounts {
     sent: u64,
     answered: u64,
     hedged: u64,
@@ -35,8 +35,8 @@ pub(crate) struct Units {
     probed: u64,
 }
 
-impl Units {
-    pub(crate) fn of(metrics: &Metrics) -> Self {
+impl WorkUnitCounts {
+    pub(crate) fn from_metrics(metrics: &MetricsSnapshot) -> Self {
         let count =
             |event| metrics.value(&format!("blockraft_execution_units_total{{event=\"{event}\"}}"));
         Self {
@@ -62,19 +62,19 @@ impl Units {
 /// The measurements of one phase of the straggler benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct PhaseReport {
-    phase: Phase,
+pub(crate) struct StragglerPhaseReport {
+    phase: StragglerPhase,
     rate: f64,
     /// Time between consecutive blocks, as clients of healthy members see them.
-    block: Latency,
+    block: LatencyPercentiles,
     blocks: usize,
-    ack: Latency,
-    units: Units,
+    ack: LatencyPercentiles,
+    units: WorkUnitCounts,
     clean: bool,
 }
 
-impl PhaseReport {
-    pub(crate) fn of(phase: Phase, sent: &Report, units: Units) -> Self {
+impl StragglerPhaseReport {
+    pub(crate) fn new(phase: StragglerPhase, sent: &SendReport, units: WorkUnitCounts) -> Self {
         Self {
             phase,
             rate: sent.included_per_s,
@@ -82,15 +82,15 @@ impl PhaseReport {
             blocks: sent.blocks.count,
             ack: sent.ack,
             units,
-            clean: sent.is_clean(),
+            clean: sent.all_succeeded_once(),
         }
     }
 }
 
-impl fmt::Display for PhaseReport {
+impl fmt::Display for StragglerPhaseReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { phase, rate, block, blocks, ack, units, clean } = self;
-        let Units { sent, answered, hedged, given_up, probed } = units;
+        let WorkUnitCounts { sent, answered, hedged, given_up, probed } = units;
         write!(
             f,
             "{:<9}{rate:>6.0}/s  {blocks} blocks, block time p50 {:.0} p90 {:.0} p99 {:.0} max {:.0} ms, ack p50 {:.0} \
@@ -110,8 +110,8 @@ impl fmt::Display for PhaseReport {
 /// The result of the `straggler` command.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Straggler {
-    phases: Vec<PhaseReport>,
+pub(crate) struct StragglerReport {
+    phases: Vec<StragglerPhaseReport>,
     /// Block time at the 99th percentile with the member slowed down, relative to the healthy
     /// phases.
     slow: f64,
@@ -119,38 +119,42 @@ pub(crate) struct Straggler {
     stopped: f64,
 }
 
-impl Straggler {
-    pub(crate) fn of(phases: Vec<PhaseReport>) -> Self {
-        let p99 = |wanted: Phase| {
+impl StragglerReport {
+    pub(crate) fn from_phases(phases: Vec<StragglerPhaseReport>) -> Self {
+        let p99 = |wanted: StragglerPhase| {
             let all = phases.iter().filter(|measured| measured.phase == wanted);
             let (sum, count) = all.fold((0.0, 0.0), |(sum, count), measured| {
                 (sum + measured.block.p99_ms, count + 1.0)
             });
             sum / f64::max(count, 1.0)
         };
-        let healthy = p99(Phase::Healthy).max(1e-9);
-        let slow = p99(Phase::Slow) / healthy;
-        let stopped = p99(Phase::Stopped) / healthy;
+        let healthy = p99(StragglerPhase::Healthy).max(1e-9);
+        let slow = p99(StragglerPhase::Slow) / healthy;
+        let stopped = p99(StragglerPhase::Stopped) / healthy;
         Self { phases, slow, stopped }
     }
 }
 
-impl ScenarioReport for Straggler {
+impl ScenarioReport for StragglerReport {
     fn is_passed(&self) -> bool {
         self.phases.iter().all(|measured| measured.clean)
-            && self.slow < RATIO_MAX
-            && self.stopped < RATIO_MAX
+            && self.slow < BLOCK_TIME_SLOWDOWN_MAX
+            && self.stopped < BLOCK_TIME_SLOWDOWN_MAX
     }
 }
 
-impl fmt::Display for Straggler {
+impl fmt::Display for StragglerReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for measured in &self.phases {
             writeln!(f, "{measured}")?;
         }
-        let verdict = |ratio: f64| if ratio < RATIO_MAX { "holds" } else { "DOES NOT HOLD" };
+        let verdict =
+            |ratio: f64| if ratio < BLOCK_TIME_SLOWDOWN_MAX { "holds" } else { "DOES NOT HOLD" };
         let Self { slow, stopped, .. } = *self;
-        writeln!(f, "block time p99, means of phases, against healthy (must be < {RATIO_MAX}x):")?;
+        writeln!(
+            f,
+            "block time p99, means of phases, against healthy (must be < {BLOCK_TIME_SLOWDOWN_MAX}x):"
+        )?;
         writeln!(f, "  one member slow     {slow:.2}x  {}", verdict(slow))?;
         write!(f, "  one member stopped  {stopped:.2}x  {}", verdict(stopped))
     }
@@ -160,30 +164,36 @@ impl fmt::Display for Straggler {
 mod tests {
     use super::*;
 
-    fn measured(phase: Phase, p99_ms: f64) -> PhaseReport {
-        let block = Latency { p99_ms, ..Latency::default() };
-        let sent = Report::default();
-        PhaseReport { block, ..PhaseReport::of(phase, &sent, Units::default()) }
+    fn measured(phase: StragglerPhase, p99_ms: f64) -> StragglerPhaseReport {
+        let block = LatencyPercentiles { p99_ms, ..LatencyPercentiles::default() };
+        let sent = SendReport::default();
+        StragglerPhaseReport {
+            block,
+            ..StragglerPhaseReport::new(phase, &sent, WorkUnitCounts::default())
+        }
     }
 
     #[test]
     fn benchmark_reports_the_slowdown_from_a_slow_or_stopped_node_against_a_healthy_cluster() {
         let phases = vec![
-            measured(Phase::WarmUp, 9_000.0),
-            measured(Phase::Healthy, 260.0),
-            measured(Phase::Slow, 480.0),
-            measured(Phase::Healthy, 240.0),
-            measured(Phase::Stopped, 600.0),
+            measured(StragglerPhase::WarmUp, 9_000.0),
+            measured(StragglerPhase::Healthy, 260.0),
+            measured(StragglerPhase::Slow, 480.0),
+            measured(StragglerPhase::Healthy, 240.0),
+            measured(StragglerPhase::Stopped, 600.0),
         ];
-        let all = Straggler::of(phases.clone());
+        let all = StragglerReport::from_phases(phases.clone());
         assert!((all.slow - 1.92).abs() < 1e-9 && (all.stopped - 2.4).abs() < 1e-9, "{all:?}");
-        assert!(!all.is_passed() && Straggler::of(phases[..4].to_vec()).is_passed());
+        assert!(!all.is_passed() && StragglerReport::from_phases(phases[..4].to_vec()).is_passed());
     }
 
     #[test]
     fn slow_node_benchmark_reports_remote_execution_counters_per_phase() {
-        let before = Units { sent: 3, hedged: 1, ..Units::default() };
-        let after = Units { sent: 10, hedged: 1, probed: 2, ..Units::default() };
-        assert_eq!(after.since(&before), Units { sent: 7, probed: 2, ..Units::default() });
+        let before = WorkUnitCounts { sent: 3, hedged: 1, ..WorkUnitCounts::default() };
+        let after = WorkUnitCounts { sent: 10, hedged: 1, probed: 2, ..WorkUnitCounts::default() };
+        assert_eq!(
+            after.since(&before),
+            WorkUnitCounts { sent: 7, probed: 2, ..WorkUnitCounts::default() }
+        );
     }
 }

@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "the proxy of these tests runs on threads")]
 
-use blockraft_test_support::{NodeProcess, Process, free_ports, signal};
+use blockraft_test_support::{ChildProcessGuard, NodeProcess, reserve_ports, send_signal};
 use serde_json::{Value, json};
 use std::{
     fs,
@@ -18,37 +18,37 @@ use std::{
 };
 use tempfile::TempDir;
 
-const BENCH: &str = env!("CARGO_BIN_EXE_blockraft-bench");
-const FIGURES: [&str; 7] =
+const BENCH_BINARY: &str = env!("CARGO_BIN_EXE_blockraft-bench");
+const FIGURE_NAMES: [&str; 7] =
     ["conflicts", "block-size", "threads", "members", "crashes", "stages", "merkle"];
 
 /// The working directory and the first port of one run of `blockraft-bench paper`.
-struct Run {
+struct PaperBenchmarkRun {
     dir: TempDir,
     port: u16,
 }
 
-impl Run {
+impl PaperBenchmarkRun {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("tmp")).unwrap();
         // The Raft ports begin 100 above the RPC ports.
-        Self { dir, port: free_ports(200) }
+        Self { dir, port: reserve_ports(200) }
     }
 
     fn command(&self, arguments: &str) -> Command {
         let tiny = format!("paper --transactions 24 --weight 0 --port {} {arguments}", self.port);
-        let mut command = Command::new(BENCH);
+        let mut command = Command::new(BENCH_BINARY);
         command.args(tiny.split_whitespace()).current_dir(&self.dir);
         command.env("TMPDIR", self.dir.path().join("tmp"));
         command
     }
 
-    fn read(&self, file: &str) -> String {
+    fn read_file(&self, file: &str) -> String {
         fs::read_to_string(self.dir.path().join(file)).expect(file)
     }
 
-    fn assert_nothing_is_left(&self) {
+    fn assert_cleaned_up(&self) {
         assert_eq!(fs::read_dir(self.dir.path().join("tmp")).unwrap().count(), 0);
         for port in self.port..self.port + 8 {
             assert!(TcpStream::connect(("127.0.0.1", port)).is_err(), "a node listens at {port}");
@@ -58,26 +58,26 @@ impl Run {
 
 #[test]
 fn paper_benchmark_writes_seven_figures_and_cleans_up() {
-    let run = Run::new();
+    let run = PaperBenchmarkRun::new();
     fs::write(run.dir.path().join("paper.md"), include_str!("../../../docs/paper.md")).unwrap();
     let arguments =
         "--workloads voting --repeats 1 --members 1,3 --operations 200 --quota 0 --docs .";
     let output = run.command(arguments).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    run.assert_nothing_is_left();
+    run.assert_cleaned_up();
     let notes = String::from_utf8_lossy(&output.stderr);
     let estimates: Vec<_> = notes.lines().filter(|line| line.ends_with(" left")).collect();
     assert!(estimates[0].starts_with("figure 1 of 7"), "{notes}");
     assert!(estimates[estimates.len() - 1].ends_with("; about 0 s left"), "{notes}");
 
-    let data: Value = serde_json::from_str(&run.read("paper-report/data.json")).unwrap();
+    let data: Value = serde_json::from_str(&run.read_file("paper-report/data.json")).unwrap();
     let names: Vec<_> = data["figures"].as_array().unwrap().iter().map(|f| &f["name"]).collect();
-    assert_eq!(json!(names), json!(FIGURES));
-    let page = run.read("paper-report/index.html");
-    let document = run.read("paper.md");
-    for name in FIGURES {
-        assert!(run.read(&format!("paper-report/{name}.csv")).lines().count() > 3, "{name}");
-        assert!(run.read(&format!("paper/{name}.svg")).starts_with("<svg"), "{name}");
+    assert_eq!(json!(names), json!(FIGURE_NAMES));
+    let page = run.read_file("paper-report/index.html");
+    let document = run.read_file("paper.md");
+    for name in FIGURE_NAMES {
+        assert!(run.read_file(&format!("paper-report/{name}.csv")).lines().count() > 3, "{name}");
+        assert!(run.read_file(&format!("paper/{name}.svg")).starts_with("<svg"), "{name}");
         assert_eq!(document.matches(&format!("](paper/{name}.svg)")).count(), 1, "{name}");
     }
     assert_eq!(page.matches("<figure>").count(), 7);
@@ -86,14 +86,14 @@ fn paper_benchmark_writes_seven_figures_and_cleans_up() {
     assert!(!without_namespace.contains("//") && !page.contains("<script"));
 
     for series in ["\"cluster\",ms", "\"auto\",ms"] {
-        assert_eq!(run.read("paper-report/conflicts.csv").matches(series).count(), 4);
+        assert_eq!(run.read_file("paper-report/conflicts.csv").matches(series).count(), 4);
     }
-    for name in FIGURES.iter().filter(|name| **name != "merkle") {
-        assert!(run.read(&format!("paper/{name}.svg")).contains(">serial<"), "{name}");
+    for name in FIGURE_NAMES.iter().filter(|name| **name != "merkle") {
+        assert!(run.read_file(&format!("paper/{name}.svg")).contains(">serial<"), "{name}");
     }
     assert!(document.contains("| voting, weight 0 | 3 % | 3 members, auto |"), "{document}");
     assert!(!document.contains("| wallet, weight"), "the rows of the earlier run are replaced");
-    let crashes = run.read("paper-report/crashes.csv");
+    let crashes = run.read_file("paper-report/crashes.csv");
     for row in
         ["1,\"followers die\"", "1,\"leader dies\"", "2,\"no majority\"", "3,\"no majority\""]
     {
@@ -103,22 +103,22 @@ fn paper_benchmark_writes_seven_figures_and_cleans_up() {
 
 #[test]
 fn interrupted_benchmark_cleans_up() {
-    let run = Run::new();
+    let run = PaperBenchmarkRun::new();
     let mut command = run.command("--only conflicts --workloads wallet --repeats 3 --quota 0");
-    let mut bench = Process::spawn(command.stderr(Stdio::piped()));
+    let mut bench = ChildProcessGuard::spawn(command.stderr(Stdio::piped()));
     let mut lines = BufReader::new(bench.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.starts_with("conflicts at 0 %")));
-    signal(bench.id(), "INT");
+    send_signal(bench.id(), "INT");
     assert_eq!(lines.last().as_deref(), Some("error: interrupted"));
     assert_eq!(bench.wait_for_exit().code(), Some(1));
-    run.assert_nothing_is_left();
+    run.assert_cleaned_up();
 }
 
 #[test]
 fn corrupt_execution_result_fails_the_benchmark_and_identifies_the_data_point() {
-    let run = Run::new();
-    let node_port = free_ports(1);
-    let mut node = Command::new(Path::new(BENCH).with_file_name("blockraft"));
+    let run = PaperBenchmarkRun::new();
+    let node_port = reserve_ports(1);
+    let mut node = Command::new(Path::new(BENCH_BINARY).with_file_name("blockraft"));
     node.args(["dev", "--port", &node_port.to_string(), "--datadir"]);
     let mut node = NodeProcess::spawn(node.arg(run.dir.path().join("node")));
     let client = node.wait_for_rpc(node_port);
@@ -138,7 +138,7 @@ fn corrupt_execution_result_fails_the_benchmark_and_identifies_the_data_point() 
         assert!(errors.contains(point) && errors.contains(expected), "{errors}");
         assert!(!run.dir.path().join("paper-report/index.html").exists());
         assert!(is_automining(), "mining is resumed");
-        run.assert_nothing_is_left();
+        run.assert_cleaned_up();
     }
 }
 
@@ -151,8 +151,8 @@ fn corrupting_proxy(node_port: u16, method: &'static str, field: &'static str) -
     let serve = move |client: TcpStream, calls: &AtomicUsize| -> io::Result<()> {
         let mut client = BufReader::new(client);
         loop {
-            let request = read_message(&mut client)?;
-            let mut response = exchange(node_port, &request)?;
+            let request = read_http_message(&mut client)?;
+            let mut response = forward_request(node_port, &request)?;
             if request.contains(method) && calls.fetch_add(1, Ordering::Relaxed) == 2 {
                 let at = response.find(field).unwrap() + field.len();
                 response.replace_range(at..=at, "1");
@@ -169,14 +169,14 @@ fn corrupting_proxy(node_port: u16, method: &'static str, field: &'static str) -
     address
 }
 
-fn exchange(port: u16, request: &str) -> io::Result<String> {
+fn forward_request(port: u16, request: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.write_all(request.as_bytes())?;
-    read_message(&mut BufReader::new(stream))
+    read_http_message(&mut BufReader::new(stream))
 }
 
 /// Reads one HTTP message that has a `Content-Length`.
-fn read_message(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
+fn read_http_message(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
     let mut message = String::new();
     while !message.ends_with("\r\n\r\n") {
         if stream.read_line(&mut message)? == 0 {

@@ -1,12 +1,12 @@
 //! The shell blocks of `bench/README.md`, run in their order with smaller sizes and on reserved
 //! ports.
 
-use blockraft_test_support::{free_ports, run_script, shell_lines};
+use blockraft_test_support::{extract_shell_lines, reserve_ports, run_shell_script};
 use std::{fs, os::unix::fs::symlink, path::Path};
 
-const BENCH: &str = env!("CARGO_BIN_EXE_blockraft-bench");
+const BENCH_BINARY: &str = env!("CARGO_BIN_EXE_blockraft-bench");
 
-enum Treatment {
+enum ReadmeCommandMode {
     /// The command runs, with these additional arguments.
     Run(&'static str),
     /// Only the command's arguments are checked, for this reason.
@@ -16,43 +16,46 @@ enum Treatment {
 }
 
 /// The first row whose prefix matches a command applies. A command without a row fails the test.
-const COMMANDS: &[(&str, Treatment)] = &[
-    ("cargo build ", Treatment::Skip("needs a build")),
-    ("npm i ", Treatment::Skip("needs the network")),
-    ("export PATH=", Treatment::Run("")),
-    ("blockraft dev ", Treatment::Run("")),
-    ("blockraft devnet ", Treatment::Run("")),
-    ("until blockraft status ", Treatment::Run("")),
-    ("kill $!; wait", Treatment::Run("")),
-    ("blockraft-bench gen ", Treatment::Run("")),
-    ("blockraft-bench send ", Treatment::Run("--rpc-url $BLOCKRAFT_RPC")),
+const COMMANDS: &[(&str, ReadmeCommandMode)] = &[
+    ("cargo build ", ReadmeCommandMode::Skip("needs a build")),
+    ("npm i ", ReadmeCommandMode::Skip("needs the network")),
+    ("export PATH=", ReadmeCommandMode::Run("")),
+    ("blockraft dev ", ReadmeCommandMode::Run("")),
+    ("blockraft devnet ", ReadmeCommandMode::Run("")),
+    ("until blockraft status ", ReadmeCommandMode::Run("")),
+    ("kill $!; wait", ReadmeCommandMode::Run("")),
+    ("blockraft-bench gen ", ReadmeCommandMode::Run("")),
+    ("blockraft-bench send ", ReadmeCommandMode::Run("--rpc-url $BLOCKRAFT_RPC")),
     (
         "sudo target/release/blockraft-bench scale --workloads real ",
-        Treatment::Parse("needs the network"),
+        ReadmeCommandMode::Parse("needs the network"),
     ),
     (
         "sudo target/release/blockraft-bench scale ",
-        Treatment::Run("--port $BLOCKRAFT_PORT --quota 0 --count 100 --repeats 1 --dir ."),
+        ReadmeCommandMode::Run("--port $BLOCKRAFT_PORT --quota 0 --count 100 --repeats 1 --dir ."),
     ),
     (
         "blockraft-bench paper --only ",
-        Treatment::Run("--port $BLOCKRAFT_PORT --quota 0 --workloads wallet --weight 0"),
+        ReadmeCommandMode::Run("--port $BLOCKRAFT_PORT --quota 0 --workloads wallet --weight 0"),
     ),
     (
         "blockraft-bench paper",
-        Treatment::Parse("takes minutes; paper.rs runs every figure at a small size"),
+        ReadmeCommandMode::Parse("takes minutes; paper.rs runs every figure at a small size"),
     ),
     (
         "blockraft-bench chaos ",
-        Treatment::Parse("takes 40 minutes; the stage `load` of CI runs two"),
+        ReadmeCommandMode::Parse("takes 40 minutes; the stage `load` of CI runs two"),
     ),
-    ("blockraft-bench compare-anvil ", Treatment::Parse("needs anvil from the network")),
-    ("blockraft-bench reads --anvil ", Treatment::Parse("needs anvil from the network")),
-    ("blockraft-bench speed --baseline ", Treatment::Parse("needs a build of an earlier release")),
+    ("blockraft-bench compare-anvil ", ReadmeCommandMode::Parse("needs anvil from the network")),
+    ("blockraft-bench reads --anvil ", ReadmeCommandMode::Parse("needs anvil from the network")),
+    (
+        "blockraft-bench speed --baseline ",
+        ReadmeCommandMode::Parse("needs a build of an earlier release"),
+    ),
 ];
 
 /// Converts a shell line of the README to a line of the test script. `port` replaces port 8545.
-fn adapt(line: &str, port: u16) -> String {
+fn to_script_line(line: &str, port: u16) -> String {
     let line = line.split(" #").next().unwrap().trim();
     let row = COMMANDS.iter().find(|(prefix, _)| line.starts_with(prefix));
     let (_, treatment) = row.unwrap_or_else(|| panic!("add a row to COMMANDS for: {line}"));
@@ -68,16 +71,18 @@ fn adapt(line: &str, port: u16) -> String {
         moved.unwrap_or_else(|| panic!("{word} is not an address of the local devnet"))
     });
     match treatment {
-        Treatment::Run(arguments) => format!("{} {arguments}", words.collect::<Vec<_>>().join(" ")),
+        ReadmeCommandMode::Run(arguments) => {
+            format!("{} {arguments}", words.collect::<Vec<_>>().join(" "))
+        }
         // clap validates the arguments before it reaches `--help`.
-        Treatment::Parse(reason) => format!("{command} --help >/dev/null # {reason}"),
-        Treatment::Skip(reason) => format!("# {command}: {reason}"),
+        ReadmeCommandMode::Parse(reason) => format!("{command} --help >/dev/null # {reason}"),
+        ReadmeCommandMode::Skip(reason) => format!("# {command}: {reason}"),
     }
 }
 
 #[test]
 fn every_shell_command_in_the_bench_readme_runs_or_is_explicitly_exempt() {
-    let lines = shell_lines(include_str!("../../README.md"));
+    let lines = extract_shell_lines(include_str!("../../README.md"));
     for (prefix, _) in COMMANDS {
         assert!(
             lines.iter().any(|line| line.starts_with(prefix)),
@@ -85,7 +90,7 @@ fn every_shell_command_in_the_bench_readme_runs_or_is_explicitly_exempt() {
         );
     }
     let dir = tempfile::tempdir().unwrap();
-    let programs = Path::new(BENCH).parent().unwrap();
+    let programs = Path::new(BENCH_BINARY).parent().unwrap();
     assert!(programs.join("blockraft").is_file(), "build `blockraft` first");
     fs::create_dir(dir.path().join("target")).unwrap();
     symlink(programs, dir.path().join("target/release")).unwrap();
@@ -93,14 +98,14 @@ fn every_shell_command_in_the_bench_readme_runs_or_is_explicitly_exempt() {
         .unwrap();
 
     // Raft ports begin 100 above the RPC ports.
-    let cluster_port = free_ports(110);
+    let cluster_port = reserve_ports(110);
     let port = cluster_port + 1;
-    let commands: Vec<_> = lines.iter().map(|line| adapt(line, port)).collect();
+    let commands: Vec<_> = lines.iter().map(|line| to_script_line(line, port)).collect();
     let script = format!(
         "export BLOCKRAFT_PORT={port} BLOCKRAFT_CLUSTER_PORT={cluster_port} BLOCKRAFT_RPC=http://127.0.0.1:{port}\n\
          export BLOCKRAFT_SILENT=true BLOCKRAFT_ALLOW_UNOPTIMISED=1\n{}",
         commands.join("\n")
     );
-    let transcript = run_script(&script, dir.path(), BENCH);
+    let transcript = run_shell_script(&script, dir.path(), BENCH_BINARY);
     assert!(dir.path().join("paper-report/index.html").is_file(), "{transcript}");
 }

@@ -4,7 +4,7 @@ use alloy_genesis::Genesis;
 use alloy_primitives::{Address, B256, U256, address, utils::parse_ether};
 use alloy_signer_local::{MnemonicBuilder, PrivateKeySigner, coins_bip39::English};
 use anyhow::Context;
-use blockraft_primitives::Allocation;
+use blockraft_primitives::GenesisAllocation;
 use k256::ecdsa::SigningKey;
 use serde::Serialize;
 
@@ -27,34 +27,38 @@ pub(crate) struct DevAccount {
 
 impl DevAccount {
     pub(crate) fn from_key(private_key: B256) -> anyhow::Result<Self> {
-        let address = PrivateKeySigner::from_signing_key(signing_key(private_key)?).address();
+        let address = PrivateKeySigner::from_signing_key(parse_signing_key(private_key)?).address();
         Ok(Self { address, private_key, balance: U256::ZERO })
     }
 
     /// Returns the account's signer, which signs with k256.
     pub(crate) fn signer(&self) -> anyhow::Result<PrivateKeySigner> {
-        signing_key(self.private_key).map(PrivateKeySigner::from_signing_key)
+        parse_signing_key(self.private_key).map(PrivateKeySigner::from_signing_key)
     }
 }
 
 /// Returns whether derived accounts are those of [`DEV_MNEMONIC`].
-pub(crate) fn are_public(accounts: &[DevAccount]) -> bool {
+pub(crate) fn are_public_test_accounts(accounts: &[DevAccount]) -> bool {
     accounts.first().is_some_and(|first| {
         first.address == address!("0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266")
     })
 }
 
 /// Parses a private key for k256.
-pub(crate) fn signing_key(private_key: B256) -> anyhow::Result<SigningKey> {
+pub(crate) fn parse_signing_key(private_key: B256) -> anyhow::Result<SigningKey> {
     SigningKey::from_slice(private_key.as_slice())
         .context("the private key is not a valid secp256k1 key")
 }
 
 /// The BIP-44 derivation path that development tools use, without the account index.
-pub(crate) const DERIVATION_PATH: &str = "m/44'/60'/0'/0/";
+pub(crate) const DEV_DERIVATION_PATH: &str = "m/44'/60'/0'/0/";
 
 /// Derives the first `count` accounts of a mnemonic. Each account's index is appended to `path`.
-pub(crate) fn derive(mnemonic: &str, path: &str, count: u32) -> anyhow::Result<Vec<DevAccount>> {
+pub(crate) fn derive_accounts(
+    mnemonic: &str,
+    path: &str,
+    count: u32,
+) -> anyhow::Result<Vec<DevAccount>> {
     let builder = MnemonicBuilder::<English>::default()
         .phrase(mnemonic)
         .derivation_path(format!("{}/0", path.trim_end_matches('/')))
@@ -71,7 +75,7 @@ pub(crate) fn derive(mnemonic: &str, path: &str, count: u32) -> anyhow::Result<V
 }
 
 /// Sets each account's genesis balance to `balance`, which defaults to 10,000 ETH.
-pub(crate) fn fund(genesis: &mut Genesis, accounts: &[DevAccount], balance: Option<U256>) {
+pub(crate) fn fund_accounts(genesis: &mut Genesis, accounts: &[DevAccount], balance: Option<U256>) {
     let default_balance = || parse_ether("10000").expect("a constant that parses");
     let balance = balance.unwrap_or_else(default_balance);
     for account in accounts {
@@ -80,7 +84,7 @@ pub(crate) fn fund(genesis: &mut Genesis, accounts: &[DevAccount], balance: Opti
 }
 
 /// Copies each account's balance from the genesis allocation.
-pub(crate) fn read_balances(genesis: &Allocation, accounts: &mut [DevAccount]) {
+pub(crate) fn read_genesis_balances(genesis: &GenesisAllocation, accounts: &mut [DevAccount]) {
     for account in accounts {
         account.balance = genesis.get(account.address).map_or(U256::ZERO, |a| a.balance);
     }

@@ -23,26 +23,29 @@ pub(crate) mod transactions;
 mod variables;
 
 pub(crate) use anvil::{AnvilArgs, TransactionOrder};
-pub(crate) use blocks::{ExportArgs, FixtureArgs, ImportArgs, ReplayArgs, ReplaySource};
-pub(crate) use cluster::{
-    CaArgs, CertArgs, ClusterCommand, MemberCommand, RaftTlsArgs, RecoverArgs, RunningNodeArgs,
-    SnapshotCommand, SnapshotRestoreArgs, StatusArgs,
+pub(crate) use blocks::{
+    ConformanceTestArgs, ExportChainArgs, ImportChainArgs, ReplayArgs, ReplayPreStateSource,
 };
-pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs, DbRetiredArgs, RetiredCommand};
+pub(crate) use cluster::{
+    CertificateAuthorityArgs, CertificateCommand, ClusterRecoveryArgs, ClusterStatusArgs,
+    MemberCertificateArgs, MemberCommand, RaftTlsArgs, RunningNodeArgs, SnapshotCommand,
+    SnapshotRestoreArgs,
+};
+pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs, RetiredChainsArgs, RetiredChainsCommand};
 pub(crate) use development::{
-    CLUSTER_PORT_DEFAULT, ChainArgs, DevArgs, DevnetArgs, DevnetCommand, DevnetRestartArgs,
-    ForwardArgs,
+    CLUSTER_PORT_DEFAULT, DevChainArgs, DevNodeArgs, DevnetArgs, DevnetCommand, DevnetRestartArgs,
+    RpcForwarderArgs,
 };
 pub(crate) use follow::FollowArgs;
 pub(crate) use fork::{
-    ForkArgs, TestKeyArg, UpstreamArgs, check_not_own, connect as connect_upstream,
+    ForkArgs, TestKeyArg, UpstreamArgs, connect_upstream, ensure_no_url_points_to_self,
 };
-pub(crate) use genesis::GenesisArgs;
+pub(crate) use genesis::NewGenesisArgs;
 pub(crate) use node::NodeArgs;
-pub(crate) use orchestration::{CheckUpgradeArgs, HealthArgs};
+pub(crate) use orchestration::{CheckUpgradeArgs, HealthCheckArgs};
 pub(crate) use settings::SettingsCommand;
-pub(crate) use take_over::TakeOverArgs;
-pub(crate) use terminal::{CompletionsArgs, ManArgs, TopArgs};
+pub(crate) use take_over::ChainTakeOverArgs;
+pub(crate) use terminal::{ManPageArgs, ShellCompletionsArgs, TopDashboardArgs};
 
 use crate::system::output::OutputFormat;
 use alloy_primitives::{U256, utils::parse_ether};
@@ -66,74 +69,74 @@ pub(crate) struct Cli {
     #[arg(short, long, value_enum, default_value = "text", global = true)]
     pub(crate) output: OutputFormat,
     #[command(subcommand)]
-    pub(crate) command: Command,
+    pub(crate) command: CliCommand,
 }
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum CliCommand {
     /// Run one node for development: instant blocks, funded accounts.
-    Dev(Box<DevArgs>),
+    Dev(Box<DevNodeArgs>),
     /// Run one node for tests, with anvil's flags and defaults.
     Anvil(Box<AnvilArgs>),
     /// Run a cluster of real processes on this machine.
     Devnet(Box<DevnetArgs>),
     /// Serve one address for the members of a development cluster, as `devnet` does. Production
     /// clusters use a load balancer.
-    Forward(ForwardArgs),
+    Forward(RpcForwarderArgs),
     /// Run one member of a cluster.
     Node(Box<NodeArgs>),
     /// Write the genesis file of a new chain.
-    Genesis(Box<GenesisArgs>),
+    Genesis(Box<NewGenesisArgs>),
     /// Prepare a data directory from a genesis file.
-    Init(InitArgs),
+    Init(InitDatadirArgs),
     /// Import a chain file into a data directory; every block is checked and executed.
-    Import(ImportArgs),
+    Import(ImportChainArgs),
     /// Write a data directory's chain as a chain file.
-    Export(ExportArgs),
+    Export(ExportChainArgs),
     /// Run the public suites' blockchain tests.
-    Blocktest(FixtureArgs),
+    Blocktest(ConformanceTestArgs),
     /// Run the public suites' state tests.
-    Statetest(FixtureArgs),
+    Statetest(ConformanceTestArgs),
     /// Execute mainnet blocks on their pre-states, serially and with the block engine.
     Replay(ReplayArgs),
     /// Check and repair the state on disk while no node runs: sizes, damage, repair.
     #[command(subcommand)]
     Db(DbCommand),
     /// Show members, leader, term, heights and lag.
-    Status(StatusArgs),
+    Status(ClusterStatusArgs),
     /// Watch the cluster at work: members, stages, blocks, changes of the leader.
-    Top(TopArgs),
+    Top(TopDashboardArgs),
     /// Show the path of a transaction: gateway, partition, executing member and log entries.
-    Tx(transactions::TxArgs),
+    Tx(transactions::TxLookupArgs),
     /// Send transfers, token transfers and swaps to a running development chain at a steady rate.
-    Load(transactions::LoadArgs),
+    Load(transactions::LoadGeneratorArgs),
     /// Show or change the members of a running cluster.
     #[command(subcommand)]
     Member(MemberCommand),
     /// Make certificates for the connections between a cluster's members.
     #[command(subcommand)]
-    Cluster(ClusterCommand),
+    Cluster(CertificateCommand),
     /// Show or change the settings that all members of a running cluster share: gas limit, block
     /// times, fees, forks.
     #[command(subcommand)]
     Settings(SettingsCommand),
     /// Stop following another chain, or continue an imported one: the cluster builds the blocks
     /// above the head.
-    TakeOver(TakeOverArgs),
+    TakeOver(ChainTakeOverArgs),
     /// Save a backup of a running chain, verify one, or begin a cluster from one.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
     /// Continue with the last members of a cluster that has lost its majority for good.
-    Recover(RecoverArgs),
+    Recover(ClusterRecoveryArgs),
     /// Check that the node in this container is ready; the exit code is 1 if it is not.
-    Health(HealthArgs),
+    Health(HealthCheckArgs),
     /// Check that a rolling restart, with these members remaining, keeps a majority of the voters.
     CheckUpgrade(CheckUpgradeArgs),
     /// Print completions for a shell: `source <(blockraft completions bash)`.
-    Completions(CompletionsArgs),
+    Completions(ShellCompletionsArgs),
     /// Print the manual page, or write a page of every command: `blockraft man | man -l -`.
-    Man(ManArgs),
+    Man(ManPageArgs),
     /// Run tracers in JavaScript for a node, which starts this itself.
     #[command(hide = true)]
     HostScripts,
@@ -146,18 +149,18 @@ pub(crate) fn parse_command_line(mut arguments: Vec<OsString>) -> Result<ArgMatc
     if is_alias && arguments.get(1).is_none_or(|first| first != "host-scripts") {
         arguments.splice(..1, ["blockraft", "anvil"].map(OsString::from));
     }
-    variables::without_stray_variables(help::with_layout(Cli::command()))
+    variables::ignore_unrelated_env_vars(help::with_help_layout(Cli::command()))
         .try_get_matches_from(arguments)
 }
 
-pub(crate) fn parse_wei(ether: &str) -> Result<U256, String> {
+pub(crate) fn parse_ether_as_wei(ether: &str) -> Result<U256, String> {
     parse_ether(ether).map_err(|_| format!("`{ether}` is not a valid amount of ether"))
 }
 
 /// Returns the parser of `--hardfork`, which accepts Paris and the later hardforks that change the
 /// rules.
 fn hardfork_parser() -> impl TypedValueParser<Value = Hardfork> {
-    let selectable = Hardfork::required().filter(|hardfork| *hardfork >= Hardfork::Paris);
+    let selectable = Hardfork::all_required().filter(|hardfork| *hardfork >= Hardfork::Paris);
     let values = selectable.map(|hardfork| {
         PossibleValue::new(hardfork.name()).aliases(hardfork.aliases().iter().copied())
     });
@@ -170,7 +173,7 @@ fn hardfork_parser() -> impl TypedValueParser<Value = Hardfork> {
 /// retained. In TOML it is a number or `"full"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum History {
+pub(crate) enum BlockRetention {
     /// Nothing is pruned.
     Full,
     /// This number of recent blocks is retained.
@@ -178,8 +181,8 @@ pub(crate) enum History {
     Blocks(u64),
 }
 
-impl History {
-    pub(crate) fn blocks(self) -> u64 {
+impl BlockRetention {
+    pub(crate) fn block_count(self) -> u64 {
         match self {
             Self::Full => u64::MAX,
             Self::Blocks(blocks) => blocks,
@@ -188,29 +191,29 @@ impl History {
 
     /// Returns the retention of state history, given `--history` and `--blocks`. Without
     /// `--history` it is `default`, limited to `--blocks`.
-    pub(crate) fn within(
+    pub(crate) fn resolve_state_history(
         history: Option<Self>,
         blocks: Option<Self>,
         default: Self,
     ) -> anyhow::Result<Self> {
         let block_retention = blocks.unwrap_or(Self::Full);
         let history = history
-            .unwrap_or_else(|| std::cmp::min_by_key(default, block_retention, |h| h.blocks()));
+            .unwrap_or_else(|| std::cmp::min_by_key(default, block_retention, |h| h.block_count()));
         anyhow::ensure!(
-            history.blocks() <= block_retention.blocks(),
+            history.block_count() <= block_retention.block_count(),
             "--history is longer than --blocks {}, but blocks must be kept as long as their state: lower or remove --history",
-            block_retention.blocks()
+            block_retention.block_count()
         );
         Ok(history)
     }
 }
 
-fn parse_history(text: &str) -> Result<History, String> {
+fn parse_retention(text: &str) -> Result<BlockRetention, String> {
     match text {
-        "full" => Ok(History::Full),
+        "full" => Ok(BlockRetention::Full),
         number => number
             .parse()
-            .map(History::Blocks)
+            .map(BlockRetention::Blocks)
             .map_err(|_| format!("`{text}` is neither `full` nor a number of blocks")),
     }
 }
@@ -219,7 +222,7 @@ fn parse_history(text: &str) -> Result<History, String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockTimeMs(pub(crate) u64);
 
-fn parse_seconds(text: &str) -> Result<BlockTimeMs, String> {
+fn parse_block_time(text: &str) -> Result<BlockTimeMs, String> {
     let seconds: f64 = text.parse().map_err(|_| format!("`{text}` is not a number of seconds"))?;
     if !(0.0..=86_400.0).contains(&seconds) {
         return Err("the block time must be between 0 and 86400 seconds".to_owned());
@@ -229,7 +232,7 @@ fn parse_seconds(text: &str) -> Result<BlockTimeMs, String> {
 
 /// `blockraft init`
 #[derive(Debug, Args)]
-pub(crate) struct InitArgs {
+pub(crate) struct InitDatadirArgs {
     /// Genesis file (geth's format; `config.blockraft` holds the cluster's options).
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: PathBuf,
@@ -253,7 +256,7 @@ pub(crate) struct InitArgs {
 }
 
 /// The data directory of the packaged service.
-pub(crate) const SERVICE_DATADIR: &str = "/var/lib/blockraft";
+pub(crate) const SYSTEM_SERVICE_DATADIR: &str = "/var/lib/blockraft";
 
 /// The default cluster name.
 pub(crate) const DEFAULT_CLUSTER_NAME: &str = "blockraft";
@@ -294,14 +297,14 @@ pub(crate) struct AuthRpcArgs {
 
 impl AuthRpcArgs {
     /// Returns whether any flag enables the Engine API.
-    pub(crate) fn is_on(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.addr.is_some()
             || self.port.is_some()
             || self.jwtsecret.is_some()
             || self.vhosts.is_some()
     }
 
-    fn over(self, file: Self) -> Self {
+    fn merge_with_file(self, file: Self) -> Self {
         Self {
             addr: self.addr.or(file.addr),
             port: self.port.or(file.port),
@@ -314,13 +317,13 @@ impl AuthRpcArgs {
 /// A cluster member's node id and addresses, as given by a flag or the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) struct MemberArg {
+pub(crate) struct ClusterMemberArg {
     pub(crate) id: NodeId,
     pub(crate) raft_addr: String,
     pub(crate) rpc_addr: String,
 }
 
-fn parse_member(text: &str) -> Result<MemberArg, String> {
+fn parse_member(text: &str) -> Result<ClusterMemberArg, String> {
     let format_error = || format!("`{text}` is not of the form id=raft-host:port/rpc-host:port");
     let (id, addresses) = text.split_once('=').ok_or_else(format_error)?;
     let (raft_addr, rpc_addr) = addresses.split_once('/').ok_or_else(format_error)?;
@@ -329,7 +332,7 @@ fn parse_member(text: &str) -> Result<MemberArg, String> {
         let is_address = !host.is_empty() && port.parse::<u16>().is_ok();
         is_address.then(|| text.to_owned()).ok_or_else(format_error)
     };
-    Ok(MemberArg {
+    Ok(ClusterMemberArg {
         id: id.parse().map_err(|_| format_error())?,
         raft_addr: address(raft_addr)?,
         rpc_addr: address(rpc_addr)?,
@@ -348,7 +351,7 @@ mod tests {
 
     #[test]
     fn member_argument_parses_as_an_id_and_two_addresses() {
-        let member = MemberArg { id: 2, raft_addr: "a:1".into(), rpc_addr: "a:2".into() };
+        let member = ClusterMemberArg { id: 2, raft_addr: "a:1".into(), rpc_addr: "a:2".into() };
         assert_eq!(parse_member("2=a:1/a:2"), Ok(member));
         for wrong in ["a:1/a:2", "2=a:1", "x=a:1/a:2", "2=a/a:2", "2=a:1/:2", "2=a:1/a:70000"] {
             let expected = format!("`{wrong}` is not of the form id=raft-host:port/rpc-host:port");

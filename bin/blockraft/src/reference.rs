@@ -9,7 +9,7 @@ use clap::{Arg, ArgAction, Command, CommandFactory};
 use serde_json::Value;
 use std::{collections::BTreeMap, fmt::Write, fs, path::Path};
 
-const WRITE: &str =
+const REGENERATE_COMMAND: &str =
     "BLOCKRAFT_WRITE_REFERENCE=1 cargo test --release --workspace --bin blockraft reference";
 
 #[test]
@@ -17,17 +17,17 @@ fn generated_reference_pages_are_up_to_date() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let read = |name: &str| fs::read_to_string(root.join(name)).unwrap();
     let pages = [
-        ("commands.md", commands()),
-        ("config.md", config(&read("etc/package/node.toml"))),
+        ("commands.md", commands_page()),
+        ("config.md", config_page(&read("etc/package/node.toml"))),
         (
             "rpc.md",
-            methods(
+            rpc_methods_page(
                 ["openrpc", "perm", "engine"].map(|name| read(&format!("rpc-spec/{name}.json"))),
             ),
         ),
-        ("test-methods.md", test_methods::page(&read("rpc-spec/test-methods.toml"))),
-        ("metrics.md", metrics(&read("crates/node/src/observe/telemetry.rs"))),
-        ("limits.md", numbers(&read("crates/primitives/src/limits.rs"))),
+        ("test-methods.md", test_methods::test_methods_page(&read("rpc-spec/test-methods.toml"))),
+        ("metrics.md", metrics_page(&read("crates/node/src/observe/telemetry.rs"))),
+        ("limits.md", limits_page(&read("crates/primitives/src/limits.rs"))),
     ];
     for (name, text) in pages {
         let path = root.join("docs/reference").join(name);
@@ -37,29 +37,29 @@ fn generated_reference_pages_are_up_to_date() {
         let existing = fs::read_to_string(&path).unwrap_or_default();
         assert!(
             existing == text,
-            "docs/reference/{name} is not current; this writes it:\n  {WRITE}"
+            "docs/reference/{name} is not current; this writes it:\n  {REGENERATE_COMMAND}"
         );
     }
 }
 
 /// Returns the start of a page: its title, a comment that names its source, and its introduction.
-fn page(title: &str, source: &str, introduction: &str) -> String {
+fn page_header(title: &str, source: &str, introduction: &str) -> String {
     format!(
         "# {title}\n\n<!-- Made from {source}. Do not edit: `just reference` writes it. -->\n\n{introduction}\n"
     )
 }
 
 /// Formats text as a Markdown table cell: on one line, with `|` escaped.
-fn cell(text: &str) -> String {
+fn table_cell(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "\\|")
 }
 
-fn commands() -> String {
+fn commands_page() -> String {
     let mut command = Cli::command();
     command.build();
     let introduction = "Most options can be variables of the environment, too. `-o json` prints any result as one JSON document.\n\
         Exit codes: 0 done, 1 failed, 2 wrong arguments or no answer (`status`), 5 no leader or not ready (`status`).";
-    let mut text = page("Commands", "`bin/blockraft/src/cli/`", introduction);
+    let mut text = page_header("Commands", "`bin/blockraft/src/cli/`", introduction);
     write_commands(&mut text, &command, "blockraft");
     text
 }
@@ -71,20 +71,26 @@ fn write_commands(text: &mut String, parent: &Command, path: &str) {
         let about =
             command.get_long_about().or_else(|| command.get_about()).map(ToString::to_string);
         writeln!(text, "\n## {path}\n\n{}", about.unwrap_or_default()).unwrap();
-        let shown = arguments(command);
+        let shown = documented_arguments(command);
         if !shown.is_empty() {
             text.push_str("\n| argument | variable | meaning |\n|---|---|---|\n");
         }
         for arg in shown {
             let variable =
                 arg.get_env().map_or_else(String::new, |name| format!("`{}`", name.display()));
-            writeln!(text, "| `{}` | {variable} | {} |", cell(&usage(arg)), meaning(arg)).unwrap();
+            writeln!(
+                text,
+                "| `{}` | {variable} | {} |",
+                table_cell(&argument_usage(arg)),
+                argument_description(arg)
+            )
+            .unwrap();
         }
         write_commands(text, command, &path);
     }
 }
 
-fn arguments(command: &Command) -> Vec<&Arg> {
+fn documented_arguments(command: &Command) -> Vec<&Arg> {
     let is_own = |arg: &&Arg| {
         !arg.is_hide_set()
             && !arg.is_global_set()
@@ -94,8 +100,8 @@ fn arguments(command: &Command) -> Vec<&Arg> {
 }
 
 /// Formats an argument as it is typed: `--threads <THREADS>`.
-fn usage(arg: &Arg) -> String {
-    let values = choices(arg).map(|(name, _)| name).collect::<Vec<_>>();
+fn argument_usage(arg: &Arg) -> String {
+    let values = argument_choices(arg).map(|(name, _)| name).collect::<Vec<_>>();
     let names = arg.get_value_names().unwrap_or_default();
     let value = match values.len() {
         0 => names.iter().map(|name| format!("<{name}>")).collect::<Vec<_>>().join(" "),
@@ -111,18 +117,18 @@ fn usage(arg: &Arg) -> String {
 }
 
 /// Returns the possible values of an argument, each with its help text.
-fn choices(arg: &Arg) -> impl Iterator<Item = (String, Option<String>)> {
+fn argument_choices(arg: &Arg) -> impl Iterator<Item = (String, Option<String>)> {
     let is_flag = matches!(arg.get_action(), ArgAction::SetTrue | ArgAction::Count);
     let values = if is_flag { Vec::new() } else { arg.get_possible_values() };
     let values = values.into_iter().filter(|value| !value.is_hide_set());
     values.map(|value| (value.get_name().to_owned(), value.get_help().map(ToString::to_string)))
 }
 
-fn meaning(arg: &Arg) -> String {
+fn argument_description(arg: &Arg) -> String {
     let help =
         arg.get_long_help().or_else(|| arg.get_help()).map(ToString::to_string).unwrap_or_default();
     let mut text = help.trim_end_matches('.').to_owned();
-    for (name, help) in choices(arg) {
+    for (name, help) in argument_choices(arg) {
         if let Some(help) = help {
             write!(text, ". `{name}`: {}", help.trim_end_matches('.')).unwrap();
         }
@@ -132,17 +138,17 @@ fn meaning(arg: &Arg) -> String {
     if !defaults.is_empty() && !matches!(arg.get_action(), ArgAction::SetTrue) {
         write!(text, ". Default: `{}`", defaults.join(",")).unwrap();
     }
-    cell(&text)
+    table_cell(&text)
 }
 
-fn config(example: &str) -> String {
+fn config_page(example: &str) -> String {
     let introduction = format!(
         "`blockraft node --config node.toml` takes every option of `node` by its name, in the form that the option takes; a key with a\n\
          dot may be a table. An option counts more than its variable, and that more than the file. An unknown key is refused.\n\n\
          The Debian package brings this file as `/etc/blockraft/node.toml`:\n\n```toml\n{example}```\n\n\
          ## Keys\n\n| key | variable | meaning |\n|---|---|---|"
     );
-    let mut text = page(
+    let mut text = page_header(
         "Configuration file",
         "`bin/blockraft/src/cli/node.rs` and `etc/package/node.toml`",
         &introduction,
@@ -150,20 +156,26 @@ fn config(example: &str) -> String {
     let mut command = Cli::command();
     command.build();
     let node = command.find_subcommand("node").unwrap();
-    for arg in arguments(node) {
+    for arg in documented_arguments(node) {
         let (Some(key), Some(variable)) = (arg.get_long(), arg.get_env()) else { continue };
         if key != "config" {
-            writeln!(text, "| `{key}` | `{}` | {} |", variable.display(), meaning(arg)).unwrap();
+            writeln!(
+                text,
+                "| `{key}` | `{}` | {} |",
+                variable.display(),
+                argument_description(arg)
+            )
+            .unwrap();
         }
     }
     text
 }
 
-fn methods(documents: [String; 3]) -> String {
+fn rpc_methods_page(documents: [String; 3]) -> String {
     let introduction = "HTTP and WebSocket on one port. Every member serves every method, and forwards writes to the leader. Parameters in brackets may be\n\
         left out. Schemas of parameters and results are in [openrpc.json](../../rpc-spec/openrpc.json), [perm.json](../../rpc-spec/perm.json) and\n\
         [engine.json](../../rpc-spec/engine.json). Subscriptions (`eth_subscribe`) need a WebSocket.";
-    let mut text = page(
+    let mut text = page_header(
         "JSON-RPC",
         "`rpc-spec/` and the declarations in `crates/rpc/src/methods/`",
         introduction,
@@ -187,30 +199,30 @@ fn methods(documents: [String; 3]) -> String {
                 if parameter["required"] == true { name.to_owned() } else { format!("[{name}]") }
             });
             let parameters = parameters.collect::<Vec<_>>().join(", ");
-            let summary = cell(method["summary"].as_str().unwrap_or_default());
+            let summary = table_cell(method["summary"].as_str().unwrap_or_default());
             // Long summaries of the specification begin with a sentence that is sufficient here.
             let summary = summary.split_inclusive(". ").next().unwrap_or_default().trim();
-            writeln!(text, "| `{name}` | {} | {summary} |", cell(&parameters)).unwrap();
+            writeln!(text, "| `{name}` | {} | {summary} |", table_cell(&parameters)).unwrap();
         }
     }
-    text + &method_properties::section()
+    text + &method_properties::method_properties_section()
 }
 
-fn metrics(source: &str) -> String {
+fn metrics_page(source: &str) -> String {
     let introduction = "`GET /metrics` of every member, in Prometheus' text format. [Monitoring](../operate/monitoring.md) says which of them deserve an alert.\n\n\
         | metric | meaning |\n|---|---|";
-    let mut text = page("Metrics", "`crates/node/src/observe/telemetry.rs`", introduction);
+    let mut text = page_header("Metrics", "`crates/node/src/observe/telemetry.rs`", introduction);
     let help = source.split_once("const HELP: &str = \"\\\n").unwrap().1;
     for line in help.split("\";").next().unwrap().lines() {
         let (name, meaning) = line.split_once(' ').unwrap();
-        writeln!(text, "| `{name}` | {} |", cell(meaning)).unwrap();
+        writeln!(text, "| `{name}` | {} |", table_cell(meaning)).unwrap();
     }
     text
 }
 
 /// The sections of `limits.rs` that affect clients, each with its title on the page, in page order.
 /// All others follow as internal limits.
-const SECTIONS: [(&str, &str); 8] = [
+const CLIENT_LIMIT_SECTIONS: [(&str, &str); 8] = [
     ("Transactions", "Transactions"),
     ("Pool", "Pool"),
     ("Gateway", "Writes"),
@@ -223,7 +235,7 @@ const SECTIONS: [(&str, &str); 8] = [
 
 /// The words that state what happens at a limit, with their meanings. The doc comment of each limit
 /// that affects clients ends with one of them.
-const EFFECTS: [(&str, &str); 6] = [
+const LIMIT_EFFECTS: [(&str, &str); 6] = [
     ("Refuses", "the request fails with an error"),
     ("Evicts", "something older or less valuable is removed"),
     ("Waits", "further work waits until there is room"),
@@ -233,53 +245,54 @@ const EFFECTS: [(&str, &str); 6] = [
 ];
 
 /// One constant of `limits.rs`.
-struct Limit {
+struct DocumentedLimit {
     section: String,
     name: String,
     comment: String,
     value: String,
 }
 
-fn numbers(source: &str) -> String {
+fn limits_page(source: &str) -> String {
     let introduction = "Limits are fixed in the program. Other clients' values stand in brackets.\n\n| at the limit | meaning |\n|---|---|";
-    let mut text = page("Limits", "`crates/primitives/src/limits.rs`", introduction);
-    for (effect, meaning) in EFFECTS {
+    let mut text = page_header("Limits", "`crates/primitives/src/limits.rs`", introduction);
+    for (effect, meaning) in LIMIT_EFFECTS {
         writeln!(text, "| {} | {meaning} |", effect.to_lowercase()).unwrap();
     }
     let limits = parse_limits(source);
-    for (section, title) in SECTIONS {
+    for (section, title) in CLIENT_LIMIT_SECTIONS {
         writeln!(
             text,
             "\n## {title}\n\n| limit | value | at the limit | name |\n|---|---|---|---|"
         )
         .unwrap();
-        for Limit { name, comment, value, .. } in
+        for DocumentedLimit { name, comment, value, .. } in
             limits.iter().filter(|limit| limit.section == section)
         {
             let is_effect =
-                |(_, last): &(&str, &str)| EFFECTS.iter().any(|(effect, _)| effect == last);
+                |(_, last): &(&str, &str)| LIMIT_EFFECTS.iter().any(|(effect, _)| effect == last);
             let parts = comment.rsplit_once(". ").filter(is_effect);
             let (meaning, effect) = parts.unwrap_or_else(|| {
-                panic!("the comment of {name} must end with one of {EFFECTS:?}")
+                panic!("the comment of {name} must end with one of {LIMIT_EFFECTS:?}")
             });
             writeln!(text, "| {meaning} | {value} | {} | `{name}` |", effect.to_lowercase())
                 .unwrap();
         }
     }
     text.push_str("\n## Internal limits\n");
-    let is_internal =
-        |limits: &&[Limit]| SECTIONS.iter().all(|(known, _)| *known != limits[0].section);
+    let is_internal = |limits: &&[DocumentedLimit]| {
+        CLIENT_LIMIT_SECTIONS.iter().all(|(known, _)| *known != limits[0].section)
+    };
     for section in limits.chunk_by(|a, b| a.section == b.section).filter(is_internal) {
         writeln!(text, "\n### {}\n\n| limit | value | name |\n|---|---|---|", section[0].section)
             .unwrap();
-        for Limit { name, comment, value, .. } in section {
+        for DocumentedLimit { name, comment, value, .. } in section {
             writeln!(text, "| {comment} | {value} | `{name}` |").unwrap();
         }
     }
     text
 }
 
-fn parse_limits(source: &str) -> Vec<Limit> {
+fn parse_limits(source: &str) -> Vec<DocumentedLimit> {
     fn constant(line: &str) -> Option<(&str, &str)> {
         let (name, expression) = line.strip_prefix("pub const ")?.split_once(" = ")?;
         Some((name.split(':').next()?, expression.trim_end_matches(';')))
@@ -305,8 +318,8 @@ fn parse_limits(source: &str) -> Vec<Limit> {
                 Some(&value) => group_digits(value),
                 None => panic!("cannot evaluate {name} = {expression}: extend `value_of`"),
             };
-            let comment = cell(std::mem::take(&mut comment).trim_end_matches('.'));
-            limits.push(Limit {
+            let comment = table_cell(std::mem::take(&mut comment).trim_end_matches('.'));
+            limits.push(DocumentedLimit {
                 section: section.to_owned(),
                 name: name.to_owned(),
                 comment,

@@ -5,16 +5,16 @@ use serde::{Deserialize, Serialize};
 /// A line of a development node's activity log. Text that a contract or its caller chose is escaped
 /// and truncated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ActivityLine {
+pub struct ActivityLogLine {
     /// The kind of event that the line reports.
-    pub kind: ActivityKind,
+    pub kind: ActivityLogKind,
     /// The line, without a line break.
     pub text: String,
 }
 
-/// The kind of event reported by an [`ActivityLine`].
+/// The kind of event reported by an [`ActivityLogLine`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ActivityKind {
+pub enum ActivityLogKind {
     /// The summary of a block, or of a successful transaction.
     Summary,
     /// A transaction in a block that reverted or halted.
@@ -25,10 +25,10 @@ pub enum ActivityKind {
     RevertedCall,
 }
 
-impl ActivityKind {
+impl ActivityLogKind {
     /// Creates an activity log line of this kind.
-    pub const fn line(self, text: String) -> ActivityLine {
-        ActivityLine { kind: self, text }
+    pub const fn line_with_text(self, text: String) -> ActivityLogLine {
+        ActivityLogLine { kind: self, text }
     }
 
     /// Returns whether lines of this kind help to debug a contract.

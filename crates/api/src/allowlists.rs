@@ -8,7 +8,10 @@ use blockraft_primitives::{AllowlistChange, AllowlistError};
 pub trait AllowlistBackend: Send + Sync {
     /// Changes the sender allowlist on all members. Returns once this member has applied the
     /// change.
-    async fn change_senders(&self, change: AllowlistChange) -> Result<(), AllowlistChangeError>;
+    async fn change_sender_allowlist(
+        &self,
+        change: AllowlistChange,
+    ) -> Result<(), AllowlistChangeError>;
 }
 
 /// The reason why a change of an allowlist has failed.

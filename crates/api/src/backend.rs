@@ -1,39 +1,40 @@
 //! The node as its RPC server sees it.
 
 use crate::{
-    BackendError, BadBlocks, ClusterReport, ClusterStatus, DevelopmentBackend, Disagreement,
-    FollowBackend, HeadChange, HeadHistory, Submission, TxTimeline, async_trait,
+    BackendError, BadBlockCache, ChainFollowBackend, ClusterReport, ClusterStatus,
+    DevelopmentBackend, ExecutionDisagreement, HeadChange, HeadHistory, TxSubmission, TxTimeline,
+    async_trait,
 };
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{
-    AccountProof, ClusterOptions, NodeId, SealedBlock, StateDiff, StateError, Transaction,
+    AccountProof, ClusterOptions, NodeId, SealedBlock, StateDiff, StateReadError, Transaction,
 };
 use blockraft_storage::{StorageError, Store};
-use blockraft_txpool::Pool;
+use blockraft_txpool::TransactionPool;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt, sync::Arc};
 use tokio::sync::{broadcast, mpsc, watch};
 
-/// The shared state and channels of a node, and its [`Backend`] for everything that needs the
+/// The shared state and channels of a node, and its [`RpcBackend`] for everything that needs the
 /// node's own code.
 #[derive(Clone)]
 pub struct RpcContext {
     /// Visible blocks and state.
     pub store: Store,
     /// The replicated pool; the node is its only writer.
-    pub pool: Arc<RwLock<Pool>>,
+    pub pool: Arc<RwLock<TransactionPool>>,
     /// The channel for submitting raw transactions; the node's gateway task holds the receiver.
-    pub submissions: mpsc::Sender<Submission>,
+    pub submissions: mpsc::Sender<TxSubmission>,
     /// Broadcasts head changes in order: one for each block that became visible and for each
     /// unwind.
-    pub heads: broadcast::Sender<HeadChange>,
+    pub head_changes: broadcast::Sender<HeadChange>,
     /// Transactions that became executable, one message for each applied `Admit` entry.
-    pub pending: broadcast::Sender<Arc<[Transaction]>>,
+    pub pending_transactions: broadcast::Sender<Arc<[Transaction]>>,
     /// This node's view of the cluster.
-    pub cluster: watch::Receiver<ClusterStatus>,
+    pub cluster_status: watch::Receiver<ClusterStatus>,
     /// The node's services for proofs, reports and calls to other members.
-    pub backend: Arc<dyn Backend>,
+    pub backend: Arc<dyn RpcBackend>,
     /// The node's services for test methods; `None` unless this is a development chain.
     pub development: Option<Arc<dyn DevelopmentBackend>>,
 }
@@ -47,7 +48,7 @@ impl fmt::Debug for RpcContext {
 /// Services of the node that RPC methods call. Methods that are documented as blocking are called
 /// on worker threads.
 #[async_trait]
-pub trait Backend: Send + Sync {
+pub trait RpcBackend: Send + Sync {
     /// Returns the options of the next block, as this node would build it.
     fn next_block_options(&self) -> ClusterOptions;
 
@@ -55,9 +56,9 @@ pub trait Backend: Send + Sync {
     fn unix_seconds(&self) -> u64;
 
     /// Returns the Merkle proof of an account and its slots at a block. Blocking. Like
-    /// [`Self::state_root`] and [`Self::witness`], it fails soon after `is_cancelled` returns
-    /// `true`.
-    fn prove(
+    /// [`Self::state_root_with_changes`] and [`Self::execution_witness`], it fails soon after
+    /// `is_cancelled` returns `true`.
+    fn account_proof(
         &self,
         block: u64,
         address: Address,
@@ -66,7 +67,7 @@ pub trait Backend: Send + Sync {
     ) -> Result<AccountProof, ProofError>;
 
     /// Returns the state root that `changes` would give on top of a block's state. Blocking.
-    fn state_root(
+    fn state_root_with_changes(
         &self,
         block: u64,
         changes: &StateDiff,
@@ -74,24 +75,24 @@ pub trait Backend: Send + Sync {
     ) -> Result<B256, ProofError>;
 
     /// Returns the execution witness of a block other than the genesis. Blocking.
-    fn witness(
+    fn execution_witness(
         &self,
         block: &SealedBlock,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<ExecutionWitness, ProofError>;
 
     /// Returns the stage times that this node recorded for a transaction. Blocking.
-    fn timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, StorageError>;
+    fn tx_timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, StorageError>;
 
     /// Returns the payloads that this node found invalid.
-    fn bad_blocks(&self) -> &BadBlocks;
+    fn bad_blocks(&self) -> &BadBlockCache;
 
     /// Returns the execution disagreements between members that this node found as leader since it
     /// started, oldest first.
-    fn evidence(&self) -> Vec<Disagreement>;
+    fn disagreement_evidence(&self) -> Vec<ExecutionDisagreement>;
 
     /// Returns the connection to the upstream while the chain follows another one.
-    fn follower(&self) -> Option<&dyn FollowBackend> {
+    fn follow_backend(&self) -> Option<&dyn ChainFollowBackend> {
         None
     }
 
@@ -110,7 +111,7 @@ pub trait Backend: Send + Sync {
     async fn cluster_report(&self) -> Arc<ClusterReport>;
 
     /// Collects the stage times that each member recorded for a transaction.
-    async fn all_timelines(&self, transaction: B256) -> Vec<TxTimeline>;
+    async fn collect_tx_timelines(&self, transaction: B256) -> Vec<TxTimeline>;
 
     /// Waits until this node has applied everything that was committed before the call.
     async fn read_barrier(&self) -> Result<(), BackendError>;
@@ -125,7 +126,7 @@ pub trait Backend: Send + Sync {
     async fn apply_logged_entries(&self) {}
 
     /// Forwards a JSON-RPC request to the member with this number; `None` if it does not respond.
-    async fn forward(&self, member: u64, request: String) -> Option<String>;
+    async fn forward_to_member(&self, member: u64, request: String) -> Option<String>;
 }
 
 /// The reason why a proof is unavailable.
@@ -133,7 +134,7 @@ pub trait Backend: Send + Sync {
 pub enum ProofError {
     /// The block lies too far back for the trie to be unwound to it.
     #[error("proofs of block {requested} are not available, the oldest is {oldest}")]
-    TooOld {
+    BlockTooOld {
         /// The number of the requested block.
         requested: u64,
         /// The oldest block that can be proven now.
@@ -141,7 +142,7 @@ pub enum ProofError {
     },
     /// The state could not be read.
     #[error(transparent)]
-    State(#[from] StateError),
+    State(#[from] StateReadError),
 }
 
 /// The part of the parent's state and of the chain that a block needs, in reth's form.

@@ -9,9 +9,9 @@ use std::{collections::VecDeque, sync::Arc};
 /// The last invalid blocks since the node started, newest first. The Engine API's task writes it,
 /// the RPC server reads it.
 #[derive(Debug, Default)]
-pub struct BadBlocks(Mutex<VecDeque<Arc<Block<TxEnvelope>>>>);
+pub struct BadBlockCache(Mutex<VecDeque<Arc<Block<TxEnvelope>>>>);
 
-impl BadBlocks {
+impl BadBlockCache {
     /// Adds a block, and evicts the oldest ones beyond the limits.
     pub fn insert(&self, block: Block<TxEnvelope>) {
         let mut blocks = self.0.lock();

@@ -1,6 +1,6 @@
 //! The `blockraft` namespace.
 
-use crate::{ClusterReport, Disagreement, NodeStatus, Quantity, TxStatus, TxTimeline};
+use crate::{ClusterReport, ExecutionDisagreement, NodeStatus, Quantity, TxStatus, TxTimeline};
 use alloy_primitives::B256;
 use blockraft_primitives::SettingsRecord;
 use jsonrpsee::{core::RpcResult, proc_macros::rpc};
@@ -35,5 +35,5 @@ pub trait BlockraftApi {
 
     /// Returns the disagreements between members that this node found as leader.
     #[method(name = "evidence")]
-    fn evidence(&self) -> RpcResult<Vec<Disagreement>>;
+    fn evidence(&self) -> RpcResult<Vec<ExecutionDisagreement>>;
 }

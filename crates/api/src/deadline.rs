@@ -2,8 +2,8 @@
 //! afterwards.
 //!
 //! Wall clocks of different machines may be far apart, so a deadline is always a time of the
-//! monotonic clock of the process that checks it. A sender converts it with a [`ClockSample`] of
-//! the receiver.
+//! monotonic clock of the process that checks it. A sender converts it with a
+//! [`RemoteClockReading`] of the receiver.
 
 use alloy_primitives::B64;
 use blockraft_primitives::limits::FORWARDER_DEADLINE_MS;
@@ -15,18 +15,18 @@ use std::sync::{
 use tokio::time::Instant;
 
 /// A deadline that is further ahead than this was computed for the clock of another process.
-const HORIZON_MS: u64 = 2 * FORWARDER_DEADLINE_MS;
+const DEADLINE_HORIZON_MS: u64 = 2 * FORWARDER_DEADLINE_MS;
 
 tokio::task_local! {
-    static CURRENT_DEADLINE: Deadline;
+    static CURRENT_DEADLINE: RequestDeadline;
 }
 
 /// A time of one process's monotonic clock, in milliseconds. The clock starts at a random value, so
 /// a time of another process, or of an earlier run, is recognisably invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ProcessTime(pub u64);
+pub struct ProcessClockTime(pub u64);
 
-impl ProcessTime {
+impl ProcessClockTime {
     /// Reads this process's clock.
     pub fn now() -> Self {
         static ORIGIN: LazyLock<(u64, Instant)> =
@@ -38,30 +38,30 @@ impl ProcessTime {
 
 /// A reading of another process's clock.
 #[derive(Clone, Copy, Debug)]
-pub struct ClockSample {
+pub struct RemoteClockReading {
     /// The time that the other process reported.
-    pub remote: ProcessTime,
+    pub remote: ProcessClockTime,
     /// The local time, read after the other process's report had arrived.
-    pub local: ProcessTime,
+    pub local: ProcessClockTime,
 }
 
-impl ClockSample {
+impl RemoteClockReading {
     /// Converts a local time to the other process's clock. The result is early by the time that the
     /// sample was in transit, and never late.
-    pub fn to_remote(self, local: ProcessTime) -> ProcessTime {
-        ProcessTime(self.remote.0.saturating_add(local.0).saturating_sub(self.local.0))
+    pub fn to_remote_time(self, local: ProcessClockTime) -> ProcessClockTime {
+        ProcessClockTime(self.remote.0.saturating_add(local.0).saturating_sub(self.local.0))
     }
 }
 
 /// A deadline on this process's clock. Clones share it, so they all see an extension.
 #[derive(Clone, Debug)]
-pub struct Deadline(Arc<AtomicU64>);
+pub struct RequestDeadline(Arc<AtomicU64>);
 
-impl Deadline {
+impl RequestDeadline {
     /// Creates a deadline. It has already expired if `time` belongs to another process.
-    pub fn at(time: ProcessTime) -> Self {
+    pub fn expiring_at(time: ProcessClockTime) -> Self {
         let deadline = Self(Arc::default());
-        deadline.extend(time);
+        deadline.extend_to(time);
         deadline
     }
 
@@ -76,25 +76,25 @@ impl Deadline {
     }
 
     /// Moves the deadline to `time`, if that is later.
-    pub fn extend(&self, time: ProcessTime) {
-        if time.0 <= ProcessTime::now().0 + HORIZON_MS {
+    pub fn extend_to(&self, time: ProcessClockTime) {
+        if time.0 <= ProcessClockTime::now().0 + DEADLINE_HORIZON_MS {
             self.0.fetch_max(time.0, Relaxed);
         }
     }
 
     /// Returns the time at which the deadline expires, unless it is extended.
-    pub fn time(&self) -> ProcessTime {
-        ProcessTime(self.0.load(Relaxed))
+    pub fn expires_at(&self) -> ProcessClockTime {
+        ProcessClockTime(self.0.load(Relaxed))
     }
 
     /// Returns whether the deadline has passed.
     pub fn is_expired(&self) -> bool {
-        ProcessTime::now() >= self.time()
+        ProcessClockTime::now() >= self.expires_at()
     }
 }
 
 /// Two deadlines are equal if they belong to the same request.
-impl PartialEq for Deadline {
+impl PartialEq for RequestDeadline {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -106,21 +106,26 @@ mod tests {
 
     #[test]
     fn deadline_accepts_only_later_times_of_its_own_process() {
-        let now = ProcessTime::now().0;
-        for foreign in [0, now - 1, now + 100 * HORIZON_MS, u64::MAX] {
-            assert!(Deadline::at(ProcessTime(foreign)).is_expired(), "{foreign}");
+        let now = ProcessClockTime::now().0;
+        for foreign in [0, now - 1, now + 100 * DEADLINE_HORIZON_MS, u64::MAX] {
+            assert!(
+                RequestDeadline::expiring_at(ProcessClockTime(foreign)).is_expired(),
+                "{foreign}"
+            );
         }
-        let deadline = Deadline::at(ProcessTime(now));
-        for time in [now + HORIZON_MS, now + 1, u64::MAX] {
-            deadline.extend(ProcessTime(time));
-            assert_eq!(deadline.time(), ProcessTime(now + HORIZON_MS));
+        let deadline = RequestDeadline::expiring_at(ProcessClockTime(now));
+        for time in [now + DEADLINE_HORIZON_MS, now + 1, u64::MAX] {
+            deadline.extend_to(ProcessClockTime(time));
+            assert_eq!(deadline.expires_at(), ProcessClockTime(now + DEADLINE_HORIZON_MS));
         }
     }
 
     #[test]
     fn clock_sample_converts_earlier_and_later_times() {
-        let sample = ClockSample { remote: ProcessTime(500), local: ProcessTime(9_000) };
-        let converted = [0, 8_900, 9_100].map(|local| sample.to_remote(ProcessTime(local)).0);
+        let sample =
+            RemoteClockReading { remote: ProcessClockTime(500), local: ProcessClockTime(9_000) };
+        let converted =
+            [0, 8_900, 9_100].map(|local| sample.to_remote_time(ProcessClockTime(local)).0);
         assert_eq!(converted, [0, 400, 600]);
     }
 }

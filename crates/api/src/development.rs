@@ -1,9 +1,9 @@
 //! The services that only a development chain has.
 
-use crate::{BackendError, ReplayRound, async_trait};
+use crate::{BackendError, BlockReplayResult, async_trait};
 use alloy_primitives::B256;
-use blockraft_primitives::{BlockTiming, DevelopmentCommand, DevelopmentOutcome};
-use blockraft_upstream::{Base, Upstream};
+use blockraft_primitives::{BlockTiming, DevelopmentCommand, DevelopmentCommandOutcome};
+use blockraft_upstream::{ForkBackend, UpstreamClient};
 use std::{fmt, sync::Arc};
 use tokio::sync::watch;
 
@@ -11,40 +11,40 @@ use tokio::sync::watch;
 #[async_trait]
 pub trait DevelopmentBackend: Send + Sync {
     /// Replicates a command, and returns once this node has applied it.
-    async fn carry_out(
+    async fn execute_command(
         &self,
         command: DevelopmentCommand,
-    ) -> Result<DevelopmentOutcome, DevelopmentError>;
+    ) -> Result<DevelopmentCommandOutcome, DevelopmentError>;
 
     /// Returns the clock from which block timestamps are taken, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
 
     /// Returns the id of this chain instance. All members share it; a new chain from the same
     /// genesis has a different one.
-    fn chain_instance(&self) -> u64;
+    fn chain_instance_id(&self) -> u64;
 
     /// Returns the time between blocks.
-    fn timing(&self) -> BlockTiming;
+    fn block_timing(&self) -> BlockTiming;
 
     /// Returns a receiver that changes with every log entry that this node applies.
-    fn progress(&self) -> watch::Receiver<u64>;
+    fn watch_applied_entries(&self) -> watch::Receiver<u64>;
 
     /// Returns the reader of the upstream chain's state, if this chain is a fork.
-    fn fork(&self) -> Option<Base>;
+    fn fork_backend(&self) -> Option<ForkBackend>;
 
     /// Returns the service that opens another fork on a reset; `None` if this node cannot replace
     /// its chain.
     fn fork_opener(&self) -> Option<Arc<dyn ForkOpener>>;
 
     /// Sets the fork base for the next `Restart` command, which does not carry a URL.
-    fn stage_base(&self, base: Option<Base>);
+    fn stage_fork_for_restart(&self, base: Option<ForkBackend>);
 
-    /// Receives a chunk of a [`ReplayBlock`](crate::ReplayBlock)'s RLP. Offset 0 starts a new
-    /// block.
-    fn upload_replay(&self, offset: usize, chunk: &[u8]) -> Result<(), BackendError>;
+    /// Receives a chunk of a [`BlockReplayInput`](crate::BlockReplayInput)'s RLP. Offset 0 starts a
+    /// new block.
+    fn upload_replay_chunk(&self, offset: usize, chunk: &[u8]) -> Result<(), BackendError>;
 
     /// Executes the uploaded block across the members. `hash` is the hash of its RLP.
-    async fn replay(&self, hash: B256) -> Result<ReplayRound, BackendError>;
+    async fn replay_uploaded_block(&self, hash: B256) -> Result<BlockReplayResult, BackendError>;
 }
 
 /// The upstream and block that a chain reset should fork from.
@@ -65,11 +65,11 @@ pub trait ForkOpener: fmt::Debug + Send + Sync {
     async fn open(
         &self,
         target: Option<ForkTarget>,
-        current_base: Option<Base>,
-    ) -> Result<(String, Option<Base>), BackendError>;
+        current_base: Option<ForkBackend>,
+    ) -> Result<(String, Option<ForkBackend>), BackendError>;
 
     /// Returns a client of the upstream at a URL that a request names.
-    fn upstream(&self, url: &str) -> Result<Arc<Upstream>, BackendError>;
+    fn upstream_client(&self, url: &str) -> Result<Arc<UpstreamClient>, BackendError>;
 }
 
 /// The reason why a command for a development chain has no result.
@@ -83,8 +83,8 @@ pub enum DevelopmentError {
     OutcomeUnknown,
     /// The command succeeded, but this node has not applied it yet.
     #[error("this node has not applied the command in time")]
-    Behind,
+    NotAppliedInTime,
     /// The fork cannot be prepared for the command, which was not proposed.
     #[error(transparent)]
-    Fork(BackendError),
+    ForkPreparationFailed(BackendError),
 }

@@ -6,22 +6,22 @@ use alloy_eips::{
 };
 use alloy_primitives::{B256, Bytes, U256};
 use alloy_rpc_types_engine::{ForkchoiceState, ForkchoiceUpdated, PayloadId, PayloadStatus};
-use blockraft_primitives::PayloadRequest;
+use blockraft_primitives::PayloadBuildAttributes;
 use std::sync::Arc;
 use tokio::{sync::oneshot, time::Instant};
 
 /// Sends the result of an Engine API call to the RPC server. The receiver may have been dropped.
-pub type EngineAnswer<T> = oneshot::Sender<Result<T, EngineError>>;
+pub type EngineResultSender<T> = oneshot::Sender<Result<T, EngineError>>;
 
 /// The response channels and the deadline of a queued Engine API call.
 #[derive(Debug)]
-pub struct EngineReply<T> {
+pub struct EngineResponder<T> {
     deadline: Instant,
-    started: oneshot::Sender<()>,
-    answer: EngineAnswer<T>,
+    start_notifier: oneshot::Sender<()>,
+    result_sender: EngineResultSender<T>,
 }
 
-impl<T> EngineReply<T> {
+impl<T> EngineResponder<T> {
     /// Creates a responder with two receivers: one is notified when the call starts, the other gets
     /// its result.
     pub fn new(
@@ -29,17 +29,13 @@ impl<T> EngineReply<T> {
     ) -> (Self, oneshot::Receiver<()>, oneshot::Receiver<Result<T, EngineError>>) {
         let (start_notifier, start_receiver) = oneshot::channel();
         let (result_sender, result_receiver) = oneshot::channel();
-        (
-            Self { deadline, started: start_notifier, answer: result_sender },
-            start_receiver,
-            result_receiver,
-        )
+        (Self { deadline, start_notifier, result_sender }, start_receiver, result_receiver)
     }
 
     /// Marks the call as started. Returns the result sender and the deadline for waiting on other
     /// members, or `None` if the client has given up.
-    pub fn begin(self) -> Option<(EngineAnswer<T>, Instant)> {
-        self.started.send(()).ok().map(|()| (self.answer, self.deadline))
+    pub fn start(self) -> Option<(EngineResultSender<T>, Instant)> {
+        self.start_notifier.send(()).ok().map(|()| (self.result_sender, self.deadline))
     }
 }
 
@@ -55,23 +51,23 @@ pub enum EngineCall {
         /// The block access list that the header commits to (EIP-7928); `None` before Amsterdam.
         access_list: Option<BlockAccessList>,
         /// Receives the payload's validation status.
-        reply: EngineReply<PayloadStatus>,
+        responder: EngineResponder<PayloadStatus>,
     },
     /// Update the head, safe and finalized blocks.
-    Forkchoice {
+    ForkchoiceUpdated {
         /// The requested head, safe and finalized blocks.
         state: ForkchoiceState,
         /// The attributes of a payload to build on the new head, if one is requested.
-        build: Option<Box<PayloadRequest>>,
+        payload_request: Option<Box<PayloadBuildAttributes>>,
         /// Receives the head's status and the id of the payload being built.
-        reply: EngineReply<ForkchoiceUpdated>,
+        responder: EngineResponder<ForkchoiceUpdated>,
     },
     /// Return a payload whose build was started earlier.
     GetPayload {
         /// The payload id.
         id: PayloadId,
         /// Receives the built payload.
-        reply: EngineReply<Arc<BuiltPayload>>,
+        responder: EngineResponder<Arc<BuiltPayload>>,
     },
 }
 
@@ -85,9 +81,9 @@ pub struct BuiltPayload {
     /// The execution requests (EIP-7685); empty before Prague.
     pub requests: Requests,
     /// The sidecar of each blob transaction, in block order.
-    pub blobs: Vec<BlobTransactionSidecarVariant>,
+    pub blob_sidecars: Vec<BlobTransactionSidecarVariant>,
     /// The fee recipient's earnings, in wei.
-    pub value: U256,
+    pub block_value: U256,
     /// The RLP of the block access list (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
 }
@@ -106,10 +102,10 @@ pub enum EngineError {
     InvalidAttributes(String),
     /// The call requests too many items, or its payload is too large for a log entry.
     #[error("Too large request")]
-    TooLarge(String),
+    RequestTooLarge(String),
     /// This version of the method does not support the block's hardfork.
     #[error("Unsupported fork")]
-    UnsupportedFork(String),
+    UnsupportedHardfork(String),
     /// The new branch diverges too far below the head.
     #[error("Too deep reorg")]
     TooDeepReorg(String),

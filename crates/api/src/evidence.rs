@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// execution or storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Disagreement {
+pub struct ExecutionDisagreement {
     /// The leader that recorded both results.
     pub leader: NodeId,
     /// The leader's term.
@@ -20,13 +20,13 @@ pub struct Disagreement {
     /// Hashes of the transactions that were run.
     pub transactions: Vec<B256>,
     /// The two results that differ.
-    pub answers: Vec<DisagreementAnswer>,
+    pub answers: Vec<DisagreeingMemberResult>,
 }
 
 /// One member's result for a work unit on which two members disagreed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct DisagreementAnswer {
+pub struct DisagreeingMemberResult {
     /// The member that returned the result.
     pub node: NodeId,
     /// The execution outcomes, as the member encoded them.

@@ -1,10 +1,10 @@
 //! A chain that follows another one: its status, and the requests that the RPC server passes on to
 //! the upstream.
 
-use crate::{Verdict, async_trait};
+use crate::{TxSubmitResult, async_trait};
 use alloy_primitives::{B256, Bytes};
-use blockraft_primitives::Finality;
-use blockraft_upstream::Call;
+use blockraft_primitives::FinalityHashes;
+use blockraft_upstream::UpstreamCall;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fmt;
@@ -12,7 +12,7 @@ use std::fmt;
 /// The status of a chain that follows an upstream chain, as the leader last reported it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct FollowStatus {
+pub struct ChainFollowStatus {
     /// Scheme, host and port of the URL in use; `None` if the leader has no URL.
     pub host: Option<String>,
     /// Whether any upstream URL responds.
@@ -37,7 +37,7 @@ pub struct FollowStatus {
     pub error: Option<String>,
 }
 
-impl fmt::Display for FollowStatus {
+impl fmt::Display for ChainFollowStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.host, self.upstream_up, self.lag_blocks) {
             (None, ..) => f.write_str("follows another chain, but no member has --follow"),
@@ -50,15 +50,15 @@ impl fmt::Display for FollowStatus {
 
 /// The services of a node that follows another chain.
 #[async_trait]
-pub trait FollowBackend: Send + Sync {
+pub trait ChainFollowBackend: Send + Sync {
     /// Returns the safe and finalized blocks that were taken from the upstream.
-    fn finality(&self) -> Finality;
+    fn finality(&self) -> FinalityHashes;
 
     /// Forwards raw transactions to the upstream, and returns its result for each. Returns `None`
     /// if following has ended, in which case the transactions belong in the local pool.
-    async fn send(&self, raw: &[Bytes]) -> Option<Vec<Verdict>>;
+    async fn forward_transactions(&self, raw: &[Bytes]) -> Option<Vec<TxSubmitResult>>;
 
     /// Sends a call to the upstream node that receives the transactions. Returns `None` if no
     /// result arrives in time.
-    async fn ask(&self, call: Call) -> Option<Value>;
+    async fn query_upstream(&self, call: UpstreamCall) -> Option<Value>;
 }

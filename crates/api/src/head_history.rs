@@ -16,23 +16,24 @@ use serde::{Deserialize, Serialize};
 use std::{collections::VecDeque, sync::Arc};
 use tokio::sync::broadcast;
 
-/// The maximum number of records that one call of [`HeadHistory::replay`] takes from the history.
-const PAGE_LEN: usize = 128;
+/// The maximum number of records that one call of [`HeadHistory::changes_after`] takes from the
+/// history.
+const HISTORY_PAGE_LEN: usize = 128;
 /// The number of head updates that are buffered for the slowest receiver.
-const CHANNEL_LEN: usize = 1024;
+const UPDATE_CHANNEL_LEN: usize = 1024;
 /// Estimated memory of a header, or of a transaction and its receipt, without data and logs.
-const OVERHEAD_BYTES: usize = 1024;
+const ITEM_OVERHEAD_BYTES: usize = 1024;
 
 /// A change of the chain's head.
 #[derive(Clone, Debug)]
 pub enum HeadChange {
     /// A block became visible.
-    Added(Arc<SealedBlock>),
+    BlockAdded(Arc<SealedBlock>),
     /// The last blocks were unwound, by a consensus client or a test method. Holds the unwound
     /// blocks that have logs, oldest first.
-    Removed(Arc<[Arc<SealedBlock>]>),
+    BlocksUnwound(Arc<[Arc<SealedBlock>]>),
     /// A state transfer added several blocks at once, all of which can be read.
-    Jumped {
+    StateTransferred {
         /// The number of the head before the state transfer.
         from: u64,
         /// The number of the head after the state transfer.
@@ -42,7 +43,7 @@ pub enum HeadChange {
 
 /// The position of a change among all changes of a cluster's head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ChangePosition {
+pub struct HeadChangePosition {
     log_index: u64,
     /// The number of an added block. It is 0 for an unwind, which precedes the blocks of its entry.
     order: u64,
@@ -50,10 +51,10 @@ pub struct ChangePosition {
 
 /// The point up to which a subscriber has received head changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeadCursor {
+pub struct HeadHistoryCursor {
     /// The position of the last change; `None` if its block was read from the chain, without its
     /// log entry.
-    pub position: Option<ChangePosition>,
+    pub position: Option<HeadChangePosition>,
     /// The head after that change.
     pub head: BlockNumHash,
 }
@@ -61,19 +62,20 @@ pub struct HeadCursor {
 /// A head change that has just happened, and the cursor after it.
 #[derive(Clone, Debug)]
 pub struct HeadUpdate {
-    /// The change. After [`HeadChange::Jumped`], subscribers must call [`HeadHistory::replay`].
+    /// The change. After [`HeadChange::StateTransferred`], subscribers must call
+    /// [`HeadHistory::changes_after`].
     pub change: HeadChange,
     /// The cursor after the change.
-    pub cursor: HeadCursor,
+    pub cursor: HeadHistoryCursor,
 }
 
 /// A past head change, as the history retains it.
 #[derive(Clone, Debug)]
-pub struct HeadRecord {
+pub struct HeadChangeRecord {
     /// The unwound blocks, oldest first; `None` if the change added the cursor's head.
-    pub removed: Option<Arc<[Arc<SealedBlock>]>>,
+    pub unwound_blocks: Option<Arc<[Arc<SealedBlock>]>>,
     /// The cursor after the change.
-    pub cursor: HeadCursor,
+    pub cursor: HeadHistoryCursor,
 }
 
 /// The recent changes of this member's head. It retains unwound blocks in memory; added ones are in
@@ -82,54 +84,62 @@ pub struct HeadRecord {
 pub struct HeadHistory {
     /// Receives each change in the order of the history.
     pub updates: broadcast::Sender<HeadUpdate>,
-    window: Mutex<Window>,
+    window: Mutex<HeadHistoryWindow>,
 }
 
 /// The retained part of the head history.
 #[derive(Debug)]
-struct Window {
+struct HeadHistoryWindow {
     /// The cursor before the oldest record.
-    start: HeadCursor,
-    records: VecDeque<HeadRecord>,
+    start: HeadHistoryCursor,
+    records: VecDeque<HeadChangeRecord>,
     /// The memory of the unwound blocks in `records`.
-    bytes: usize,
+    unwound_bytes: usize,
 }
 
 impl HeadHistory {
     /// Creates an empty history that begins at the store's head.
     pub fn new(store: &Store) -> Self {
-        Self { updates: broadcast::Sender::new(CHANNEL_LEN), window: Mutex::new(Window::at(store)) }
+        Self {
+            updates: broadcast::Sender::new(UPDATE_CHANNEL_LEN),
+            window: Mutex::new(HeadHistoryWindow::starting_at_head(store)),
+        }
     }
 
     /// Records a block that the entry at `log_index` has added.
     pub fn record_block(&self, log_index: u64, block: &Arc<SealedBlock>) {
-        let position = Some(ChangePosition { log_index, order: block.number() });
-        let cursor = HeadCursor { position, head: BlockNumHash::new(block.number(), block.hash()) };
-        self.record(HeadRecord { removed: None, cursor }, HeadChange::Added(block.clone()));
+        let position = Some(HeadChangePosition { log_index, order: block.number() });
+        let cursor =
+            HeadHistoryCursor { position, head: BlockNumHash::new(block.number(), block.hash()) };
+        self.append_and_broadcast(
+            HeadChangeRecord { unwound_blocks: None, cursor },
+            HeadChange::BlockAdded(block.clone()),
+        );
     }
 
     /// Records that the entry at `log_index` has removed blocks or replaced the genesis, which made
     /// `head` the head.
     pub fn record_unwind(&self, log_index: u64, head: BlockNumHash, removed: &[Arc<SealedBlock>]) {
-        let cursor = HeadCursor { position: Some(ChangePosition { log_index, order: 0 }), head };
+        let cursor =
+            HeadHistoryCursor { position: Some(HeadChangePosition { log_index, order: 0 }), head };
         let removed: Arc<[_]> = removed.into();
-        let record = HeadRecord { removed: Some(removed.clone()), cursor };
-        self.record(record, HeadChange::Removed(removed));
+        let record = HeadChangeRecord { unwound_blocks: Some(removed.clone()), cursor };
+        self.append_and_broadcast(record, HeadChange::BlocksUnwound(removed));
     }
 
     /// Restarts the history after a state transfer, which skips log entries. `from` is the head
     /// before it.
-    pub fn record_transfer(&self, store: &Store, from: u64) {
-        let empty = Window::at(store);
+    pub fn record_state_transfer(&self, store: &Store, from: u64) {
+        let empty = HeadHistoryWindow::starting_at_head(store);
         let cursor = empty.start;
         let mut window = self.window.lock();
         *window = empty;
-        let change = HeadChange::Jumped { from, to: cursor.head.number };
+        let change = HeadChange::StateTransferred { from, to: cursor.head.number };
         let _no_receiver = self.updates.send(HeadUpdate { change, cursor });
     }
 
     /// Returns the cursor after the last change.
-    pub fn latest(&self) -> HeadCursor {
+    pub fn latest_cursor(&self) -> HeadHistoryCursor {
         let window = self.window.lock();
         window.records.back().map_or(window.start, |record| record.cursor)
     }
@@ -139,84 +149,96 @@ impl HeadHistory {
     ///
     /// A cursor that is older than the history continues with the blocks of the chain, if its head
     /// is still among them.
-    pub fn replay(&self, store: &Store, cursor: HeadCursor) -> Option<Vec<HeadRecord>> {
+    pub fn changes_after(
+        &self,
+        store: &Store,
+        cursor: HeadHistoryCursor,
+    ) -> Option<Vec<HeadChangeRecord>> {
         let window = self.window.lock();
         let start = window.start;
         if cursor.position >= start.position {
             let next = window.records.partition_point(|it| it.cursor.position <= cursor.position);
-            return Some(window.records.range(next..).take(PAGE_LEN).cloned().collect());
+            return Some(window.records.range(next..).take(HISTORY_PAGE_LEN).cloned().collect());
         }
         if cursor.position.is_none() && cursor.head.number > start.head.number {
             let found = window.records.iter().find(|record| record.cursor.head == cursor.head)?;
-            return Some(vec![HeadRecord::without_events(found.cursor)]);
+            return Some(vec![HeadChangeRecord::cursor_only(found.cursor)]);
         }
         drop(window);
         if start.head.number.checked_sub(cursor.head.number)? > RPC_MISSED_BLOCK_COUNT_MAX {
             return None;
         }
-        let mut records = vec![HeadRecord::without_events(start)];
+        let mut records = vec![HeadChangeRecord::cursor_only(start)];
         let mut head = start.head;
         while head.number > cursor.head.number {
-            records.push(HeadRecord { removed: None, cursor: HeadCursor { position: None, head } });
-            head = BlockNumHash::new(head.number - 1, self.block(store, head)?.header.parent_hash);
+            records.push(HeadChangeRecord {
+                unwound_blocks: None,
+                cursor: HeadHistoryCursor { position: None, head },
+            });
+            head = BlockNumHash::new(
+                head.number - 1,
+                self.find_block(store, head)?.header.parent_hash,
+            );
         }
         records.reverse();
         (head == cursor.head).then_some(records)
     }
 
     /// Returns a block of the chain, or one that was unwound recently. Blocking.
-    pub fn block(&self, store: &Store, id: BlockNumHash) -> Option<Arc<SealedBlock>> {
+    pub fn find_block(&self, store: &Store, id: BlockNumHash) -> Option<Arc<SealedBlock>> {
         let stored = store.block(id.number).ok().flatten();
         stored.filter(|block| block.hash() == id.hash).or_else(|| {
             let window = self.window.lock();
-            let mut removed = window.records.iter().flat_map(HeadRecord::removed_blocks);
+            let mut removed =
+                window.records.iter().flat_map(HeadChangeRecord::unwound_blocks_or_empty);
             removed.find(|block| block.hash() == id.hash).cloned()
         })
     }
 
-    fn record(&self, record: HeadRecord, change: HeadChange) {
+    fn append_and_broadcast(&self, record: HeadChangeRecord, change: HeadChange) {
         let cursor = record.cursor;
-        let bytes = record.bytes();
+        let bytes = record.memory_bytes();
         let mut window = self.window.lock();
-        window.bytes += bytes;
+        window.unwound_bytes += bytes;
         window.records.push_back(record);
-        while (window.records.len() > HEAD_HISTORY_LEN_MAX || window.bytes > HEAD_HISTORY_BYTES_MAX)
+        while (window.records.len() > HEAD_HISTORY_LEN_MAX
+            || window.unwound_bytes > HEAD_HISTORY_BYTES_MAX)
             && let Some(oldest) = window.records.pop_front()
         {
-            window.bytes -= oldest.bytes();
+            window.unwound_bytes -= oldest.memory_bytes();
             window.start = oldest.cursor;
         }
         let _no_receiver = self.updates.send(HeadUpdate { change, cursor });
     }
 }
 
-impl Window {
-    fn at(store: &Store) -> Self {
+impl HeadHistoryWindow {
+    fn starting_at_head(store: &Store) -> Self {
         let log_index = store.applied_index().unwrap_or(0);
         let head = store.shared_head();
-        let start = HeadCursor {
-            position: Some(ChangePosition { log_index, order: u64::MAX }),
+        let start = HeadHistoryCursor {
+            position: Some(HeadChangePosition { log_index, order: u64::MAX }),
             head: BlockNumHash::new(head.number, head.hash()),
         };
-        Self { start, records: VecDeque::new(), bytes: 0 }
+        Self { start, records: VecDeque::new(), unwound_bytes: 0 }
     }
 }
 
-impl HeadRecord {
+impl HeadChangeRecord {
     /// Returns a record that only moves a subscriber's cursor.
-    fn without_events(cursor: HeadCursor) -> Self {
-        Self { removed: Some(Arc::default()), cursor }
+    fn cursor_only(cursor: HeadHistoryCursor) -> Self {
+        Self { unwound_blocks: Some(Arc::default()), cursor }
     }
 
-    fn removed_blocks(&self) -> &[Arc<SealedBlock>] {
-        self.removed.as_deref().unwrap_or_default()
+    fn unwound_blocks_or_empty(&self) -> &[Arc<SealedBlock>] {
+        self.unwound_blocks.as_deref().unwrap_or_default()
     }
 
-    fn bytes(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         let mut bytes = 0;
-        for block in self.removed_blocks() {
+        for block in self.unwound_blocks_or_empty() {
             let logs = block.receipts.iter().flat_map(|receipt| &receipt.logs);
-            bytes += OVERHEAD_BYTES * (1 + block.transactions.len());
+            bytes += ITEM_OVERHEAD_BYTES * (1 + block.transactions.len());
             bytes += block.transactions.iter().map(|tx| tx.encode_2718_len()).sum::<usize>();
             bytes += logs.map(log_memory_bytes).sum::<usize>();
         }

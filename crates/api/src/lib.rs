@@ -1,7 +1,7 @@
 //! The interface between a node and its RPC server: the types that both use, and the traits that
 //! the node implements.
 //!
-//! **Public API**: the node fills an [`RpcContext`] and implements [`Backend`]; the RPC server
+//! **Public API**: the node fills an [`RpcContext`] and implements [`RpcBackend`]; the RPC server
 //! calls it. Programs that query a node use [`BlockraftApiClient`].
 //!
 //! **Invariants**: this crate holds no logic of a node or a server, so neither depends on the
@@ -27,31 +27,34 @@ mod submit;
 mod timeline;
 mod tx_status;
 
-pub use activity::{ActivityKind, ActivityLine};
+pub use activity::{ActivityLogKind, ActivityLogLine};
 pub use allowlists::{AllowlistBackend, AllowlistChangeError};
 pub use alloy_rpc_types_engine::{
     ForkchoiceState, ForkchoiceUpdated, PayloadId, PayloadStatus, PayloadStatusEnum,
 };
-pub use backend::{Backend, ExecutionWitness, ProofError, RpcContext};
+pub use backend::{ExecutionWitness, ProofError, RpcBackend, RpcContext};
 pub use backend_error::BackendError;
-pub use bad_blocks::BadBlocks;
+pub use bad_blocks::BadBlockCache;
 pub use blockraft::{BlockraftApiClient, BlockraftApiServer};
-pub use deadline::{ClockSample, Deadline, ProcessTime};
+pub use deadline::{ProcessClockTime, RemoteClockReading, RequestDeadline};
 pub use development::{DevelopmentBackend, DevelopmentError, ForkOpener, ForkTarget};
-pub use engine::{BuiltPayload, EngineAnswer, EngineCall, EngineError, EngineReply};
-pub use evidence::{Disagreement, DisagreementAnswer};
-pub use follow::{FollowBackend, FollowStatus};
+pub use engine::{BuiltPayload, EngineCall, EngineError, EngineResponder, EngineResultSender};
+pub use evidence::{DisagreeingMemberResult, ExecutionDisagreement};
+pub use follow::{ChainFollowBackend, ChainFollowStatus};
 pub use head_history::{
-    ChangePosition, HeadChange, HeadCursor, HeadHistory, HeadRecord, HeadUpdate,
+    HeadChange, HeadChangePosition, HeadChangeRecord, HeadHistory, HeadHistoryCursor, HeadUpdate,
 };
 pub use jsonrpsee::core::async_trait;
 pub use quantity::Quantity;
-pub use replay::{ReplayBlock, ReplayPart, ReplayRound};
+pub use replay::{BlockReplayInput, BlockReplayResult, MemberReplayPart};
 pub use report::{
-    BlockReport, BuildReport, ClusterReport, ElectionReport, HelpReport, MemberReport, NodeReport,
-    PartReport, PartitionMapReport, QueueReport, StageReport,
+    BlockBuildReport, BlockReport, ClusterReport, ElectionReport, MemberExecutionReport,
+    MemberReport, NodeReport, PartitionMapReport, QueueLengthReport, StageLatencyReport,
+    WorkSharingReport,
 };
-pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, SyncRange, Transfer};
-pub use submit::{Submission, SubmitError, Verdict};
-pub use timeline::{LocalReason, StageTimes, TxTimeline};
-pub use tx_status::{QueueReason, TxDropReason, TxStatus};
+pub use status::{
+    ClusterStatus, MemberStatus, NodeRole, NodeStatus, StateTransferStatus, SyncRange,
+};
+pub use submit::{TxSubmission, TxSubmitError, TxSubmitResult};
+pub use timeline::{BuilderExecutionReason, TxStageTimes, TxTimeline};
+pub use tx_status::{TxDropReason, TxQueuedReason, TxStatus};

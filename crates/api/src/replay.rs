@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 /// A block together with the state that it reads. `blockraft_replayUpload` takes its RLP.
 #[derive(Clone, Debug, RlpEncodable, RlpDecodable)]
 #[rlp(trailing)]
-pub struct ReplayBlock {
+pub struct BlockReplayInput {
     /// A genesis file with the rules of its chain.
     pub genesis: Bytes,
     /// The block's header.
     pub header: Header,
-    /// The transactions, encoded by `encode_transactions`.
+    /// The transactions, encoded by `encode_stored_transactions`.
     pub transactions: Bytes,
     /// The block's withdrawals.
     pub withdrawals: Vec<Withdrawal>,
@@ -33,7 +33,7 @@ pub struct ReplayBlock {
 /// The result of `blockraft_replayBlock`: one execution of the block.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ReplayRound {
+pub struct BlockReplayResult {
     /// Gas used by this execution.
     pub gas_used: u64,
     /// Receipts root computed by this execution.
@@ -43,7 +43,7 @@ pub struct ReplayRound {
     /// keccak256 of the RLP of the block's changes.
     pub diff_hash: B256,
     /// Every voter, by ascending number, with the transactions that it executed.
-    pub parts: Vec<ReplayPart>,
+    pub parts: Vec<MemberReplayPart>,
     /// Seconds spent planning, executing the parts on the members, and collecting their outcomes.
     pub dispatch_seconds: f64,
     /// Seconds spent committing the outcomes in block order, and executing stale ones again.
@@ -56,7 +56,7 @@ pub struct ReplayRound {
 
 /// A member's part of a replayed block.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ReplayPart {
+pub struct MemberReplayPart {
     /// The member's node id.
     pub member: u64,
     /// The indices in the block of the transactions that the member executed, ascending.

@@ -1,7 +1,7 @@
 //! The cluster-wide report shown by the live page and `blockraft top` (`blockraft_clusterReport`,
 //! `blockraft_txTimelines`).
 
-use crate::{LocalReason, NodeStatus};
+use crate::{BuilderExecutionReason, NodeStatus};
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
@@ -85,11 +85,11 @@ pub struct NodeReport {
     /// other node only its leader.
     pub heard_ms: BTreeMap<NodeId, u64>,
     /// The lengths of the node's queues.
-    pub queues: QueueReport,
+    pub queues: QueueLengthReport,
     /// Recent durations of each pipeline stage.
-    pub stages: Vec<StageReport>,
+    pub stages: Vec<StageLatencyReport>,
     /// Work done for other members since the start.
-    pub helped: HelpReport,
+    pub helped: WorkSharingReport,
     /// CPU time since the node started, in milliseconds.
     pub cpu_ms: u64,
     /// Resident memory, in bytes.
@@ -99,7 +99,7 @@ pub struct NodeReport {
 /// Lengths of the queues in the transaction pipeline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct QueueReport {
+pub struct QueueLengthReport {
     /// Number of transaction submissions that wait for the gateway.
     pub gateway: u64,
     /// Number of batches that wait for admission, if the node is the leader.
@@ -115,7 +115,7 @@ pub struct QueueReport {
 /// The latency of one pipeline stage over the last blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct StageReport {
+pub struct StageLatencyReport {
     /// The stage's name: `gateway` and `pool` for transactions; `cut`, `execute`, `root`,
     /// `propose`, `replicate` and `apply` for blocks.
     pub stage: String,
@@ -130,7 +130,7 @@ pub struct StageReport {
 /// Counters of the work that a node has done for other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct HelpReport {
+pub struct WorkSharingReport {
     /// Number of transactions that the node executed for other members' blocks, excluding probes.
     pub transactions: u64,
     /// Number of senders that the node recovered for the gateway of another member.
@@ -162,7 +162,7 @@ pub struct BlockReport {
     /// The member that built the block; `None` for a block of a consensus client.
     pub builder_id: Option<NodeId>,
     /// How the block was built; `None` if its builder did not report that.
-    pub build: Option<BuildReport>,
+    pub build: Option<BlockBuildReport>,
     /// The partitions whose state the block changed. They are recorded only while reports are being
     /// requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -172,7 +172,7 @@ pub struct BlockReport {
 /// The stage durations and the work distribution of one block's build.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct BuildReport {
+pub struct BlockBuildReport {
     /// Microseconds to take transactions from the pool.
     pub cut_us: u64,
     /// Microseconds to execute the block's transactions.
@@ -185,16 +185,16 @@ pub struct BuildReport {
     pub replicate_us: u64,
     /// The parts of the block that members executed before it was assembled. Empty if the builder
     /// executed every transaction.
-    pub parts: Vec<PartReport>,
+    pub parts: Vec<MemberExecutionReport>,
     /// Why no transaction was dispatched to another member.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub local_reason: Option<LocalReason>,
+    pub local_reason: Option<BuilderExecutionReason>,
 }
 
 /// The part of a block that one member ran.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct PartReport {
+pub struct MemberExecutionReport {
     /// The member that executed this part.
     pub node_id: NodeId,
     /// Number of transactions that the member executed.

@@ -1,6 +1,6 @@
 //! A node's view of itself and its cluster, as `blockraft_status` and `/readyz` report it.
 
-use crate::FollowStatus;
+use crate::ChainFollowStatus;
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// A node's current Raft role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum NodeRole {
     /// The node leads the cluster and accepts writes.
     Leader,
     /// The node replicates the leader's log and votes.
@@ -22,7 +22,7 @@ pub enum Role {
     Learner,
 }
 
-impl Role {
+impl NodeRole {
     /// Returns the role's name as used in output and HTTP headers.
     pub const fn name(self) -> &'static str {
         match self {
@@ -34,7 +34,7 @@ impl Role {
     }
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for NodeRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.name())
     }
@@ -47,7 +47,7 @@ pub struct ClusterStatus {
     /// The reporting node.
     pub node_id: NodeId,
     /// This node's Raft role.
-    pub role: Role,
+    pub role: NodeRole,
     /// This node's Raft term.
     pub term: u64,
     /// The leader: this node, if a majority has confirmed it recently, or another one that has
@@ -73,10 +73,10 @@ pub struct ClusterStatus {
     /// Members that need a state transfer because the leader's log no longer reaches them: this
     /// node, or on the leader any member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub transfers: Vec<Transfer>,
+    pub transfers: Vec<StateTransferStatus>,
     /// The status of following the upstream; `None` unless the chain follows another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub follow: Option<FollowStatus>,
+    pub follow: Option<ChainFollowStatus>,
     /// The time at which the leader's last confirmation expires. After it, no leader is known and
     /// blocks may be missing.
     #[serde(skip)]
@@ -86,7 +86,7 @@ pub struct ClusterStatus {
 /// The status of a member that is receiving a state transfer, or needs one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Transfer {
+pub struct StateTransferStatus {
     /// The member that receives the state.
     pub id: NodeId,
     /// The estimated percentage of the state transfer that is complete.
@@ -124,7 +124,7 @@ impl ClusterStatus {
 
     /// Returns the status that is still valid at `now` on a node whose head is `block`. A paused
     /// process resumes with a stale status.
-    pub fn at(&self, now: Instant, block: u64) -> Self {
+    pub fn valid_at(&self, now: Instant, block: u64) -> Self {
         let mut status = self.clone();
         if self.valid_until.is_some_and(|until| until < now) {
             status.leader = None;

@@ -1,30 +1,30 @@
 //! Raw transactions from the RPC server to the node's gateway, and their results.
 
-use crate::Deadline;
+use crate::RequestDeadline;
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::NodeId;
 use blockraft_txpool::PoolError;
-use blockraft_upstream::RemoteError;
+use blockraft_upstream::UpstreamRpcError;
 use tokio::sync::oneshot;
 
 /// The raw transactions of one request, in order, as they are sent to the gateway.
 #[derive(Debug)]
-pub struct Submission {
+pub struct TxSubmission {
     /// EIP-2718 envelopes as the client sent them, for blobs with the sidecar.
-    pub raw: Vec<Bytes>,
+    pub raw_transactions: Vec<Bytes>,
     /// The time after which no leader may append them, if the request has a deadline.
-    pub deadline: Option<Deadline>,
+    pub deadline: Option<RequestDeadline>,
     /// Sends one result for each transaction: its hash, once it is in a committed entry. The
     /// receiver may have been dropped.
-    pub reply: oneshot::Sender<Vec<Verdict>>,
+    pub result_sender: oneshot::Sender<Vec<TxSubmitResult>>,
 }
 
 /// The result of a submitted transaction.
-pub type Verdict = Result<B256, SubmitError>;
+pub type TxSubmitResult = Result<B256, TxSubmitError>;
 
 /// Why a transaction was not acknowledged.
 #[derive(Debug, thiserror::Error)]
-pub enum SubmitError {
+pub enum TxSubmitError {
     /// The transaction is not valid for this chain, or the pool refuses it. A transaction that is
     /// already in the pool is not refused: its result is its hash.
     #[error(transparent)]
@@ -51,7 +51,7 @@ pub enum SubmitError {
     #[error(
         "the cluster has accepted the transaction, but this member is behind and does not have it yet"
     )]
-    Behind {
+    NotAppliedInTime {
         /// The transaction hash.
         hash: B256,
     },
@@ -60,22 +60,22 @@ pub enum SubmitError {
     ReadOnly,
     /// A fork cannot read the sender's account. Nothing was written.
     #[error("{0}")]
-    Upstream(String),
+    ForkReadFailed(String),
     /// The upstream of a followed chain has refused the transaction.
     #[error("{}", .0.message)]
-    Remote(Box<RemoteError>),
+    RefusedByUpstream(Box<UpstreamRpcError>),
     /// No URL of a followed chain has responded.
     #[error("no upstream answers: the transaction may or may not have been taken")]
-    NoUpstream,
+    UpstreamUnreachable,
     /// A client without the test key has sent a transaction in another account's name.
     #[error("a transaction without a signature needs this node's test key")]
-    NeedsKey,
+    TestKeyRequired,
     /// The node's queue of submissions is full.
     #[error("too many transactions wait for admission")]
-    Busy,
+    QueueFull,
     /// The leader could not read the sender's account. Nothing was written.
     #[error("the leader could not read the state to check the transaction; its log has the cause")]
-    StateRead,
+    StateReadFailed,
     /// The node is shutting down.
     #[error("the node is shutting down")]
     ShuttingDown,

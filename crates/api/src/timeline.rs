@@ -10,7 +10,7 @@ use std::fmt;
 /// the node saw. A stage that it did not see is `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct StageTimes {
+pub struct TxStageTimes {
     /// When the node that received the client's request started to process it.
     pub received: Option<u64>,
     /// When the transaction's `Admit` entry was applied.
@@ -35,7 +35,7 @@ pub struct StageTimes {
 /// The reason why the builder of a block executed a transaction itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum LocalReason {
+pub enum BuilderExecutionReason {
     /// Distributed execution is disabled.
     Off,
     /// No other member was ready.
@@ -68,21 +68,21 @@ pub enum LocalReason {
     Unknown,
 }
 
-impl From<blockraft_scheduler::LocalReason> for LocalReason {
-    fn from(reason: blockraft_scheduler::LocalReason) -> Self {
-        use blockraft_scheduler::LocalReason as PlannerReason;
+impl From<blockraft_scheduler::LocalExecutionReason> for BuilderExecutionReason {
+    fn from(reason: blockraft_scheduler::LocalExecutionReason) -> Self {
+        use blockraft_scheduler::LocalExecutionReason as PlannerReason;
         match reason {
-            PlannerReason::Off => Self::Off,
-            PlannerReason::Alone => Self::Alone,
-            PlannerReason::Light => Self::Light,
-            PlannerReason::NoGain => Self::NoGain,
-            PlannerReason::Deposed => Self::Deposed,
-            PlannerReason::OwnPartition => Self::OwnPartition,
+            PlannerReason::DistributionOff => Self::Off,
+            PlannerReason::NoPeerAvailable => Self::Alone,
+            PlannerReason::TooLittleWork => Self::Light,
+            PlannerReason::NoSpeedup => Self::NoGain,
+            PlannerReason::NotLeader => Self::Deposed,
+            PlannerReason::AllPartitionsLocal => Self::OwnPartition,
         }
     }
 }
 
-impl fmt::Display for LocalReason {
+impl fmt::Display for BuilderExecutionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Off => "distribution is off",
@@ -125,7 +125,7 @@ pub struct TxTimeline {
     pub executor_id: Option<NodeId>,
     /// Why the builder executed the transaction itself. Only the builder reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub local_reason: Option<LocalReason>,
+    pub local_reason: Option<BuilderExecutionReason>,
     /// The sender's partition: the first byte of its hashed address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u8>,
@@ -163,5 +163,5 @@ pub struct TxTimeline {
     /// The origin of the stage times: microseconds since 1970 on the node's clock.
     pub start_unix_micros: u64,
     /// The time at which the transaction reached each stage.
-    pub stages: StageTimes,
+    pub stages: TxStageTimes,
 }

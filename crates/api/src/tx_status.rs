@@ -1,8 +1,8 @@
 //! The response of `blockraft_txStatus`.
 
 use alloy_primitives::{B256, U64};
-use blockraft_primitives::DropReason;
-use blockraft_txpool::Departure;
+use blockraft_primitives::TransactionDropReason;
+use blockraft_txpool::PoolRemovalReason;
 use serde::{Deserialize, Serialize};
 
 /// Where a transaction is, or why it will get no receipt.
@@ -19,7 +19,7 @@ pub enum TxStatus {
     /// The transaction is in the pool, but is not executable yet.
     Queued {
         /// The condition that the transaction waits for.
-        reason: QueueReason,
+        reason: TxQueuedReason,
     },
     /// A transaction with the same nonce and higher fees took its place.
     Replaced {
@@ -38,7 +38,7 @@ pub enum TxStatus {
 /// The condition that a queued transaction waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum QueueReason {
+pub enum TxQueuedReason {
     /// An earlier nonce of the transaction's sender is missing.
     NonceGap,
     /// The transaction's fee cap is below the next block's base fee.
@@ -73,18 +73,18 @@ pub enum TxDropReason {
     NotAuthorized,
 }
 
-impl From<Departure> for TxStatus {
-    fn from(departure: Departure) -> Self {
+impl From<PoolRemovalReason> for TxStatus {
+    fn from(departure: PoolRemovalReason) -> Self {
         let reason = match departure {
-            Departure::Replaced { by } => return Self::Replaced { by },
-            Departure::NonceUsed => TxDropReason::NonceUsed,
-            Departure::Unaffordable => TxDropReason::InsufficientFunds,
-            Departure::Evicted => TxDropReason::Evicted,
-            Departure::Expired => TxDropReason::Expired,
-            Departure::Dropped(DropReason::Invalid) => TxDropReason::Invalid,
-            Departure::Dropped(DropReason::Poison) => TxDropReason::Quarantined,
-            Departure::NotAuthorized => TxDropReason::NotAuthorized,
-            Departure::Removed => TxDropReason::Removed,
+            PoolRemovalReason::Replaced { by } => return Self::Replaced { by },
+            PoolRemovalReason::NonceUsed => TxDropReason::NonceUsed,
+            PoolRemovalReason::Unaffordable => TxDropReason::InsufficientFunds,
+            PoolRemovalReason::Evicted => TxDropReason::Evicted,
+            PoolRemovalReason::Expired => TxDropReason::Expired,
+            PoolRemovalReason::Dropped(TransactionDropReason::Invalid) => TxDropReason::Invalid,
+            PoolRemovalReason::Dropped(TransactionDropReason::Poison) => TxDropReason::Quarantined,
+            PoolRemovalReason::NotAuthorized => TxDropReason::NotAuthorized,
+            PoolRemovalReason::Removed => TxDropReason::Removed,
         };
         Self::Dropped { reason }
     }

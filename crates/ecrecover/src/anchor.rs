@@ -1,6 +1,6 @@
 //! The anchor: the starting point of every SIMD point accumulation.
 
-use crate::scalar::{DIGITS, ORDER};
+use crate::scalar::{GROUP_ORDER, SCALAR_DIGIT_COUNT};
 use alloy_primitives::{B256, U256};
 use secp256k1::{PublicKey, SECP256K1, SecretKey};
 
@@ -10,22 +10,22 @@ use secp256k1::{PublicKey, SECP256K1, SecretKey};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AccumulatorAnchor {
     pub(crate) start: [U256; 2],
-    pub(crate) end: [U256; 2],
+    pub(crate) negated_end: [U256; 2],
 }
 
 impl AccumulatorAnchor {
     /// Derives an anchor from a seed.
     pub(crate) fn new(seed: B256) -> Self {
         // `start` is non-zero modulo the prime order, and so is its product with a power of two.
-        let start = U256::from_be_bytes(seed.0).reduce_mod(ORDER - U256::ONE) + U256::ONE;
-        let doublings = U256::ONE << (3 * (DIGITS - 1));
-        let end = ORDER - start.mul_mod(doublings, ORDER);
-        Self { start: multiple(start), end: multiple(end) }
+        let start = U256::from_be_bytes(seed.0).reduce_mod(GROUP_ORDER - U256::ONE) + U256::ONE;
+        let doublings = U256::ONE << (3 * (SCALAR_DIGIT_COUNT - 1));
+        let end = GROUP_ORDER - start.mul_mod(doublings, GROUP_ORDER);
+        Self { start: multiply_generator(start), negated_end: multiply_generator(end) }
     }
 }
 
 /// Returns the affine coordinates of `scalar` times the generator.
-fn multiple(scalar: U256) -> [U256; 2] {
+fn multiply_generator(scalar: U256) -> [U256; 2] {
     let scalar = SecretKey::from_slice(&scalar.to_be_bytes::<32>()).expect("it is from 1 to n - 1");
     let [_, point @ ..] = PublicKey::from_secret_key(SECP256K1, &scalar).serialize_uncompressed();
     let (x, y) = point.split_at(32);

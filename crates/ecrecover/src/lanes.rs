@@ -24,13 +24,18 @@ use std::arch::x86_64::{__m256i, _mm256_loadu_si256, _mm256_storeu_si256};
 /// The AVX2 implementation of key recovery, with its precomputed tables. A value exists only if the
 /// processor has AVX2.
 #[derive(Debug)]
-pub(crate) struct SimdRecoverer(batch::Constants);
+pub(crate) struct SimdRecoverer(batch::PrecomputedPoints);
 
 impl SimdRecoverer {
     /// Builds the tables. Returns `None` on a processor without AVX2.
     pub(crate) fn new(anchor: AccumulatorAnchor) -> Option<Self> {
         let has_avx2 = std::arch::is_x86_feature_detected!("avx2");
-        has_avx2.then(|| Self(batch::Constants { base: base::entries(), anchor }))
+        has_avx2.then(|| {
+            Self(batch::PrecomputedPoints {
+                generator_multiples: base::generator_multiples(),
+                anchor,
+            })
+        })
     }
 
     /// Returns the outcome of each task, or `None` if an inverse does not exist, which provably
@@ -38,20 +43,20 @@ impl SimdRecoverer {
     pub(crate) fn recover(&self, tasks: &[KeyRecoveryTask]) -> Option<Vec<KeyRecoveryOutcome>> {
         // SAFETY: `Self` is constructed only if the processor has AVX2, which is the function's
         // only requirement.
-        unsafe { batch::recover(&self.0, tasks) }
+        unsafe { batch::recover_batch(&self.0, tasks) }
     }
 }
 
 #[inline]
 #[target_feature(enable = "avx2")]
-fn load(words: &[i32; 8]) -> __m256i {
+fn load_register(words: &[i32; 8]) -> __m256i {
     // SAFETY: the reference points to 32 readable bytes, and the load needs no alignment.
     unsafe { _mm256_loadu_si256(words.as_ptr().cast()) }
 }
 
 #[inline]
 #[target_feature(enable = "avx2")]
-fn store(words: &mut [i32; 8], register: __m256i) {
+fn store_register(words: &mut [i32; 8], register: __m256i) {
     // SAFETY: the exclusive reference points to 32 writable bytes, and the store needs no
     // alignment.
     unsafe { _mm256_storeu_si256(words.as_mut_ptr().cast(), register) };
@@ -70,8 +75,8 @@ mod tests {
         // SAFETY: the processor has AVX2, as just detected, which is the functions' only
         // requirement.
         unsafe {
-            extremes::products_are_right();
-            extremes::roots_and_inverses_are_right();
+            extremes::check_products();
+            extremes::check_roots_and_inverses();
         }
     }
 }

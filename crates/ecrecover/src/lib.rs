@@ -1,8 +1,8 @@
 //! Public keys and addresses from signatures over secp256k1, many at a time.
 //!
-//! **Public API**: [`Recoverer`] takes slices of [`SignedHash`] and returns their
-//! [`keys`](Recoverer::keys) or [`addresses`](Recoverer::addresses). [`SignedHash::recover`]
-//! recovers a single signature.
+//! **Public API**: [`SignatureRecoverer`] takes slices of [`SignedHash`] and returns their
+//! [`to_affine_keys`](Recoverer::recover_keys) or [`addresses`](Recoverer::recover_addresses).
+//! [`SignedHash::recover_key`] recovers a single signature.
 //!
 //! Where the processor has AVX2, four signatures go through the same steps at once, one in each
 //! 64-bit lane, and a batch shares its inversions. Very small batches, and all signatures on other
@@ -31,5 +31,5 @@ mod scalar;
 mod self_test;
 mod signed;
 
-pub use recoverer::Recoverer;
+pub use recoverer::SignatureRecoverer;
 pub use signed::SignedHash;

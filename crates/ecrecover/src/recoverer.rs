@@ -5,31 +5,31 @@ use crate::{
     anchor::AccumulatorAnchor,
     lanes::SimdRecoverer,
     recovery_task::{KeyRecoveryOutcome, KeyRecoveryTask},
-    scalar::{GROUP, Halves, ORDER},
+    scalar::{GROUP_MODULUS, GROUP_ORDER, GlvScalarHalves},
     self_test,
 };
 use alloy_primitives::{Address, B256, B512, U256};
-use blockraft_keccak::hash_short;
+use blockraft_keccak::keccak256_short_batch;
 
 /// Minimum batch size for SIMD. Fewer signatures are recovered individually, because four lanes
 /// take about as long whether they are full or not.
-const BATCH_LEN_MIN: usize = 3;
+const SIMD_BATCH_LEN_MIN: usize = 3;
 
 /// Maximum number of signatures that share inversions. Larger batches gain nothing, and their
 /// working set exceeds the L2 cache.
-const BATCH_LEN_MAX: usize = 64;
+const SIMD_BATCH_LEN_MAX: usize = 64;
 
 /// Recovers public keys from signatures, several at a time where the processor has AVX2. Every
 /// result is the one that libsecp256k1 gives, on any processor.
 ///
 /// It is not constant-time, so it must not be used with secrets.
 #[derive(Debug)]
-pub struct Recoverer {
-    lanes: Option<SimdRecoverer>,
-    has_failed: bool,
+pub struct SignatureRecoverer {
+    simd: Option<SimdRecoverer>,
+    has_failed_self_test: bool,
 }
 
-impl Recoverer {
+impl SignatureRecoverer {
     /// Builds the tables, which takes about a millisecond, and runs a self-test. If the test fails,
     /// SIMD is disabled.
     ///
@@ -37,40 +37,41 @@ impl Recoverer {
     /// that take the slow path.
     pub fn new(seed: B256) -> Self {
         let simd = SimdRecoverer::new(AccumulatorAnchor::new(seed));
-        let has_failed =
-            simd.as_ref().is_some_and(|simd| !self_test::passes(|signed| recover(simd, signed)));
-        Self { lanes: simd.filter(|_| !has_failed), has_failed }
+        let has_failed_self_test = simd.as_ref().is_some_and(|simd| {
+            !self_test::passes_self_test(|signed| recover_simd_batch(simd, signed))
+        });
+        Self { simd: simd.filter(|_| !has_failed_self_test), has_failed_self_test }
     }
 
     /// Returns whether batches are recovered with SIMD instead of one signature at a time.
-    pub fn has_lanes(&self) -> bool {
-        self.lanes.is_some()
+    pub fn uses_simd(&self) -> bool {
+        self.simd.is_some()
     }
 
     /// Returns whether the SIMD implementation failed its self-test.
-    pub fn has_failed(&self) -> bool {
-        self.has_failed
+    pub fn has_failed_self_test(&self) -> bool {
+        self.has_failed_self_test
     }
 
     /// Recovers the public key (x, then y) of each signature; `None` for an invalid signature.
-    pub fn keys(&self, signed: &[SignedHash]) -> Vec<Option<B512>> {
-        match &self.lanes {
-            Some(simd) if signed.len() >= BATCH_LEN_MIN => {
+    pub fn recover_keys(&self, signed: &[SignedHash]) -> Vec<Option<B512>> {
+        match &self.simd {
+            Some(simd) if signed.len() >= SIMD_BATCH_LEN_MIN => {
                 // Split into batches of similar size, each a multiple of four.
-                let count = signed.len().div_ceil(BATCH_LEN_MAX);
+                let count = signed.len().div_ceil(SIMD_BATCH_LEN_MAX);
                 let len = signed.len().div_ceil(count).next_multiple_of(4);
-                signed.chunks(len).flat_map(|signed| recover(simd, signed)).collect()
+                signed.chunks(len).flat_map(|signed| recover_simd_batch(simd, signed)).collect()
             }
-            _ => signed.iter().map(SignedHash::recover).collect(),
+            _ => signed.iter().map(SignedHash::recover_key).collect(),
         }
     }
 
     /// Recovers the signer's address of each signature; `None` for an invalid signature.
-    pub fn addresses(&self, signed: &[SignedHash]) -> Vec<Option<Address>> {
-        let keys = self.keys(signed);
+    pub fn recover_addresses(&self, signed: &[SignedHash]) -> Vec<Option<Address>> {
+        let keys = self.recover_keys(signed);
         let mut hashes: Vec<(&B512, B256)> =
             keys.iter().flatten().map(|key| (key, B256::ZERO)).collect();
-        hash_short(&mut hashes, |(key, hash)| (key.as_slice(), hash));
+        keccak256_short_batch(&mut hashes, |(key, hash)| (key.as_slice(), hash));
         let mut addresses = hashes.iter().map(|(_, hash)| Address::from_word(*hash));
         keys.iter().map(|key| key.as_ref().and_then(|_| addresses.next())).collect()
     }
@@ -78,11 +79,11 @@ impl Recoverer {
 
 /// Recovers the public keys of one batch with SIMD, falling back to libsecp256k1 for exceptional
 /// signatures.
-fn recover(simd: &SimdRecoverer, signed: &[SignedHash]) -> Vec<Option<B512>> {
+fn recover_simd_batch(simd: &SimdRecoverer, signed: &[SignedHash]) -> Vec<Option<B512>> {
     let mut keys = vec![None; signed.len()];
-    let (indices, tasks) = tasks(signed);
+    let (indices, tasks) = prepare_tasks(signed);
     let outcomes = simd.recover(&tasks);
-    let exceptional = || vec![KeyRecoveryOutcome::Exceptional; tasks.len()];
+    let exceptional = || vec![KeyRecoveryOutcome::ExceptionalAddition; tasks.len()];
     for (index, outcome) in indices.into_iter().zip(outcomes.unwrap_or_else(exceptional)) {
         keys[index] = match outcome {
             KeyRecoveryOutcome::Key(x, y) => {
@@ -90,7 +91,7 @@ fn recover(simd: &SimdRecoverer, signed: &[SignedHash]) -> Vec<Option<B512>> {
                 Some(B512::from_slice(key.as_flattened()))
             }
             KeyRecoveryOutcome::NoKey => None,
-            KeyRecoveryOutcome::Exceptional => signed[index].recover(),
+            KeyRecoveryOutcome::ExceptionalAddition => signed[index].recover_key(),
         };
     }
     keys
@@ -98,21 +99,21 @@ fn recover(simd: &SimdRecoverer, signed: &[SignedHash]) -> Vec<Option<B512>> {
 
 /// Returns the indices of the signatures whose values are in range, and a recovery task for each.
 /// The other signatures have no key.
-fn tasks(signed: &[SignedHash]) -> (Vec<usize>, Vec<KeyRecoveryTask>) {
+fn prepare_tasks(signed: &[SignedHash]) -> (Vec<usize>, Vec<KeyRecoveryTask>) {
     let points = signed.iter().enumerate();
     let (indices, points): (Vec<usize>, Vec<U256>) =
-        points.filter_map(|(index, signed)| Some((index, signed.x()?))).unzip();
+        points.filter_map(|(index, signed)| Some((index, signed.point_x()?))).unzip();
     let r: Vec<U256> = indices.iter().map(|index| signed[*index].r).collect();
-    let inverses = GROUP.invert_all(&r).expect("n is prime, and r from 1 to n - 1");
+    let inverses = GROUP_MODULUS.batch_invert(&r).expect("n is prime, and r from 1 to n - 1");
     let task = |((index, x), inverse): ((&usize, U256), U256)| {
         let SignedHash { s, recovery_id, hash, .. } = signed[*index];
-        let hash = U256::from_be_bytes(hash.0).reduce_mod(ORDER);
-        let minus_hash = if hash.is_zero() { hash } else { ORDER - hash };
+        let hash = U256::from_be_bytes(hash.0).reduce_mod(GROUP_ORDER);
+        let minus_hash = if hash.is_zero() { hash } else { GROUP_ORDER - hash };
         KeyRecoveryTask {
             x,
-            is_odd: recovery_id & 1 == 1,
-            windows: Halves::of(GROUP.times(minus_hash, inverse)).windows(),
-            digits: Halves::of(GROUP.times(s, inverse)).digits(),
+            is_y_odd: recovery_id & 1 == 1,
+            windows: GlvScalarHalves::split(GROUP_MODULUS.multiply(minus_hash, inverse)).windows(),
+            digits: GlvScalarHalves::split(GROUP_MODULUS.multiply(s, inverse)).digits(),
         }
     };
     let tasks = indices.iter().zip(points).zip(inverses).map(task).collect();
@@ -131,13 +132,13 @@ mod tests {
             uint!(0x86217ddd188a0c210b25a07ae4d203852b3369098d3512aad8da599692d56ede_U256),
             uint!(0xaf35e9938cacfdb2ad4bec98eb5ac61b54c4eb8a158bf003abcb6a05833ee4d6_U256),
         ],
-        end: [
+        negated_end: [
             uint!(0x8c5b42bee3829eb0ea8dadb746014b8836287fd162298063ef1cf615e84f6a1b_U256),
             uint!(0x75f6568c829d1770566997d2a4d42658dc4f8aa8fc0e5db852b3151cbc324aa5_U256),
         ],
     };
 
-    struct Vector {
+    struct RecoveryTestVector {
         name: String,
         signed: SignedHash,
         key: Option<B512>,
@@ -145,13 +146,13 @@ mod tests {
         is_exceptional: bool,
     }
 
-    fn vectors() -> Vec<Vector> {
+    fn load_vectors() -> Vec<RecoveryTestVector> {
         let text = include_str!("../testdata/vectors.json");
         let rows: Vec<Value> = serde_json::from_str(text).unwrap();
         let vector = |row: Value| {
             let bytes = |name: &str| row[name].as_str().map(|text| hex::decode(text).unwrap());
             let number = |name: &str| U256::from_be_slice(&bytes(name).unwrap());
-            Vector {
+            RecoveryTestVector {
                 name: row["name"].as_str().unwrap().to_owned(),
                 signed: SignedHash {
                     r: number("r"),
@@ -169,18 +170,19 @@ mod tests {
 
     #[test]
     fn test_vectors_recover_the_correct_key_in_every_simd_lane() {
-        let vectors = vectors();
-        let recoverer = Recoverer { lanes: SimdRecoverer::new(ANCHOR), has_failed: false };
+        let vectors = load_vectors();
+        let recoverer =
+            SignatureRecoverer { simd: SimdRecoverer::new(ANCHOR), has_failed_self_test: false };
         for round in 0..4 {
             let mut signed: Vec<SignedHash> = vectors.iter().map(|vector| vector.signed).collect();
             signed.rotate_left(round);
-            let mut keys = recoverer.keys(&signed);
-            let mut addresses = recoverer.addresses(&signed);
+            let mut keys = recoverer.recover_keys(&signed);
+            let mut addresses = recoverer.recover_addresses(&signed);
             keys.rotate_right(round);
             addresses.rotate_right(round);
             for ((vector, key), address) in vectors.iter().zip(keys).zip(addresses) {
                 assert_eq!((key, address), (vector.key, vector.address), "{}", vector.name);
-                assert_eq!(vector.signed.recover(), vector.key, "{}", vector.name);
+                assert_eq!(vector.signed.recover_key(), vector.key, "{}", vector.name);
             }
         }
     }
@@ -188,10 +190,10 @@ mod tests {
     #[test]
     fn exceptional_point_additions_are_detected_in_simd_lanes() {
         let Some(simd) = SimdRecoverer::new(ANCHOR) else { return };
-        for Vector { name, signed, is_exceptional, .. } in vectors() {
-            let (_, tasks) = tasks(&[signed]);
+        for RecoveryTestVector { name, signed, is_exceptional, .. } in load_vectors() {
+            let (_, tasks) = prepare_tasks(&[signed]);
             let outcomes = simd.recover(&tasks).unwrap();
-            let got = outcomes.contains(&KeyRecoveryOutcome::Exceptional);
+            let got = outcomes.contains(&KeyRecoveryOutcome::ExceptionalAddition);
             assert_eq!(got, is_exceptional, "{name}");
         }
     }

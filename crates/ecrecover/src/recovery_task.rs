@@ -1,6 +1,6 @@
 //! Inputs and results of the SIMD recovery.
 
-use crate::scalar::{DIGITS, WINDOWS};
+use crate::scalar::{SCALAR_DIGIT_COUNT, WINDOWS_PER_HALF};
 use alloy_primitives::U256;
 
 /// A request to compute the key `u1 G + u2 R`, where R is the point with coordinate `x`.
@@ -8,11 +8,11 @@ use alloy_primitives::U256;
 pub(crate) struct KeyRecoveryTask {
     pub(crate) x: U256,
     /// Whether the y coordinate of the point R is odd.
-    pub(crate) is_odd: bool,
+    pub(crate) is_y_odd: bool,
     /// The signed windows of both halves of u1.
-    pub(crate) windows: [[i16; WINDOWS]; 2],
+    pub(crate) windows: [[i16; WINDOWS_PER_HALF]; 2],
     /// The base-8 digits of the scalar u2.
-    pub(crate) digits: [u8; DIGITS],
+    pub(crate) digits: [u8; SCALAR_DIGIT_COUNT],
 }
 
 /// The result of a [`KeyRecoveryTask`].
@@ -27,5 +27,5 @@ pub(crate) enum KeyRecoveryOutcome {
     /// No point on the curve has this x coordinate.
     NoKey,
     /// An addition hit two points with the same x, so libsecp256k1 must recover this signature.
-    Exceptional,
+    ExceptionalAddition,
 }

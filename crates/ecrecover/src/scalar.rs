@@ -1,66 +1,66 @@
 //! Scalars modulo the group order: the GLV decomposition into two half-length scalars, and their
 //! recoding into digits.
 
-use crate::modular::Modulus;
+use crate::modular::MontgomeryModulus;
 use alloy_primitives::{U256, U512, uint};
 
 /// The order n of the secp256k1 group.
-pub(crate) const ORDER: U256 =
+pub(crate) const GROUP_ORDER: U256 =
     uint!(0xfffffffffffffffffffffffffffffffebaaedce6af48a03bbfd25e8cd0364141_U256);
 
 /// The group order as a Montgomery modulus.
-pub(crate) const GROUP: Modulus = Modulus::new(ORDER);
+pub(crate) const GROUP_MODULUS: MontgomeryModulus = MontgomeryModulus::new(GROUP_ORDER);
 
 /// `(A1, -M1)` and `(A2, A1)` are short vectors `(a, b)` with `a + b lambda = 0` modulo n, where
 /// lambda is a cube root of one ("Faster Point Multiplication on Elliptic Curves with Efficient
 /// Endomorphisms", CRYPTO 2001).
-const A1: U256 = uint!(0x3086d221a7d46bcde86c90e49284eb15_U256);
-const M1: U256 = uint!(0xe4437ed6010e88286f547fa90abfe4c3_U256);
-const A2: U256 = uint!(0x114ca50f7a8e2f3f657c1108d9d44cfd8_U256);
+const GLV_A1: U256 = uint!(0x3086d221a7d46bcde86c90e49284eb15_U256);
+const GLV_M1: U256 = uint!(0xe4437ed6010e88286f547fa90abfe4c3_U256);
+const GLV_A2: U256 = uint!(0x114ca50f7a8e2f3f657c1108d9d44cfd8_U256);
 /// `A1 / n` and `M1 / n`, times 2^384.
-const G1: U256 = uint!(0x3086d221a7d46bcde86c90e49284eb153daa8a1471e8ca7fe893209a45dbb031_U256);
-const G2: U256 = uint!(0xe4437ed6010e88286f547fa90abfe4c4221208ac9df506c61571b4ae8ac47f71_U256);
+const GLV_G1: U256 = uint!(0x3086d221a7d46bcde86c90e49284eb153daa8a1471e8ca7fe893209a45dbb031_U256);
+const GLV_G2: U256 = uint!(0xe4437ed6010e88286f547fa90abfe4c4221208ac9df506c61571b4ae8ac47f71_U256);
 
 /// Width of a scalar window in bits. Wider windows need fewer additions, and a larger table of
 /// multiples of the generator, which has to stay in the second-level cache of a busy node.
 pub(crate) const WINDOW_BITS: usize = 11;
 
 /// Number of windows per half. The last one holds the few remaining bits.
-pub(crate) const WINDOWS: usize = 12;
+pub(crate) const WINDOWS_PER_HALF: usize = 12;
 
 /// Number of base-8 digits in a recoded scalar.
-pub(crate) const DIGITS: usize = 43;
+pub(crate) const SCALAR_DIGIT_COUNT: usize = 43;
 
 /// The GLV decomposition of a scalar as `a + b lambda`. Both halves are in two's complement, and
 /// have up to 129 bits, the sign included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Halves {
+pub(crate) struct GlvScalarHalves {
     a: U256,
     b: U256,
 }
 
-impl Halves {
+impl GlvScalarHalves {
     /// Splits a scalar below n: `|a| < 0.6355 * 2^128` and `|b| < 0.5407 * 2^128`.
-    pub(crate) fn of(scalar: U256) -> Self {
-        let c1 = multiply_high(scalar, G1);
-        let c2 = multiply_high(scalar, G2);
-        let a = scalar.wrapping_sub(c1.wrapping_mul(A1)).wrapping_sub(c2.wrapping_mul(A2));
-        let b = c1.wrapping_mul(M1).wrapping_sub(c2.wrapping_mul(A1));
+    pub(crate) fn split(scalar: U256) -> Self {
+        let c1 = multiply_high(scalar, GLV_G1);
+        let c2 = multiply_high(scalar, GLV_G2);
+        let a = scalar.wrapping_sub(c1.wrapping_mul(GLV_A1)).wrapping_sub(c2.wrapping_mul(GLV_A2));
+        let b = c1.wrapping_mul(GLV_M1).wrapping_sub(c2.wrapping_mul(GLV_A1));
         Self { a, b }
     }
 
     /// Returns the signed windows of both halves, least significant first, from
     /// `-2^(WINDOW_BITS - 1)` to `2^(WINDOW_BITS - 1)`.
-    pub(crate) fn windows(self) -> [[i16; WINDOWS]; 2] {
+    pub(crate) fn windows(self) -> [[i16; WINDOWS_PER_HALF]; 2] {
         [self.a, self.b].map(|half| {
-            let first = window(half.as_limbs()[0]);
-            let mut rest = divide(half, first.into(), WINDOW_BITS);
-            let mut windows = [first; WINDOWS];
-            for next in &mut windows[1..WINDOWS - 1] {
-                *next = window(rest as u64);
+            let first = signed_window(half.as_limbs()[0]);
+            let mut rest = subtract_and_shift(half, first.into(), WINDOW_BITS);
+            let mut windows = [first; WINDOWS_PER_HALF];
+            for next in &mut windows[1..WINDOWS_PER_HALF - 1] {
+                *next = signed_window(rest as u64);
                 rest = (rest - i128::from(*next)) >> WINDOW_BITS;
             }
-            windows[WINDOWS - 1] = rest as i16;
+            windows[WINDOWS_PER_HALF - 1] = rest as i16;
             windows
         })
     }
@@ -70,14 +70,14 @@ impl Halves {
     ///
     /// # Panics
     /// Panics if a remainder is left, which provably cannot happen for a scalar below n.
-    pub(crate) fn digits(self) -> [u8; DIGITS] {
-        let first = place(self.a.as_limbs()[0], self.b.as_limbs()[0]);
-        let mut indices = [first; DIGITS];
+    pub(crate) fn digits(self) -> [u8; SCALAR_DIGIT_COUNT] {
+        let first = digit_index(self.a.as_limbs()[0], self.b.as_limbs()[0]);
+        let mut indices = [first; SCALAR_DIGIT_COUNT];
         let digit = &DIGIT_TABLE[usize::from(first)];
-        let mut a = divide(self.a, digit.a.into(), 3);
-        let mut b = divide(self.b, digit.b.into(), 3);
+        let mut a = subtract_and_shift(self.a, digit.a.into(), 3);
+        let mut b = subtract_and_shift(self.b, digit.b.into(), 3);
         for next in &mut indices[1..] {
-            *next = place(a as u64, b as u64);
+            *next = digit_index(a as u64, b as u64);
             let digit = &DIGIT_TABLE[usize::from(*next)];
             a = (a - i128::from(digit.a)) >> 3;
             b = (b - i128::from(digit.b)) >> 3;
@@ -96,13 +96,13 @@ fn multiply_high(scalar: U256, factor: U256) -> U256 {
 }
 
 /// Returns the signed window for the low bits of `bits`: the congruent value nearest to zero.
-fn window(bits: u64) -> i16 {
+fn signed_window(bits: u64) -> i16 {
     let value = (bits % (1 << WINDOW_BITS)) as i16;
     if value > 1 << (WINDOW_BITS - 1) { value - (1 << WINDOW_BITS) } else { value }
 }
 
 /// Returns `(half - digit) / 2^bits`. The division is exact, and the result fits in 128 bits.
-fn divide(half: U256, digit: i64, bits: usize) -> i128 {
+fn subtract_and_shift(half: U256, digit: i64, bits: usize) -> i128 {
     let size = U256::from(digit.unsigned_abs());
     let rest = if digit < 0 { half.wrapping_add(size) } else { half.wrapping_sub(size) };
     let [low, high, ..] = *(rest >> bits).as_limbs();
@@ -114,38 +114,44 @@ fn divide(half: U256, digit: i64, bits: usize) -> i128 {
 /// Digit Sets for Elliptic Curve Scalar Multiplication without Precomputation", IACR ePrint
 /// 2013/705).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Digit {
+pub(crate) struct ScalarDigit {
     a: i8,
     b: i8,
-    /// Index of the digit's base multiple in [`STORED`].
-    pub(crate) stored: u8,
+    /// Index of the digit's base multiple in [`STORED_MULTIPLES`].
+    pub(crate) multiple_index: u8,
     /// The power of ω by which that multiple is multiplied.
     pub(crate) lambda_power: u8,
     pub(crate) is_negative: bool,
 }
 
 /// The multiples `a + b ω` of a point that are precomputed in its lookup table.
-pub(crate) const STORED: [(i8, i8); 11] =
+pub(crate) const STORED_MULTIPLES: [(i8, i8); 11] =
     [(1, 0), (2, 0), (2, 1), (3, 0), (4, 0), (3, 1), (3, 2), (4, 2), (4, 1), (4, 3), (5, 2)];
 
 /// The digits, indexed by `8 (a mod 8) + (b mod 8)`. The first represents zero.
-pub(crate) static DIGIT_TABLE: [Digit; 64] = digit_table();
+pub(crate) static DIGIT_TABLE: [ScalarDigit; 64] = build_digit_table();
 
-fn place(a: u64, b: u64) -> u8 {
+fn digit_index(a: u64, b: u64) -> u8 {
     (a % 8 * 8 + b % 8) as u8
 }
 
-const fn digit_table() -> [Digit; 64] {
-    let zero = Digit { a: 0, b: 0, stored: 0, lambda_power: 0, is_negative: false };
+const fn build_digit_table() -> [ScalarDigit; 64] {
+    let zero = ScalarDigit { a: 0, b: 0, multiple_index: 0, lambda_power: 0, is_negative: false };
     let mut table = [zero; 64];
     let mut stored = 0;
-    while stored < STORED.len() {
-        let (mut a, mut b) = STORED[stored];
+    while stored < STORED_MULTIPLES.len() {
+        let (mut a, mut b) = STORED_MULTIPLES[stored];
         let mut lambda_power = 0;
         while lambda_power < 3 {
-            let digit = Digit { a, b, stored: stored as u8, lambda_power, is_negative: false };
-            enter(&mut table, digit);
-            enter(&mut table, Digit { a: -a, b: -b, is_negative: true, ..digit });
+            let digit = ScalarDigit {
+                a,
+                b,
+                multiple_index: stored as u8,
+                lambda_power,
+                is_negative: false,
+            };
+            insert_digit(&mut table, digit);
+            insert_digit(&mut table, ScalarDigit { a: -a, b: -b, is_negative: true, ..digit });
             (a, b) = (-b, a - b);
             lambda_power += 1;
         }
@@ -155,7 +161,7 @@ const fn digit_table() -> [Digit; 64] {
 }
 
 /// Inserts a digit into the table unless its slot is occupied.
-const fn enter(table: &mut [Digit; 64], digit: Digit) {
+const fn insert_digit(table: &mut [ScalarDigit; 64], digit: ScalarDigit) {
     let entry = &mut table[(digit.a.rem_euclid(8) * 8 + digit.b.rem_euclid(8)) as usize];
     if entry.a == 0 && entry.b == 0 {
         *entry = digit;
@@ -173,52 +179,65 @@ mod tests {
     /// Reduces a small signed number modulo n.
     fn modulo_n(value: i64) -> U256 {
         let size = U256::from(value.unsigned_abs());
-        if value < 0 { ORDER - size } else { size }
+        if value < 0 { GROUP_ORDER - size } else { size }
     }
 
     /// Returns the sum of `digit * base^i` modulo n, with the least significant digit first.
-    fn add_up(base: u64, digits: impl DoubleEndedIterator<Item = U256>) -> U256 {
+    fn sum_digits(base: u64, digits: impl DoubleEndedIterator<Item = U256>) -> U256 {
         digits.rev().fold(U256::ZERO, |sum, digit| {
-            sum.mul_mod(U256::from(base), ORDER).add_mod(digit, ORDER)
+            sum.mul_mod(U256::from(base), GROUP_ORDER).add_mod(digit, GROUP_ORDER)
         })
     }
 
     fn assert_adds_up(scalar: U256) {
-        let halves = Halves::of(scalar);
+        let halves = GlvScalarHalves::split(scalar);
         let [a, b] = halves.windows().map(|windows| {
             assert!(windows.iter().all(|w| w.unsigned_abs() <= 1 << (WINDOW_BITS - 1)));
-            add_up(1 << WINDOW_BITS, windows.iter().map(|window| modulo_n((*window).into())))
+            sum_digits(1 << WINDOW_BITS, windows.iter().map(|window| modulo_n((*window).into())))
         });
-        assert_eq!(a.add_mod(b.mul_mod(LAMBDA, ORDER), ORDER), scalar, "windows of {scalar}");
+        assert_eq!(
+            a.add_mod(b.mul_mod(LAMBDA, GROUP_ORDER), GROUP_ORDER),
+            scalar,
+            "windows of {scalar}"
+        );
 
         let digits = halves.digits();
         let value = |index: &u8| {
             let digit = &DIGIT_TABLE[usize::from(*index)];
-            let (a, b) = STORED[usize::from(digit.stored)];
-            let factor =
-                [U256::ONE, LAMBDA, LAMBDA.mul_mod(LAMBDA, ORDER)][usize::from(digit.lambda_power)];
-            let stored =
-                modulo_n(b.into()).mul_mod(LAMBDA, ORDER).add_mod(modulo_n(a.into()), ORDER);
-            let value = if *index == 0 { U256::ZERO } else { stored.mul_mod(factor, ORDER) };
-            if digit.is_negative { ORDER - value } else { value }
+            let (a, b) = STORED_MULTIPLES[usize::from(digit.multiple_index)];
+            let factor = [U256::ONE, LAMBDA, LAMBDA.mul_mod(LAMBDA, GROUP_ORDER)]
+                [usize::from(digit.lambda_power)];
+            let stored = modulo_n(b.into())
+                .mul_mod(LAMBDA, GROUP_ORDER)
+                .add_mod(modulo_n(a.into()), GROUP_ORDER);
+            let value = if *index == 0 { U256::ZERO } else { stored.mul_mod(factor, GROUP_ORDER) };
+            if digit.is_negative { GROUP_ORDER - value } else { value }
         };
-        assert_eq!(add_up(8, digits.iter().map(value)), scalar, "digits of {scalar}");
+        assert_eq!(sum_digits(8, digits.iter().map(value)), scalar, "digits of {scalar}");
     }
 
     #[test]
     fn recoded_digits_sum_to_the_original_scalar() {
         let one = U256::ONE;
         // The largest possible halves, with either sign.
-        let corner = |a: U256, b: U256| a.add_mod(b.mul_mod(LAMBDA, ORDER), ORDER);
-        let a = (A1 + A2) >> 1;
-        let b = (M1 - A1) >> 1;
-        let corners = [corner(a, ORDER - b), corner(ORDER - a, b)];
+        let corner = |a: U256, b: U256| a.add_mod(b.mul_mod(LAMBDA, GROUP_ORDER), GROUP_ORDER);
+        let a = (GLV_A1 + GLV_A2) >> 1;
+        let b = (GLV_M1 - GLV_A1) >> 1;
+        let corners = [corner(a, GROUP_ORDER - b), corner(GROUP_ORDER - a, b)];
         let near = corners.into_iter().flat_map(|c| [c, c + (one << 20), c - (one << 20)]);
-        let edges = [U256::ZERO, one, ORDER - one, LAMBDA, LAMBDA + one, ORDER >> 1, one << 255];
+        let edges = [
+            U256::ZERO,
+            one,
+            GROUP_ORDER - one,
+            LAMBDA,
+            LAMBDA + one,
+            GROUP_ORDER >> 1,
+            one << 255,
+        ];
         edges.into_iter().chain(near).for_each(assert_adds_up);
         let mut rng = SmallRng::seed_from_u64(1);
         for _ in 0..2_000 {
-            assert_adds_up(U256::from_limbs(rng.random()).reduce_mod(ORDER));
+            assert_adds_up(U256::from_limbs(rng.random()).reduce_mod(GROUP_ORDER));
         }
     }
 

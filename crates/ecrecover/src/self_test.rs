@@ -4,7 +4,7 @@ use crate::SignedHash;
 use alloy_primitives::{B512, b256, b512, uint};
 
 /// Test signatures, each with the public key that libsecp256k1 recovers.
-const VECTORS: [(SignedHash, Option<B512>); 6] = [
+const SELF_TEST_VECTORS: [(SignedHash, Option<B512>); 6] = [
     // Signature with low s, recovery id 0.
     (
         SignedHash {
@@ -78,9 +78,9 @@ const VECTORS: [(SignedHash, Option<B512>); 6] = [
 ];
 
 /// Returns whether `recover_keys` recovers the right key for every test vector in every SIMD lane.
-pub(crate) fn passes(recover_keys: impl Fn(&[SignedHash]) -> Vec<Option<B512>>) -> bool {
+pub(crate) fn passes_self_test(recover_keys: impl Fn(&[SignedHash]) -> Vec<Option<B512>>) -> bool {
     (0..4).all(|round| {
-        let mut vectors = VECTORS;
+        let mut vectors = SELF_TEST_VECTORS;
         vectors.rotate_left(round);
         let keys = recover_keys(&vectors.map(|(signed, _)| signed));
         keys == vectors.map(|(_, key)| key)

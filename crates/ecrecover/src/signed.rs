@@ -1,6 +1,6 @@
 //! A signature with its signed hash, and single-key recovery with libsecp256k1.
 
-use crate::scalar::ORDER;
+use crate::scalar::GROUP_ORDER;
 use alloy_primitives::{B256, B512, Signature, U256, uint};
 use secp256k1::{
     Message, SECP256K1,
@@ -8,7 +8,7 @@ use secp256k1::{
 };
 
 /// The modulus p of the curve's field.
-pub(crate) const PRIME: U256 =
+pub(crate) const FIELD_PRIME: U256 =
     uint!(0xfffffffffffffffffffffffffffffffffffffffffffffffffffffffefffffc2f_U256);
 
 /// An ECDSA signature over secp256k1 and the signed hash, from which a public key is recovered.
@@ -37,7 +37,7 @@ impl SignedHash {
 
     /// Recovers the public key (x, then y) with libsecp256k1. Returns `None` if the signature is
     /// invalid.
-    pub fn recover(&self) -> Option<B512> {
+    pub fn recover_key(&self) -> Option<B512> {
         let id = RecoveryId::try_from(i32::from(self.recovery_id)).ok()?;
         let bytes = [self.r, self.s].map(|number| number.to_be_bytes::<32>());
         let signature = RecoverableSignature::from_compact(bytes.as_flattened(), id).ok()?;
@@ -47,14 +47,14 @@ impl SignedHash {
 
     /// Returns the x coordinate of the signature's point R, if `r`, `s` and the recovery id are in
     /// range. The curve may still have no such point.
-    pub(crate) fn x(&self) -> Option<U256> {
-        let is_scalar = |number: U256| !number.is_zero() && number < ORDER;
+    pub(crate) fn point_x(&self) -> Option<U256> {
+        let is_scalar = |number: U256| !number.is_zero() && number < GROUP_ORDER;
         if !is_scalar(self.r) || !is_scalar(self.s) {
             return None;
         }
         match self.recovery_id {
             0 | 1 => Some(self.r),
-            2 | 3 if self.r < PRIME - ORDER => Some(self.r + ORDER),
+            2 | 3 if self.r < FIELD_PRIME - GROUP_ORDER => Some(self.r + GROUP_ORDER),
             _ => None,
         }
     }

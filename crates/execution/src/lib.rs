@@ -3,17 +3,18 @@
 //! read sets. Unlike Block-STM, each worker has a private state instead of a shared multi-version
 //! one, and a single committer validates in block order and schedules re-execution.
 //!
-//! **Public API**: [`execute`] runs an existing block and [`build()`] builds one from ordered
-//! candidates, both with [`ExecutionOptions`]. [`execute_share`] runs part of a block for another
-//! member, and [`execute_prefix`] runs its first transactions while later senders are recovered.
-//! [`execute_block`] and [`build_block`] use one thread, and [`execute_listed`] uses a block access
-//! list. [`evm_env`] and [`StateDatabase`] serve read-only calls (`eth_call`).
+//! **Public API**: [`execute_block_parallel`] runs an existing block and [`build_block_parallel()`]
+//! builds one from ordered candidates, both with [`ExecutionOptions`]. [`execute_block_share`] runs
+//! part of a block for another member, and [`execute_block_prefix`] runs its first transactions
+//! while later senders are recovered. [`execute_block`] and [`build_block`] use one thread, and
+//! [`execute_block_with_bal`] uses a block access list. [`evm_env`] and [`StateDatabase`] serve
+//! read-only calls (`eth_call`).
 //!
-//! **Invariants**: pure: no clock, no randomness, no file, no await. Without a [`Deadline`], the
-//! same parent state, attributes and candidates give the same block, bit for bit, on any number of
-//! threads and members. [`execute_block`] uses no fast path and is the test oracle. A reverting
-//! transaction is a receipt, never an error; only a state that cannot be read, or a block that
-//! breaks a rule, is an `Err`.
+//! **Invariants**: pure: no clock, no randomness, no file, no await. Without a
+//! [`ExecutionDeadline`], the same parent state, attributes and candidates give the same block, bit
+//! for bit, on any number of threads and members. [`execute_block`] uses no fast path and is the
+//! test oracle. A reverting transaction is a receipt, never an error; only a state that cannot be
+//! read, or a block that breaks a rule, is an `Err`.
 //!
 //! The parent state is a `&dyn StateReader`: it is read behind a cache, and a type parameter would
 //! compile revm again for each kind of state.
@@ -34,29 +35,35 @@ mod state;
 pub use alloy_evm::block::{BlockExecutionError, BlockValidationError};
 pub use block::{
     build::{BuiltBlock, build_block},
-    execute::{BlockResult, build, execute, has_enough_calls},
-    listed::{ListedBlock, execute_listed},
-    ring_buffers::{RingBuffers, overwritten_slots},
+    execute::{
+        ParallelBlockResult, benefits_from_parallel_execution, build_block_parallel,
+        execute_block_parallel,
+    },
+    listed::{BalBlock, execute_block_with_bal},
+    ring_buffers::{RingBufferSkippingState, slots_overwritten_by_system_calls},
     serial::ExecutedBlock,
-    transaction::execute_transaction_shared,
+    transaction::execute_transaction_on_worker,
 };
 pub use evm::{
-    access_list::AccessListBuilder,
-    block_instructions::with_block_instructions,
+    access_list::BlockAccessListBuilder,
+    block_instructions::with_block_execution_opcodes,
     codes::CodeCache,
     database::{DatabaseError, StateDatabase},
-    env::{BlockAttributes, evm_env, next_header},
+    env::{BlockAttributes, evm_env, next_block_header},
     error::{ExecutionError, HeaderMismatch},
-    input::{BlockInput, BuildInput, ExecutionOptions},
-    plain::{PlainBlock, PlainState},
-    system::{PostBlockRules, after_transactions, before_transactions, request_contracts},
-    watchdog::{Deadline, Watchdog},
+    input::{BlockBuildInput, BlockExecutionInput, ExecutionOptions},
+    plain::{RevmBaselineOutput, RevmBaselineState},
+    system::{
+        PostExecutionRules, apply_post_execution_changes, apply_pre_execution_changes,
+        request_contract_addresses,
+    },
+    watchdog::{ExecutionDeadline, TxTimeoutWatchdog},
 };
-pub use parallel::worker::{execute_legacy_share, execute_prefix, execute_share};
-pub use reference::{execute_block, execute_block_with_roots, execute_transaction};
+pub use parallel::worker::{execute_block_prefix, execute_block_share, execute_legacy_block_share};
+pub use reference::{execute_block, execute_block_with_intermediate_roots, execute_transaction};
 pub use revm::context_interface::result::InvalidTransaction;
 pub use rules::gas::GasUsed;
 pub use rwset::{
-    outcome::Outcome,
-    wire::{OUTCOMES_VERSION, OutcomesError, decode_outcomes, encode_outcomes},
+    outcome::SpeculativeTxOutcome,
+    wire::{OUTCOMES_VERSION, TxOutcomeDecodeError, decode_tx_outcomes, encode_tx_outcomes},
 };

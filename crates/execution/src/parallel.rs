@@ -24,36 +24,36 @@ use crate::{
     evm::{
         codes::CodeCache,
         database::{DatabaseError, ParentBlock},
-        executor::{ExecutorMode, TxExecutor},
-        input::account_count,
-        watchdog::Watchdog,
+        executor::{TxExecutor, TxExecutorMode},
+        input::estimate_account_count,
+        watchdog::TxTimeoutWatchdog,
     },
-    rwset::Writes,
-    state::{block_state::BlockState, commit_state::CommitState},
+    rwset::TxWriteSet,
+    state::{block_state::CachedBlockState, commit_state::CommittedBlockState},
 };
 use alloy_consensus::Transaction as _;
 use alloy_evm::EvmEnv;
 use alloy_primitives::map::AddressMap;
-use assign::{Assigner, take_long};
+use assign::{TxWorkerAssigner, take_long_transactions};
 use blockraft_primitives::{StateReader, Transaction};
-use commit::{Committer, MissingOutcome};
-use lookahead::Task;
+use commit::{MissingOutcomePolicy, TxOutcomeCommitter};
+use lookahead::WorkerTxTask;
 use receipts::ReceiptChunk;
 use std::{cell::RefCell, collections::VecDeque, mem::take};
 use sync::{
     Mutex, MutexGuard,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
-use worker::{Outcomes, Worker};
+use worker::{IndexedTxOutcomes, SpeculativeWorker};
 
 /// Minimum number of transactions per worker that justifies setting up the worker's state.
 const TXS_PER_WORKER_MIN: usize = 16;
 
 /// Sampling interval, in transactions, for estimating how many accounts they touch.
-const SAMPLED_EVERY: usize = 8;
+const ACCOUNT_SAMPLE_INTERVAL_TXS: usize = 8;
 
 /// Minimum gas used by the transactions whose receipts are hashed together as one chunk.
-const CHUNK_GAS: u64 = 4_000_000;
+const RECEIPT_CHUNK_GAS: u64 = 4_000_000;
 
 /// Returns the number of workers worth starting for `tx_count` transactions.
 pub(crate) fn worker_count(tx_count: usize, threads: usize) -> usize {
@@ -61,15 +61,16 @@ pub(crate) fn worker_count(tx_count: usize, threads: usize) -> usize {
 }
 
 /// Number of transactions run serially after workers first detect a dependency chain.
-const CHAIN_LEN_MIN: usize = 64;
+const SERIAL_RUN_LEN_MIN: usize = 64;
 /// Factor by which the serial run grows each time that workers detect another dependency chain.
-const CHAIN_LEN_GROWTH: usize = 4;
+const SERIAL_RUN_GROWTH_FACTOR: usize = 4;
 
-/// Execution may restart serially only within the first `1 / CHAIN_EARLY_PART` of a block.
-const CHAIN_EARLY_PART: usize = 8;
+/// Execution may restart serially only within the first `1 / SERIAL_RESTART_WINDOW_DIVISOR` of a
+/// block.
+const SERIAL_RESTART_WINDOW_DIVISOR: usize = 8;
 
 /// The parent block and state on which a block's transactions execute.
-pub(crate) struct ParentState<'a> {
+pub(crate) struct ParentBlockState<'a> {
     pub(crate) state: &'a dyn StateReader,
     pub(crate) block: ParentBlock,
     pub(crate) code_cache: Option<CodeCache>,
@@ -81,38 +82,38 @@ pub(crate) struct ParentState<'a> {
 ///
 /// Returns `false` if the block should run serially from its start: nearly all of it calls one
 /// account, and a committer is a little slower than serial execution.
-pub(crate) fn run_transactions<'s>(
-    parent: &ParentState<'s>,
-    committer: &mut Committer<'_>,
-    state: &mut CommitState<'s>,
+pub(crate) fn run_transactions_in_parallel<'s>(
+    parent: &ParentBlockState<'s>,
+    committer: &mut TxOutcomeCommitter<'_>,
+    state: &mut CommittedBlockState<'s>,
     threads: usize,
 ) -> Result<bool, DatabaseError> {
-    let mut serial_run_len = CHAIN_LEN_MIN;
-    while threads > 1 && !committer.is_finished() && !state.needs_serial() {
-        let mut tasks = committer.commit(state, MissingOutcome::Wait);
-        let mut unexecuted = committer.missing();
+    let mut serial_run_len = SERIAL_RUN_LEN_MIN;
+    while threads > 1 && !committer.is_finished() && !state.requires_serial_execution() {
+        let mut tasks = committer.commit(state, MissingOutcomePolicy::WaitForWorker);
+        let mut unexecuted = committer.unexecuted_indices();
         let workers = worker_count(unexecuted.len(), threads);
         if workers < 2 {
             // Too few transactions remain for workers, so the committer runs them.
-            committer.add(unexecuted.drain(..).map(|index| (index, None)).collect());
+            committer.add_outcomes(unexecuted.drain(..).map(|index| (index, None)).collect());
             if tasks.is_empty() {
-                tasks = committer.commit(state, MissingOutcome::Wait);
+                tasks = committer.commit(state, MissingOutcomePolicy::WaitForWorker);
             }
         }
-        if committer.is_finished() || state.needs_serial() {
+        if committer.is_finished() || state.requires_serial_execution() {
             break;
         }
         // A candidate of a block being built may never be reached, so it is not started early.
         if committer.progress.selection.is_none() {
-            let long_txs = take_long(committer.transactions, &mut unexecuted);
-            tasks.extend(long_txs.into_iter().map(Task::on_parent));
+            let long_txs = take_long_transactions(committer.transactions, &mut unexecuted);
+            tasks.extend(long_txs.into_iter().map(WorkerTxTask::on_parent_state));
         }
-        committer.start_workers();
+        committer.start_round();
         let committed_writes =
-            if unexecuted.is_empty() { Writes::default() } else { state.writes_so_far()? };
+            if unexecuted.is_empty() { TxWriteSet::default() } else { state.writes_so_far()? };
         let started_count = workers.max(tasks.len()).min(threads);
-        let tasks = TaskQueue { tasks: tasks.into(), idle: threads - started_count };
-        let round = ParallelRun::new(
+        let tasks = WorkerTaskQueue { tasks: tasks.into(), idle_threads: threads - started_count };
+        let round = ParallelExecutionRound::new(
             parent,
             committer,
             state,
@@ -122,29 +123,38 @@ pub(crate) fn run_transactions<'s>(
             tasks,
         );
         rayon::scope(|scope| {
-            (1..started_count).for_each(|worker| round.spawn(scope, Some(worker)));
-            round.work(Some(0), &|| round.spawn(scope, None));
+            (1..started_count).for_each(|worker| round.spawn_worker(scope, Some(worker)));
+            round.run_worker(Some(0), &|| round.spawn_worker(scope, None));
         });
         round.finish();
-        if !committer.is_chain() {
+        if !committer.is_dependency_chain() {
             break;
         }
-        let Committer { transactions, progress, remote_kept, writes, .. } = &*committer;
-        let is_early = progress.index < transactions.len() / CHAIN_EARLY_PART;
-        let may_restart = is_early && remote_kept.is_empty() && writes.is_none();
-        if may_restart && call_one_account(&transactions[progress.index..]) {
+        let TxOutcomeCommitter {
+            transactions,
+            progress,
+            valid_remote_indices,
+            written_locations,
+            ..
+        } = &*committer;
+        let is_early = progress.next_index < transactions.len() / SERIAL_RESTART_WINDOW_DIVISOR;
+        let may_restart =
+            is_early && valid_remote_indices.is_empty() && written_locations.is_none();
+        if may_restart && mostly_call_one_account(&transactions[progress.next_index..]) {
             return Ok(false);
         }
-        committer
-            .commit(state, MissingOutcome::RunBelow(committer.progress.index + serial_run_len));
-        serial_run_len *= CHAIN_LEN_GROWTH;
+        committer.commit(
+            state,
+            MissingOutcomePolicy::ExecuteBelowIndex(committer.progress.next_index + serial_run_len),
+        );
+        serial_run_len *= SERIAL_RUN_GROWTH_FACTOR;
     }
-    committer.commit(state, MissingOutcome::RunBelow(usize::MAX));
+    committer.commit(state, MissingOutcomePolicy::ExecuteBelowIndex(usize::MAX));
     Ok(true)
 }
 
 /// Returns whether at least three quarters of the gas is for calls of the same account.
-fn call_one_account(transactions: &[Transaction]) -> bool {
+fn mostly_call_one_account(transactions: &[Transaction]) -> bool {
     let mut gas_by_recipient = AddressMap::<u64>::default();
     let mut total_gas = 0_u64;
     for tx in transactions {
@@ -159,103 +169,106 @@ fn call_one_account(transactions: &[Transaction]) -> bool {
 }
 
 /// One round of optimistic parallel execution, shared by its workers.
-struct ParallelRun<'a, 'b, 's> {
-    parent: &'a ParentState<'s>,
+struct ParallelExecutionRound<'a, 'b, 's> {
+    parent: &'a ParentBlockState<'s>,
     transactions: &'b [Transaction],
     env: &'b EvmEnv,
-    watchdog: Option<Watchdog>,
+    watchdog: Option<TxTimeoutWatchdog>,
     /// The block's committed writes at the time the workers started.
-    written: &'a Writes,
+    committed_writes: &'a TxWriteSet,
     /// An estimate of how many accounts a worker reads.
-    account_count: usize,
-    assigner: Mutex<Assigner<'b>>,
+    accounts_per_worker: usize,
+    assigner: Mutex<TxWorkerAssigner<'b>>,
     /// Finished outcomes that await validation.
-    finished: Mutex<Outcomes>,
-    tasks: Mutex<TaskQueue>,
-    commit: Mutex<Commit<'a, 'b, 's>>,
-    hashed: Mutex<Vec<ReceiptChunk>>,
-    is_over: AtomicBool,
+    finished_outcomes: Mutex<IndexedTxOutcomes>,
+    task_queue: Mutex<WorkerTaskQueue>,
+    commit_stage: Mutex<CommitterWithState<'a, 'b, 's>>,
+    hashed_chunks: Mutex<Vec<ReceiptChunk>>,
+    should_stop: AtomicBool,
 }
 
 /// Tasks that wait for a worker. They take priority over the assigned transactions, because the
 /// committer needs them sooner.
-struct TaskQueue {
-    tasks: VecDeque<Task>,
+struct WorkerTaskQueue {
+    tasks: VecDeque<WorkerTxTask>,
     /// Number of threads that the block may use and that have no worker.
-    idle: usize,
+    idle_threads: usize,
 }
 
 /// The committer and its state, locked together by the committing thread.
-struct Commit<'a, 'b, 's> {
-    committer: &'a mut Committer<'b>,
-    state: &'a mut CommitState<'s>,
+struct CommitterWithState<'a, 'b, 's> {
+    committer: &'a mut TxOutcomeCommitter<'b>,
+    state: &'a mut CommittedBlockState<'s>,
 }
 
-impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
+impl<'a, 'b, 's> ParallelExecutionRound<'a, 'b, 's> {
     /// Creates a round that assigns the transactions at `indices` to `workers` workers.
     fn new(
-        parent: &'a ParentState<'s>,
-        committer: &'a mut Committer<'b>,
-        state: &'a mut CommitState<'s>,
-        committed_writes: &'a Writes,
+        parent: &'a ParentBlockState<'s>,
+        committer: &'a mut TxOutcomeCommitter<'b>,
+        state: &'a mut CommittedBlockState<'s>,
+        committed_writes: &'a TxWriteSet,
         indices: Vec<usize>,
         workers: usize,
-        tasks: TaskQueue,
+        tasks: WorkerTaskQueue,
     ) -> Self {
-        let Committer { transactions, env, planned_threads, .. } = *committer;
-        let sampled = indices.iter().step_by(SAMPLED_EVERY).map(|index| &transactions[*index]);
+        let TxOutcomeCommitter { transactions, env, planned_threads, .. } = *committer;
+        let sampled =
+            indices.iter().step_by(ACCOUNT_SAMPLE_INTERVAL_TXS).map(|index| &transactions[*index]);
         // Overestimate slightly: exceeding the capacity by one entry would reallocate the whole
         // list.
-        let account_count = account_count(sampled) * SAMPLED_EVERY * 9 / 8 / workers;
-        let assigner = Assigner::new(transactions, indices, workers).with_plan(planned_threads);
+        let accounts_per_worker =
+            estimate_account_count(sampled) * ACCOUNT_SAMPLE_INTERVAL_TXS * 9 / 8 / workers;
+        let assigner =
+            TxWorkerAssigner::new(transactions, indices, workers).with_plan(planned_threads);
         Self {
             parent,
             transactions,
             env,
             watchdog: committer.watchdog.clone(),
-            written: committed_writes,
-            account_count,
+            committed_writes,
+            accounts_per_worker,
             assigner: Mutex::new(assigner),
-            finished: Mutex::default(),
-            tasks: Mutex::new(tasks),
-            commit: Mutex::new(Commit { committer, state }),
-            hashed: Mutex::default(),
-            is_over: AtomicBool::new(false),
+            finished_outcomes: Mutex::default(),
+            task_queue: Mutex::new(tasks),
+            commit_stage: Mutex::new(CommitterWithState { committer, state }),
+            hashed_chunks: Mutex::default(),
+            should_stop: AtomicBool::new(false),
         }
     }
 
     /// Starts a worker on the rayon pool.
-    fn spawn<'scope>(&'scope self, scope: &rayon::Scope<'scope>, worker: Option<usize>) {
-        scope.spawn(move |scope| self.work(worker, &|| self.spawn(scope, None)));
+    fn spawn_worker<'scope>(&'scope self, scope: &rayon::Scope<'scope>, worker: Option<usize>) {
+        scope.spawn(move |scope| self.run_worker(worker, &|| self.spawn_worker(scope, None)));
     }
 
     /// Runs tasks and the transactions assigned to `worker`, and commits the outcomes that are
     /// ready. A worker without a number runs only tasks; `spawn` starts such a worker on another
     /// thread.
-    fn work(&self, worker: Option<usize>, spawn: &dyn Fn()) {
+    fn run_worker(&self, worker: Option<usize>, spawn: &dyn Fn()) {
         // If the worker's state cannot be set up, its transactions run when they are committed, and
         // the error is reported there.
         let Ok(state) = self.worker_state(worker.is_some()) else { return };
         let state = RefCell::new(state);
         let executor = TxExecutor::new(
             &state,
-            ExecutorMode::Speculative,
+            TxExecutorMode::Speculative,
             self.env.clone(),
             self.watchdog.clone(),
         );
-        let mut runner = Worker::new(executor);
+        let mut runner = SpeculativeWorker::new(executor);
         let mut batch = Vec::new();
         let mut hot_calls = Vec::new();
         let mut outcomes = Vec::new();
-        let should_stop = || self.is_over.load(Relaxed);
+        let should_stop = || self.should_stop.load(Relaxed);
         while !should_stop() {
-            let task = lock(&self.tasks).tasks.pop_front();
+            let task = lock(&self.task_queue).tasks.pop_front();
             if let Some(task) = task {
                 self.run_task(&task, &mut runner, &mut outcomes);
             } else {
                 batch.clear();
                 if let Some(worker) = worker {
-                    lock(&self.assigner).take(worker, &mut batch, &mut hot_calls);
+                    lock(&self.assigner).take_batch(worker, &mut batch, &mut hot_calls);
                 }
                 outcomes.extend(hot_calls.drain(..).map(|index| (index, None)));
                 runner.run(self.transactions, &batch, &mut outcomes, should_stop);
@@ -264,29 +277,29 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
                 self.hash_receipts(0);
                 // Hashing held the commit lock for a moment, so another worker may have left its
                 // outcomes.
-                self.commit(spawn);
-                let mut queue = lock(&self.tasks);
+                self.commit_finished_outcomes(spawn);
+                let mut queue = lock(&self.task_queue);
                 if queue.tasks.is_empty() {
-                    queue.idle += 1;
+                    queue.idle_threads += 1;
                     return;
                 }
                 continue;
             }
-            lock(&self.finished).append(&mut outcomes);
-            self.commit(spawn);
-            self.hash_receipts(CHUNK_GAS);
+            lock(&self.finished_outcomes).append(&mut outcomes);
+            self.commit_finished_outcomes(spawn);
+            self.hash_receipts(RECEIPT_CHUNK_GAS);
         }
     }
 
     /// Creates a worker's state: for assigned transactions the committed state at the start of the
     /// round, else the parent state.
-    fn worker_state(&self, is_assigned: bool) -> Result<BlockState<'s>, DatabaseError> {
-        let ParentState { state, block, code_cache } = self.parent;
-        let account_count = if is_assigned { self.account_count } else { 0 };
-        let mut state = BlockState::new(*state, *block, code_cache.clone(), account_count);
-        state.load(self.env.block_env.beneficiary)?;
+    fn worker_state(&self, is_assigned: bool) -> Result<CachedBlockState<'s>, DatabaseError> {
+        let ParentBlockState { state, block, code_cache } = self.parent;
+        let account_count = if is_assigned { self.accounts_per_worker } else { 0 };
+        let mut state = CachedBlockState::new(*state, *block, code_cache.clone(), account_count);
+        state.load_account(self.env.block_env.beneficiary)?;
         if is_assigned {
-            state.write_unread(self.written)?;
+            state.load_and_write(self.committed_writes)?;
         }
         Ok(state)
     }
@@ -294,12 +307,17 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
     /// Runs a task on a state of its own, because it is out of order among the worker's assigned
     /// transactions. A transaction whose state cannot be set up gets no outcome, and the committer
     /// reports the error.
-    fn run_task(&self, task: &Task, runner: &mut Worker<'_, 's>, outcomes: &mut Outcomes) {
+    fn run_task(
+        &self,
+        task: &WorkerTxTask,
+        runner: &mut SpeculativeWorker<'_, 's>,
+        outcomes: &mut IndexedTxOutcomes,
+    ) {
         let state = runner.state();
         let assigned = self.worker_state(false).map(|fresh| state.replace(fresh));
         for (index, inputs) in &task.steps {
-            let is_wanted = assigned.is_ok() && !self.is_over.load(Relaxed);
-            if is_wanted && state.borrow_mut().write_unread(inputs).is_ok() {
+            let is_wanted = assigned.is_ok() && !self.should_stop.load(Relaxed);
+            if is_wanted && state.borrow_mut().load_and_write(inputs).is_ok() {
                 runner.run(self.transactions, &[*index], outcomes, || false);
             } else {
                 outcomes.push((*index, None));
@@ -312,31 +330,37 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
 
     /// Commits the finished outcomes. Returns at once if another worker is committing, because that
     /// worker checks for new outcomes after it releases the lock.
-    fn commit(&self, spawn: &dyn Fn()) {
-        while !lock(&self.finished).is_empty() {
-            let Ok(mut commit) = self.commit.try_lock() else { return };
-            let Commit { committer, state, .. } = &mut *commit;
-            committer.add(take(&mut *lock(&self.finished)));
-            while self.publish(committer.commit(state, MissingOutcome::Wait), spawn) {}
+    fn commit_finished_outcomes(&self, spawn: &dyn Fn()) {
+        while !lock(&self.finished_outcomes).is_empty() {
+            let Ok(mut commit) = self.commit_stage.try_lock() else { return };
+            let CommitterWithState { committer, state, .. } = &mut *commit;
+            committer.add_outcomes(take(&mut *lock(&self.finished_outcomes)));
+            while self
+                .enqueue_tasks(committer.commit(state, MissingOutcomePolicy::WaitForWorker), spawn)
+            {
+            }
             committer.limit_speculation(state);
             let hot_contracts = committer.take_hot_contracts();
             if !hot_contracts.is_empty() {
                 lock(&self.assigner).add_hot_contracts(hot_contracts);
             }
-            if committer.is_finished() || state.needs_serial() || committer.is_chain() {
-                self.is_over.store(true, Relaxed);
+            if committer.is_finished()
+                || state.requires_serial_execution()
+                || committer.is_dependency_chain()
+            {
+                self.should_stop.store(true, Relaxed);
             }
         }
     }
 
     /// Queues tasks and starts workers for them on idle threads. Returns whether there were any.
-    fn publish(&self, tasks: Vec<Task>, spawn: &dyn Fn()) -> bool {
+    fn enqueue_tasks(&self, tasks: Vec<WorkerTxTask>, spawn: &dyn Fn()) -> bool {
         if tasks.is_empty() {
             return false;
         }
-        let mut queue = lock(&self.tasks);
-        let started_count = queue.idle.min(tasks.len());
-        queue.idle -= started_count;
+        let mut queue = lock(&self.task_queue);
+        let started_count = queue.idle_threads.min(tasks.len());
+        queue.idle_threads -= started_count;
         queue.tasks.extend(tasks);
         drop(queue);
         (0..started_count).for_each(|_| spawn());
@@ -345,26 +369,26 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
 
     /// Hashes committed receipts, if their transactions used at least `gas_min` gas.
     fn hash_receipts(&self, gas_min: u64) {
-        let next_chunk = |mut commit: MutexGuard<'_, Commit<'_, '_, '_>>| {
-            let Committer { transactions, progress, .. } = &mut *commit.committer;
-            progress.next_chunk(transactions, gas_min)
+        let next_chunk = |mut commit: MutexGuard<'_, CommitterWithState<'_, '_, '_>>| {
+            let TxOutcomeCommitter { transactions, progress, .. } = &mut *commit.committer;
+            progress.take_receipt_chunk(transactions, gas_min)
         };
-        if let Some(mut chunk) = self.commit.try_lock().ok().and_then(next_chunk) {
-            chunk.hash();
-            lock(&self.hashed).push(chunk);
+        if let Some(mut chunk) = self.commit_stage.try_lock().ok().and_then(next_chunk) {
+            chunk.compute_hashes();
+            lock(&self.hashed_chunks).push(chunk);
         }
     }
 
     /// Hands the remaining outcomes, tasks and hashed receipts to the committer, after the workers
     /// have stopped.
     fn finish(self) {
-        let mut commit = lock(&self.commit);
+        let mut commit = lock(&self.commit_stage);
         let committer = &mut *commit.committer;
-        committer.add(take(&mut *lock(&self.finished)));
-        for task in &lock(&self.tasks).tasks {
-            committer.cancel(task);
+        committer.add_outcomes(take(&mut *lock(&self.finished_outcomes)));
+        for task in &lock(&self.task_queue).tasks {
+            committer.cancel_task(task);
         }
-        committer.progress.hashed.append(&mut lock(&self.hashed));
+        committer.progress.hashed_chunks.append(&mut lock(&self.hashed_chunks));
     }
 }
 

@@ -3,10 +3,10 @@
 
 use crate::{
     block::{
-        runner::{Runner, RunnerOptions},
+        runner::{SerialBlockRunner, SerialRunnerOptions},
         serial::{self, ExecutedBlock},
     },
-    evm::{env::evm_env, error::ExecutionError, input::BlockInput},
+    evm::{env::evm_env, error::ExecutionError, input::BlockExecutionInput},
 };
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;
@@ -29,31 +29,33 @@ pub fn execute_block(
     ommers: &[Header],
     withdrawals: &[Withdrawal],
 ) -> Result<ExecutedBlock, ExecutionError> {
-    let input = BlockInput { spec, header, transactions, ommers, withdrawals };
-    serial::run(&input, state, RunnerOptions::reference(transactions.len()))
+    let input = BlockExecutionInput { spec, header, transactions, ommers, withdrawals };
+    serial::execute_serially(&input, state, SerialRunnerOptions::reference(transactions.len()))
 }
 
 /// Executes a block from before Byzantium, whose receipts contain the state root after each
 /// transaction, and checks it as [`execute_block`] does. `compute_state_root` returns the root of
 /// the parent state with a diff applied. Each diff includes the earlier ones, so they may be
 /// applied on top of each other.
-pub fn execute_block_with_roots(
-    input: &BlockInput<'_>,
+pub fn execute_block_with_intermediate_roots(
+    input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     compute_state_root: &mut dyn FnMut(&StateDiff) -> B256,
 ) -> Result<ExecutedBlock, ExecutionError> {
-    let BlockInput { spec, header, transactions, ommers, withdrawals } = *input;
+    let BlockExecutionInput { spec, header, transactions, ommers, withdrawals } = *input;
     let env = evm_env(spec, header);
-    let options = RunnerOptions::reference(transactions.len());
-    let mut runner = Runner::begin(spec, env, state, header, options)?;
+    let options = SerialRunnerOptions::reference(transactions.len());
+    let mut runner = SerialBlockRunner::start_block(spec, env, state, header, options)?;
     for (index, tx) in transactions.iter().enumerate() {
-        runner.run(tx).map_err(|rejection| rejection.of_given(index, tx))?;
+        runner
+            .execute_transaction(tx)
+            .map_err(|rejection| rejection.into_execution_error(index, tx))?;
         let root = compute_state_root(&runner.touched_values());
-        runner.set_post_state(root);
+        runner.set_receipt_state_root(root);
     }
     let output = runner.finish(ommers, withdrawals)?;
     let receipt_roots = receipts_root_and_bloom(transactions, &output.receipts);
-    serial::check_result(spec, header, output, receipt_roots, None)
+    serial::verify_block_output(spec, header, output, receipt_roots, None)
 }
 
 /// Executes a single transaction without a block's pre- and post-execution steps, as the public
@@ -65,9 +67,14 @@ pub fn execute_transaction(
     tx: &Transaction,
 ) -> Result<(Receipt, StateDiff), ExecutionError> {
     let env = evm_env(spec, header);
-    let mut runner =
-        Runner::without_system_calls(spec, env, state, header, RunnerOptions::reference(1));
-    runner.run(tx).map_err(|rejection| rejection.of_given(0, tx))?;
-    let (mut receipts, diff) = runner.into_parts();
+    let mut runner = SerialBlockRunner::without_system_calls(
+        spec,
+        env,
+        state,
+        header,
+        SerialRunnerOptions::reference(1),
+    );
+    runner.execute_transaction(tx).map_err(|rejection| rejection.into_execution_error(0, tx))?;
+    let (mut receipts, diff) = runner.into_receipts_and_diff();
     Ok((receipts.pop().expect("a transaction that ran has a receipt"), diff))
 }

@@ -4,4 +4,4 @@
 mod deposits;
 pub(crate) mod gas;
 
-pub(crate) use deposits::{deposits, may_have_deposits};
+pub(crate) use deposits::{may_have_deposits, parse_deposit_requests};

@@ -12,11 +12,11 @@ use revm::state::Bytecode;
 
 /// 2^64 divided by the golden ratio. The upper bits of a product with it depend on all bits of the
 /// other factor.
-pub(crate) const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+pub(crate) const FIBONACCI_HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The data for a transaction's receipt: its status, gas used and logs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TxResult {
+pub(crate) struct TxReceiptData {
     pub(crate) success: bool,
     pub(crate) gas_used: GasUsed,
     pub(crate) logs: Vec<Log>,
@@ -25,7 +25,7 @@ pub(crate) struct TxResult {
 /// One read of a transaction: an account or a storage slot, and the value or condition that the
 /// transaction depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Read {
+pub(crate) enum StateRead {
     /// The whole account: its exact balance, nonce and code hash.
     Account(Address, Option<Account>),
     /// The transaction's sender as the EVM saw it, and the upfront cost. The nonce and the code
@@ -34,7 +34,7 @@ pub(crate) enum Read {
     Sender(Address, Account, U256),
     /// The account exists with this code hash and at least this balance. Neither the transaction
     /// nor the payment of its fee depends on more.
-    Shape(Address, B256, U256),
+    CodeAndMinBalance(Address, B256, U256),
     /// The account has no code; its balance is irrelevant. Includes the parent state's account if
     /// that was read, so that the committer can credit it without another read. A missing account
     /// is given as an empty one. An account that existed must still exist.
@@ -45,14 +45,14 @@ pub(crate) enum Read {
     HasStorage(Address, bool),
 }
 
-impl Read {
+impl StateRead {
     /// Returns the address of the account that was read, or that owns the slot.
     #[inline]
     pub(crate) fn address(&self) -> Address {
         match self {
             Self::Account(address, _)
             | Self::Sender(address, ..)
-            | Self::Shape(address, ..)
+            | Self::CodeAndMinBalance(address, ..)
             | Self::Codeless(address, _)
             | Self::Slot(address, ..)
             | Self::HasStorage(address, _) => *address,
@@ -62,11 +62,11 @@ impl Read {
 
 /// The write set of a transaction or a system call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Writes {
+pub(crate) struct TxWriteSet {
     /// The final values of the written accounts, unordered.
     pub(crate) accounts: Vec<AccountDiff>,
     /// Changes of balances that were not read, on top of `accounts`.
-    pub(crate) deltas: Vec<BalanceDelta>,
+    pub(crate) balance_deltas: Vec<BalanceDelta>,
     /// Newly deployed bytecode, with its code hash.
     pub(crate) codes: Vec<(B256, Bytecode)>,
 }
@@ -78,11 +78,11 @@ pub(crate) struct BalanceDelta {
     pub(crate) wei: U256,
 }
 
-impl Writes {
+impl TxWriteSet {
     /// Removes all writes and keeps the allocations.
     pub(crate) fn clear(&mut self) {
         self.accounts.clear();
-        self.deltas.clear();
+        self.balance_deltas.clear();
         self.codes.clear();
     }
 }
@@ -91,12 +91,12 @@ impl Writes {
 /// it. That is the case if it exists but is empty (possible in synthetic states despite EIP-161),
 /// or if its balance could overflow.
 #[inline]
-pub(crate) fn needs_serial(account: Account) -> bool {
+pub(crate) fn requires_serial_execution(account: Account) -> bool {
     account.is_empty() || account.balance.bit_len() > 192
 }
 
 /// Analyses raw code for the EVM. Bytes that only look like an EIP-7702 delegation were deployed
 /// before London (EIP-3541) and run as ordinary code.
-pub(crate) fn bytecode(code: Bytes) -> Bytecode {
+pub(crate) fn analyze_bytecode(code: Bytes) -> Bytecode {
     Bytecode::new_raw_checked(code.clone()).unwrap_or_else(|_| Bytecode::new_legacy(code))
 }

@@ -1,100 +1,110 @@
 //! Batches messages of similar length so that they can be hashed together with SIMD.
 
 use crate::{
-    lanes::{self, LANES_MAX, hash_one},
-    padding::{RATE_BYTES, blocks, last_block, pad},
+    lanes::{self, LANES_MAX, keccak256_single},
+    padding::{RATE_BYTES, pad_message, padded_block_count, padded_last_block},
 };
 use alloy_primitives::B256;
 use rayon::prelude::*;
 
 /// Maximum length, in blocks, of messages that are grouped by exact block count. It covers a full
 /// trie branch of 532 bytes.
-const SHORT_MAX: usize = 4;
+const SHORT_MESSAGE_BLOCKS_MAX: usize = 4;
 
 /// Maximum length, in blocks, of a message that is queued at all: 64 KiB. Queued messages take
 /// memory.
-const BLOCKS_MAX: usize = 482;
+const QUEUED_MESSAGE_BLOCKS_MAX: usize = 482;
 
 /// Maximum number of long messages that are queued.
-const WAITING_MAX: usize = 16;
+const QUEUED_LONG_MESSAGES_MAX: usize = 16;
 
 /// A queue of messages to hash in batches. Each message has a tag, which is delivered with its
 /// hash.
 #[derive(Debug)]
-pub struct HashBatch {
+pub struct KeccakBatcher {
     /// Short messages by length in blocks. Each list is always shorter than the number of lanes.
-    short: [Vec<Message>; SHORT_MAX],
+    short_messages: [Vec<QueuedKeccakInput>; SHORT_MESSAGE_BLOCKS_MAX],
     /// Long messages, shortest first.
-    long: Vec<Message>,
+    long_messages: Vec<QueuedKeccakInput>,
     /// Spare buffers for reuse.
-    buffers: Vec<Vec<u8>>,
-    lanes: usize,
+    spare_buffers: Vec<Vec<u8>>,
+    lane_count: usize,
 }
 
 /// A padded message that waits to be hashed.
 #[derive(Debug)]
-struct Message {
+struct QueuedKeccakInput {
     tag: u32,
     len: usize,
     padded: Vec<u8>,
 }
 
-impl Default for HashBatch {
+impl Default for KeccakBatcher {
     fn default() -> Self {
         Self {
-            short: Default::default(),
-            long: Vec::new(),
-            buffers: Vec::new(),
-            lanes: lanes::lane_count(),
+            short_messages: Default::default(),
+            long_messages: Vec::new(),
+            spare_buffers: Vec::new(),
+            lane_count: lanes::lane_count(),
         }
     }
 }
 
-impl HashBatch {
+impl KeccakBatcher {
     /// Queues `message`, which may be swapped for a spare buffer. May call `deliver` with its hash
     /// and those of earlier messages.
     pub fn push(&mut self, tag: u32, message: &mut Vec<u8>, mut deliver: impl FnMut(u32, B256)) {
         let len = message.len();
-        let blocks = blocks(message.len());
-        if self.lanes == 1 || blocks > BLOCKS_MAX {
-            deliver(tag, hash_one(message));
+        let blocks = padded_block_count(message.len());
+        if self.lane_count == 1 || blocks > QUEUED_MESSAGE_BLOCKS_MAX {
+            deliver(tag, keccak256_single(message));
             return;
         }
-        pad(message);
+        pad_message(message);
         let padded = std::mem::replace(
             message,
-            self.buffers.pop().unwrap_or_else(|| Vec::with_capacity(RATE_BYTES)),
+            self.spare_buffers.pop().unwrap_or_else(|| Vec::with_capacity(RATE_BYTES)),
         );
-        let message = Message { tag, len, padded };
-        if let Some(same_length) = self.short.get_mut(blocks - 1) {
+        let message = QueuedKeccakInput { tag, len, padded };
+        if let Some(same_length) = self.short_messages.get_mut(blocks - 1) {
             same_length.push(message);
-            if same_length.len() == self.lanes {
-                deliver_longest(same_length, self.lanes, &mut self.buffers, &mut deliver);
+            if same_length.len() == self.lane_count {
+                hash_longest_messages(
+                    same_length,
+                    self.lane_count,
+                    &mut self.spare_buffers,
+                    &mut deliver,
+                );
             }
             return;
         }
-        let position = self.long.partition_point(|other| other.len < len);
-        self.long.insert(position, message);
-        if self.long.len() == WAITING_MAX {
-            deliver_longest(&mut self.long, self.lanes, &mut self.buffers, &mut deliver);
+        let position = self.long_messages.partition_point(|other| other.len < len);
+        self.long_messages.insert(position, message);
+        if self.long_messages.len() == QUEUED_LONG_MESSAGES_MAX {
+            hash_longest_messages(
+                &mut self.long_messages,
+                self.lane_count,
+                &mut self.spare_buffers,
+                &mut deliver,
+            );
         }
     }
 
     /// Hashes and delivers all queued messages.
     pub fn flush(&mut self, mut deliver: impl FnMut(u32, B256)) {
-        let Self { short, long, buffers, lanes } = self;
-        let longer = long.len();
-        short.iter_mut().for_each(|same_length| long.append(same_length));
-        long.rotate_left(longer);
-        while !long.is_empty() {
-            deliver_longest(long, *lanes, buffers, &mut deliver);
+        let Self { short_messages, long_messages, spare_buffers, lane_count } = self;
+        let longer = long_messages.len();
+        short_messages.iter_mut().for_each(|same_length| long_messages.append(same_length));
+        long_messages.rotate_left(longer);
+        while !long_messages.is_empty() {
+            hash_longest_messages(long_messages, *lane_count, spare_buffers, &mut deliver);
         }
     }
 }
 
 /// Hashes the last messages together, one per lane, or only the last one if that is faster.
-fn deliver_longest(
-    messages: &mut Vec<Message>,
+fn hash_longest_messages(
+    messages: &mut Vec<QueuedKeccakInput>,
     lanes: usize,
     buffers: &mut Vec<Vec<u8>>,
     deliver: &mut impl FnMut(u32, B256),
@@ -111,46 +121,49 @@ fn deliver_longest(
             deliver(message.tag, hash);
             buffers.push(message.padded);
         }
-    } else if let Some(Message { tag, len, padded }) = messages.pop() {
-        deliver(tag, hash_one(&padded[..len]));
+    } else if let Some(QueuedKeccakInput { tag, len, padded }) = messages.pop() {
+        deliver(tag, keccak256_single(&padded[..len]));
         buffers.push(padded);
     }
 }
 
 /// Number of items that one thread hashes at a time.
-const CHUNK: usize = 1024;
+const ITEMS_PER_THREAD_CHUNK: usize = 1024;
 
 /// Returns the keccak256 of each item, in order. `bytes` writes an item's message into an empty
 /// buffer. With AVX2 this is more than twice as fast as hashing one by one. Large inputs are hashed
 /// on the caller's rayon pool.
-pub fn hash_all<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) -> Vec<B256> {
+pub fn keccak256_batch<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) -> Vec<B256> {
     let mut hashes = vec![B256::ZERO; items.len()];
-    if items.len() <= CHUNK {
+    if items.len() <= ITEMS_PER_THREAD_CHUNK {
         hash_chunk(items, &bytes, &mut hashes);
     } else {
-        let chunks = items.par_chunks(CHUNK).zip(hashes.par_chunks_mut(CHUNK));
+        let chunks = items
+            .par_chunks(ITEMS_PER_THREAD_CHUNK)
+            .zip(hashes.par_chunks_mut(ITEMS_PER_THREAD_CHUNK));
         chunks.for_each(|(items, hashes)| hash_chunk(items, &bytes, hashes));
     }
     hashes
 }
 
-/// Like [`hash_all`], for short messages and without allocating. `parts` returns an item's message
-/// and the destination of its hash.
+/// Like [`keccak256_batch`], for short messages and without allocating. `parts` returns an item's
+/// message and the destination of its hash.
 ///
 /// # Panics
 /// Panics if a message has 136 bytes or more, because it must fit in one block with its padding.
-pub fn hash_short<T>(items: &mut [T], parts: impl Fn(&mut T) -> (&[u8], &mut B256)) {
+pub fn keccak256_short_batch<T>(items: &mut [T], parts: impl Fn(&mut T) -> (&[u8], &mut B256)) {
     for items in items.chunks_mut(lanes::lane_count()) {
-        // As in `HashBatch`, hash individually if there are too few messages for SIMD to pay off.
+        // As in `KeccakBatcher`, hash individually if there are too few messages for SIMD to pay
+        // off.
         if items.len() <= lanes::batch_cost_in_hashes() {
             for (message, hash) in items.iter_mut().map(&parts) {
-                *hash = hash_one(message);
+                *hash = keccak256_single(message);
             }
             continue;
         }
         let mut padded = [[0; RATE_BYTES]; LANES_MAX];
         for (block, item) in padded.iter_mut().zip(&mut *items) {
-            *block = last_block(parts(item).0);
+            *block = padded_last_block(parts(item).0);
         }
         let lanes = padded.each_ref().map(|block| block.as_slice());
         let hashes = lanes::hash_padded(&lanes[..items.len()]);
@@ -159,7 +172,7 @@ pub fn hash_short<T>(items: &mut [T], parts: impl Fn(&mut T) -> (&[u8], &mut B25
 }
 
 fn hash_chunk<T>(items: &[T], bytes: &impl Fn(&T, &mut Vec<u8>), hashes: &mut [B256]) {
-    let mut batch = HashBatch::default();
+    let mut batch = KeccakBatcher::default();
     let mut message = Vec::with_capacity(RATE_BYTES);
     for (index, item) in items.iter().enumerate() {
         message.clear();
@@ -184,7 +197,7 @@ mod tests {
         });
         let messages: Vec<Vec<u8>> = lens.map(|len| vec![len as u8; len]).collect();
         for count in [0, 1, 2, 3, 5, 31, 40, 100, 400] {
-            let hashes = hash_all(&messages[..count], |message, out| out.extend(message));
+            let hashes = keccak256_batch(&messages[..count], |message, out| out.extend(message));
             let expected: Vec<_> = messages[..count].iter().map(keccak256).collect();
             assert_eq!(hashes, expected, "{count}");
         }
@@ -194,7 +207,7 @@ mod tests {
     fn small_keccak_batches_match_individual_hashing() {
         for count in 0..10_u8 {
             let mut items: Vec<_> = (0..count).map(|n| ([n; 64], B256::ZERO)).collect();
-            hash_short(&mut items, |(message, hash)| (message, hash));
+            keccak256_short_batch(&mut items, |(message, hash)| (message, hash));
             let expected: Vec<_> = (0..count).map(|n| ([n; 64], keccak256([n; 64]))).collect();
             assert_eq!(items, expected);
         }

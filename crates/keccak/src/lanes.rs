@@ -27,7 +27,7 @@ pub(crate) const LANES_MAX: usize = 8;
 
 /// Returns the keccak256 of one message, using the fastest implementation that the processor
 /// supports.
-pub fn hash_one(message: impl AsRef<[u8]>) -> B256 {
+pub fn keccak256_single(message: impl AsRef<[u8]>) -> B256 {
     if has_fast_avx512() {
         // SAFETY: `has_fast_avx512` has just detected AVX-512F, which is the function's only
         // requirement.
@@ -59,8 +59,8 @@ pub(crate) fn batch_cost_in_hashes() -> usize {
     if std::arch::is_x86_feature_detected!("avx512vl") { 1 } else { 2 }
 }
 
-/// Hashes messages that were padded by [`pad`](crate::padding::pad). The longest message determines
-/// the cost.
+/// Hashes messages that were padded by [`pad_message`](crate::padding::pad_message). The longest
+/// message determines the cost.
 ///
 /// # Panics
 /// Panics if there are more messages than [`lane_count`].
@@ -373,7 +373,7 @@ mod single_message {
         ROUND_CONSTANTS,
         eight_lanes::{gather, scatter},
     };
-    use crate::padding::{RATE_BYTES, last_block};
+    use crate::padding::{RATE_BYTES, padded_last_block};
     use alloy_primitives::B256;
     use std::arch::x86_64::{
         __m512i, _mm512_mask_mov_epi64, _mm512_mask_permutexvar_epi64, _mm512_maskz_set1_epi64,
@@ -390,7 +390,7 @@ mod single_message {
         for block in blocks {
             absorb(&mut rows, block);
         }
-        absorb(&mut rows, &last_block(rest));
+        absorb(&mut rows, &padded_last_block(rest));
         let mut hash = B256::ZERO;
         let (parts, _) = hash.as_chunks_mut();
         parts.iter_mut().zip(scatter(rows[0])).for_each(|(part, word)| *part = word.to_le_bytes());
@@ -485,8 +485,8 @@ mod single_message {
 
 #[cfg(test)]
 mod tests {
-    use super::{four_lanes, hash_one, hash_padded, lane_count};
-    use crate::padding::pad;
+    use super::{four_lanes, hash_padded, keccak256_single, lane_count};
+    use crate::padding::pad_message;
     use alloy_primitives::{B256, keccak256};
     use std::{arch::x86_64::__m256i, mem::transmute};
 
@@ -500,7 +500,7 @@ mod tests {
         let padded: Vec<Vec<u8>> = messages
             .into_iter()
             .map(|mut message| {
-                pad(&mut message);
+                pad_message(&mut message);
                 message
             })
             .collect();
@@ -527,7 +527,7 @@ mod tests {
     fn single_message_keccak_is_correct_for_every_length() {
         let message: Vec<u8> = (0..600_usize).map(|i| (i * 31) as u8).collect();
         for len in 0..message.len() {
-            assert_eq!(hash_one(&message[..len]), keccak256(&message[..len]), "{len}");
+            assert_eq!(keccak256_single(&message[..len]), keccak256(&message[..len]), "{len}");
         }
     }
 

@@ -1,8 +1,8 @@
 //! keccak256 of many messages at once, using SIMD lanes.
 //!
-//! **Public API**: [`hash_all`] hashes items of any length, [`hash_short`] hashes short ones
-//! without allocating, and [`hash_one`] hashes a single message. [`HashBatch`] batches messages
-//! that arrive one at a time.
+//! **Public API**: [`keccak256_batch`] hashes items of any length, [`keccak256_short_batch`] hashes
+//! short ones without allocating, and [`keccak256_single`] hashes a single message.
+//! [`KeccakBatcher`] batches messages that arrive one at a time.
 //!
 //! **Invariants**: every hash equals alloy's keccak256, on any processor. The only unsafe code is
 //! the calls in `lanes.rs`.
@@ -15,5 +15,5 @@ mod lanes;
 mod lanes;
 mod padding;
 
-pub use batch::{HashBatch, hash_all, hash_short};
-pub use lanes::hash_one;
+pub use batch::{KeccakBatcher, keccak256_batch, keccak256_short_batch};
+pub use lanes::keccak256_single;

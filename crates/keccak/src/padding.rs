@@ -4,8 +4,8 @@
 pub(crate) const RATE_BYTES: usize = 136;
 
 /// Pads a message to whole blocks.
-pub(crate) fn pad(message: &mut Vec<u8>) {
-    let padded = blocks(message.len()) * RATE_BYTES;
+pub(crate) fn pad_message(message: &mut Vec<u8>) {
+    let padded = padded_block_count(message.len()) * RATE_BYTES;
     message.push(0x01);
     message.resize(padded, 0);
     message[padded - 1] |= 0x80;
@@ -13,7 +13,7 @@ pub(crate) fn pad(message: &mut Vec<u8>) {
 
 /// Returns the padded final block of a message whose remaining bytes, fewer than a block, are
 /// `rest`.
-pub(crate) fn last_block(rest: &[u8]) -> [u8; RATE_BYTES] {
+pub(crate) fn padded_last_block(rest: &[u8]) -> [u8; RATE_BYTES] {
     let mut block = [0; RATE_BYTES];
     block[..rest.len()].copy_from_slice(rest);
     block[rest.len()] = 0x01;
@@ -22,6 +22,6 @@ pub(crate) fn last_block(rest: &[u8]) -> [u8; RATE_BYTES] {
 }
 
 /// Returns the number of blocks in a message of `len` bytes after padding.
-pub(crate) const fn blocks(len: usize) -> usize {
+pub(crate) const fn padded_block_count(len: usize) -> usize {
     len / RATE_BYTES + 1
 }

@@ -1,12 +1,12 @@
 //! The configuration of a whole member: its services and its RPC server.
 
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_api::ActivityLine;
+use blockraft_api::ActivityLogLine;
 use blockraft_node::{
-    BlocksOptions, DevelopmentOptions, FollowOptions, ForkOptions, RaftOptions, RpcServerInfo,
-    ServicesConfig, StorageOptions,
+    BlockProductionOptions, DevelopmentNodeOptions, FollowChainOptions, NodeServicesConfig,
+    PersistentForkOptions, RaftOptions, RpcServerInfo, StorageOptions,
 };
-use blockraft_rpc::{AdminKey, CertificateSource, Drain, JwtSecret, TestKey};
+use blockraft_rpc::{AdminKey, CertificateSource, DrainPolicy, JwtSecret, TestKey};
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use tokio::sync::mpsc;
 
@@ -24,27 +24,27 @@ pub struct NodeConfig {
     /// Options for history retention and memory use.
     pub storage: StorageOptions,
     /// Options for transaction admission and for the blocks that this node builds.
-    pub blocks: BlocksOptions,
+    pub blocks: BlockProductionOptions,
     /// Serves the Engine API. The chain's blocks then come from a consensus client, as if the
     /// genesis file said so.
     pub engine_api: Option<EngineApiConfig>,
     /// Options of a development node; `None` for any other node.
-    pub development: Option<DevelopmentOptions>,
+    pub development: Option<DevelopmentNodeOptions>,
     /// Options for reading the upstream's state, used if the genesis is that of a fork.
-    pub fork: ForkOptions,
+    pub fork: PersistentForkOptions,
     /// The chain to follow, if any.
-    pub follow: FollowOptions,
+    pub follow: FollowChainOptions,
 }
 
 impl NodeConfig {
     /// Returns the part of the configuration that the member's services read.
-    pub fn services(&self) -> ServicesConfig {
-        ServicesConfig {
+    pub fn services(&self) -> NodeServicesConfig {
+        NodeServicesConfig {
             node_id: self.node_id,
             datadir: self.datadir.clone(),
             raft: self.raft.clone(),
             rpc: RpcServerInfo {
-                listen: self.rpc.listen,
+                listen_addr: self.rpc.listen,
                 client_version: self.rpc.client_version.clone(),
                 has_test_key: self.rpc.test_key.is_some(),
                 has_engine_api: self.engine_api.is_some(),
@@ -69,7 +69,7 @@ pub struct RpcOptions {
     /// known.
     pub commit: String,
     /// Whether to serve the cluster's live web page.
-    pub ui: bool,
+    pub serves_ui: bool,
     /// The browser origins that CORS allows.
     pub cors_domains: Vec<String>,
     /// The names allowed in a request's `Host` header, besides loopback names.
@@ -89,9 +89,9 @@ pub struct RpcOptions {
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub trace_timeout: Option<Duration>,
     /// How long `/readyz` reports that the node is stopping, before it stops.
-    pub drain: Drain,
+    pub drain: DrainPolicy,
     /// Receives a line for each transaction and block, for the terminal.
-    pub activity: Option<mpsc::Sender<ActivityLine>>,
+    pub activity_log: Option<mpsc::Sender<ActivityLogLine>>,
     /// The runtime that serves clients.
     pub runtime: RpcRuntime,
 }
@@ -115,18 +115,18 @@ impl RpcOptions {
             listen,
             client_version,
             commit: String::new(),
-            ui: false,
+            serves_ui: false,
             cors_domains: Vec::new(),
             virtual_hosts: Vec::new(),
             namespaces: Vec::new(),
             signers: Vec::new(),
             test_key: None,
             admin_key: None,
-            activity: None,
+            activity_log: None,
             certificate: None,
             script_host: None,
             trace_timeout: None,
-            drain: Drain::For(Duration::ZERO),
+            drain: DrainPolicy::Fixed(Duration::ZERO),
             runtime: RpcRuntime::Shared,
         }
     }

@@ -10,4 +10,4 @@ mod node;
 mod rpc;
 
 pub use config::{EngineApiConfig, NodeConfig, RpcOptions, RpcRuntime};
-pub use node::Node;
+pub use node::LaunchedNode;

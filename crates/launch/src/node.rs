@@ -1,9 +1,9 @@
 //! Starts a member, reports its readiness and failure, and shuts it down.
 
 use crate::{NodeConfig, rpc};
-use blockraft_node::{CommandError, NodeError, NodeServices};
+use blockraft_node::{DevelopmentCommandError, NodeError, NodeServices};
 use blockraft_primitives::{DevelopmentCommand, node_number};
-use blockraft_rpc::{Drain, RunningRpc, SavedStates};
+use blockraft_rpc::{DrainPolicy, RpcServerHandle, StateFileHandle};
 use futures::future::BoxFuture;
 use std::{net::SocketAddr, time::Duration};
 use tokio::time::Instant;
@@ -13,24 +13,24 @@ const RPC_STOP_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// A running member: its services and its RPC server.
 #[derive(Debug)]
-pub struct Node {
+pub struct LaunchedNode {
     services: NodeServices,
-    rpc: RunningRpc,
-    drain: Drain,
+    rpc: RpcServerHandle,
+    drain: DrainPolicy,
 }
 
-impl Node {
+impl LaunchedNode {
     /// Starts a member on its data directory. It serves reads as soon as this returns; writes
     /// wait for a leader.
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, NodeError>> {
         // Boxed, so that it is compiled here and not again in each program that calls it.
         Box::pin(async move {
             let services = NodeServices::start(config.services()).await?;
-            let rpc = rpc::start(&config, &services).await?;
+            let rpc = rpc::start_rpc_servers(&config, &services).await?;
             services.notify_serving_clients().await;
             tracing::info!(
                 node_id = node_number(services.node_id()),
-                raft = %config.raft.listen,
+                raft = %config.raft.listen_addr,
                 rpc = %rpc.local_addr(),
                 head = services.head_number(),
                 "node started"
@@ -40,7 +40,7 @@ impl Node {
     }
 
     /// Returns whether the chain is served read-only; see [`blockraft_node::is_read_only`].
-    pub fn read_only(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         self.services.is_read_only()
     }
 
@@ -56,8 +56,8 @@ impl Node {
     }
 
     /// Starts serving clients on a development node, whose RPC server delays them until this call.
-    pub fn admit_clients(&self) {
-        self.rpc.admit_clients();
+    pub fn start_serving(&self) {
+        self.rpc.start_serving();
     }
 
     /// Returns the block time that is in effect, in milliseconds.
@@ -66,26 +66,29 @@ impl Node {
     }
 
     /// Returns a handle that saves and loads the state of a development chain.
-    pub fn saved_states(&self) -> SavedStates {
+    pub fn saved_states(&self) -> StateFileHandle {
         self.rpc.saved_states()
     }
 
     /// Executes a command of a development chain.
-    pub async fn develop(&self, command: DevelopmentCommand) -> Result<(), CommandError> {
-        self.services.develop(command).await
+    pub async fn execute_dev_command(
+        &self,
+        command: DevelopmentCommand,
+    ) -> Result<(), DevelopmentCommandError> {
+        self.services.execute_development_command(command).await
     }
 
     /// Completes once this member has a leader and has caught up with the cluster.
-    pub async fn ready(&self) -> Result<(), NodeError> {
-        self.services.ready().await
+    pub async fn wait_until_ready(&self) -> Result<(), NodeError> {
+        self.services.wait_until_ready().await
     }
 
     /// Completes with the error when the member fails fatally. The process should then exit, so
     /// that another member leads.
-    pub async fn failed(&mut self) -> NodeError {
+    pub async fn wait_for_failure(&mut self) -> NodeError {
         tokio::select! {
             biased;
-            error = self.services.failed() => error,
+            error = self.services.wait_for_failure() => error,
             () = self.rpc.closed() => NodeError::TaskEnded("RPC server"),
         }
     }
@@ -97,7 +100,7 @@ impl Node {
         self.rpc.stop_engine();
         self.rpc.drain(self.drain).await;
         let rpc_deadline = Instant::now() + RPC_STOP_TIMEOUT;
-        self.services.hand_over().await;
+        self.services.transfer_leadership().await;
         self.rpc.stop();
         // Connections that stay open longer are closed.
         let _ = tokio::time::timeout_at(rpc_deadline, self.rpc.stopped()).await;

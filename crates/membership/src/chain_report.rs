@@ -1,37 +1,38 @@
 //! What a member reports about its chain, for comparisons and inquiries.
 
-use crate::{ChainPoint, LeadershipDigest};
+use crate::{HeadAtLogIndex, LeadershipHistoryDigest};
 use alloy_primitives::B256;
 
 /// A member's description of its chain, in response to a divergence probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ChainReport {
+pub struct PeerChainReport {
     /// The member's current head and applied log index.
-    pub point: ChainPoint,
+    pub point: HeadAtLogIndex,
     /// The member's head at the requested log index, if its head history has that index.
-    pub point_at: Option<ChainPoint>,
+    pub point_at_requested_index: Option<HeadAtLogIndex>,
     /// The hash of the member's block at the requested height, if it has one.
-    pub block_hash: Option<B256>,
+    pub requested_block_hash: Option<B256>,
     /// The last index of the member's Raft log.
     pub last_log_index: u64,
     /// Whether the member leads, and a majority has recently acknowledged that.
-    pub leads: bool,
-    /// The member's own result of [`Comparison::is_confirmed`](crate::Comparison::is_confirmed),
+    pub is_leader: bool,
+    /// The member's own result of
+    /// [`Comparison::is_confirmed_by_majority`](crate::ChainDivergenceDetector::is_confirmed_by_majority),
     /// which is not used as evidence.
-    pub is_confirmed: bool,
+    pub is_confirmed_by_majority: bool,
     /// Whether the member's chain can unwind blocks.
     pub can_unwind: bool,
     /// Whether the member records its head after each log entry. Releases up to 0.3.0 do not, and
     /// report the heads of half-applied entries as exact.
-    pub has_journal: bool,
+    pub has_head_history: bool,
     /// The digest of the member's leadership table, unless that is empty.
-    pub leaderships: Option<LeadershipDigest>,
+    pub leadership_digest: Option<LeadershipHistoryDigest>,
 }
 
-impl ChainReport {
+impl PeerChainReport {
     /// Returns whether the member was at `point`, so that only entries of its log can have unwound
     /// that head since.
-    pub fn has_passed(&self, point: &ChainPoint) -> bool {
-        self.point_at.is_some_and(|recorded| recorded.matches(point))
+    pub fn was_at_point(&self, point: &HeadAtLogIndex) -> bool {
+        self.point_at_requested_index.is_some_and(|recorded| recorded.matches(point))
     }
 }

@@ -5,11 +5,11 @@ use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 
 /// A member's verdict on its own clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClockVerdict {
+pub enum ClockSkewVerdict {
     /// The clock is close to the cluster's.
-    Right,
+    WithinTolerance,
     /// The clock is too far from the cluster's for this member to lead.
-    Wrong {
+    Skewed {
         /// How far the clock is ahead, in milliseconds.
         ahead_ms: i64,
     },
@@ -19,13 +19,13 @@ pub enum ClockVerdict {
 
 /// Evaluates the skew of this member's clock. `peer_offsets` are the offsets of other voters'
 /// clocks from it, in milliseconds. `voter_count` includes this member.
-pub(crate) fn judge_clock(peer_offsets: &[i64], voter_count: usize) -> ClockVerdict {
+pub(crate) fn evaluate_clock_skew(peer_offsets: &[i64], voter_count: usize) -> ClockSkewVerdict {
     if 2 * (peer_offsets.len() + 1) <= voter_count {
-        return ClockVerdict::Unknown;
+        return ClockSkewVerdict::Unknown;
     }
-    match excess_offset_ms(peer_offsets) {
-        Some(ahead_ms) => ClockVerdict::Wrong { ahead_ms },
-        None => ClockVerdict::Right,
+    match excess_clock_offset_ms(peer_offsets) {
+        Some(ahead_ms) => ClockSkewVerdict::Skewed { ahead_ms },
+        None => ClockSkewVerdict::WithinTolerance,
     }
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn judge_clock(peer_offsets: &[i64], voter_count: usize) -> ClockVerd
 /// The cluster's clock is the median of the voters'. With an even number, the slower of the middle
 /// two is used: a chain recovers from timestamps that stall for a while, but never from timestamps
 /// that have run ahead.
-fn excess_offset_ms(peer_offsets: &[i64]) -> Option<i64> {
+fn excess_clock_offset_ms(peer_offsets: &[i64]) -> Option<i64> {
     let mut clocks = [peer_offsets, &[0]].concat();
     clocks.sort_unstable();
     let ahead = -clocks[(clocks.len() - 1) / 2];
@@ -54,7 +54,7 @@ pub(crate) fn is_clock_confirmed(peer_offsets: &[i64], voter_count: usize) -> bo
 mod tests {
     use super::*;
 
-    const HOUR: i64 = 3_600_000;
+    const HOUR_MS: i64 = 3_600_000;
 
     #[test]
     fn clock_far_from_the_median_is_flagged_as_skewed() {
@@ -62,30 +62,30 @@ mod tests {
             (&[][..], None),
             (&[900, -20], None),
             // One of the others is wrong.
-            (&[10, 700 * HOUR], None),
-            (&[10, -HOUR], None),
+            (&[10, 700 * HOUR_MS], None),
+            (&[10, -HOUR_MS], None),
             // This one is.
-            (&[-HOUR, -HOUR + 50], Some(HOUR - 50)),
-            (&[HOUR, HOUR], Some(-HOUR)),
+            (&[-HOUR_MS, -HOUR_MS + 50], Some(HOUR_MS - 50)),
+            (&[HOUR_MS, HOUR_MS], Some(-HOUR_MS)),
             // Of two clocks either may be right: the one that is ahead does harm as a leader.
-            (&[-HOUR], Some(HOUR)),
-            (&[HOUR], None),
+            (&[-HOUR_MS], Some(HOUR_MS)),
+            (&[HOUR_MS], None),
             // All differ: the one in the middle leads.
-            (&[HOUR, -HOUR], None),
-            (&[HOUR, 2 * HOUR], Some(-HOUR)),
+            (&[HOUR_MS, -HOUR_MS], None),
+            (&[HOUR_MS, 2 * HOUR_MS], Some(-HOUR_MS)),
         ] {
-            assert_eq!(excess_offset_ms(others), wrong, "{others:?}");
+            assert_eq!(excess_clock_offset_ms(others), wrong, "{others:?}");
         }
     }
 
     #[test]
     fn clock_check_always_leaves_one_member_eligible_to_lead() {
-        let clocks = [0, HOUR, 50 * HOUR, -HOUR, 3 * HOUR];
+        let clocks = [0, HOUR_MS, 50 * HOUR_MS, -HOUR_MS, 3 * HOUR_MS];
         for count in 1..=clocks.len() {
             let able = clocks[..count].iter().enumerate().filter(|(own, clock)| {
                 let others = clocks[..count].iter().enumerate().filter(|(other, _)| other != own);
                 let others: Vec<i64> = others.map(|(_, other)| other - **clock).collect();
-                excess_offset_ms(&others).is_none()
+                excess_clock_offset_ms(&others).is_none()
             });
             assert_eq!(able.count(), 1, "of {count}");
         }
@@ -94,12 +94,12 @@ mod tests {
     #[test]
     fn clock_check_is_inconclusive_without_a_majority() {
         for (others, voters, verdict) in [
-            (&[][..], 1, ClockVerdict::Right),
-            (&[], 3, ClockVerdict::Unknown),
-            (&[HOUR], 4, ClockVerdict::Unknown),
-            (&[-HOUR], 3, ClockVerdict::Wrong { ahead_ms: HOUR }),
+            (&[][..], 1, ClockSkewVerdict::WithinTolerance),
+            (&[], 3, ClockSkewVerdict::Unknown),
+            (&[HOUR_MS], 4, ClockSkewVerdict::Unknown),
+            (&[-HOUR_MS], 3, ClockSkewVerdict::Skewed { ahead_ms: HOUR_MS }),
         ] {
-            assert_eq!(judge_clock(others, voters), verdict, "{others:?} of {voters}");
+            assert_eq!(evaluate_clock_skew(others, voters), verdict, "{others:?} of {voters}");
         }
     }
 
@@ -108,7 +108,7 @@ mod tests {
         assert!(is_clock_confirmed(&[], 1));
         assert!(!is_clock_confirmed(&[], 2));
         assert!(is_clock_confirmed(&[-5], 3));
-        assert!(!is_clock_confirmed(&[HOUR], 3));
+        assert!(!is_clock_confirmed(&[HOUR_MS], 3));
         assert!(!is_clock_confirmed(&[5], 4));
     }
 }

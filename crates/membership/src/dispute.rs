@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the first block below `head` that each voter lacks, unless a majority has that block.
 /// `common` holds the last block that each responding member shares with the pulled chain.
-pub fn disputed_blocks(
+pub fn find_disputed_blocks(
     view: &MembershipView<'_>,
     common: &BTreeMap<NodeId, u64>,
     head: u64,
 ) -> BTreeSet<u64> {
-    let is_accepted = |number: &u64| view.is_majority(|id| common.get(&id) >= Some(number));
+    let is_accepted = |number: &u64| view.holds_for_majority(|id| common.get(&id) >= Some(number));
     let first_missing = view.voters().filter_map(|id| Some(common.get(&id)? + 1));
     first_missing.filter(|number| *number < head && !is_accepted(number)).collect()
 }

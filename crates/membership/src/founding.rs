@@ -1,15 +1,15 @@
 //! Cluster bootstrap. A node without a log bootstraps a cluster with the other initial members once
 //! all respond and none has a log; otherwise it waits until a cluster adds it.
 
-use crate::Introduction;
+use crate::NodeIntroduction;
 use blockraft_primitives::{NodeId, node_number};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The next step of a node that has no Raft log yet: bootstrap a cluster, join one, or wait.
 #[derive(Debug, PartialEq, Eq)]
-pub enum FoundingStep {
+pub enum ClusterBootstrapStep {
     /// Bootstrap a new cluster with these members.
-    Found(BTreeSet<NodeId>),
+    Bootstrap(BTreeSet<NodeId>),
     /// Announce this node to the member at this address.
     Join(String),
     /// Try again later. The text says why.
@@ -18,49 +18,49 @@ pub enum FoundingStep {
 
 /// The responses of the other initial members and of the nodes in `--peers`, by node number.
 /// An error is the text for the operator.
-pub type Introductions = BTreeMap<u64, Result<Introduction, String>>;
+pub type PeerIntroductionResults = BTreeMap<u64, Result<NodeIntroduction, String>>;
 
 /// Decides whether a node without a log bootstraps a cluster, joins one, or waits.
 #[derive(Clone, Copy, Debug)]
-pub struct Founder {
+pub struct ClusterBootstrapPolicy {
     /// Whether the node may bootstrap a cluster. One that has abandoned a chain only joins.
-    pub may_found: bool,
+    pub may_bootstrap: bool,
 }
 
-impl Founder {
+impl ClusterBootstrapPolicy {
     /// Decides the next bootstrap step. `may_have_cluster` means that an existing cluster may still
     /// count this node as a member.
-    pub fn plan(
+    pub fn next_step(
         self,
-        local: &Introduction,
-        responses: &Introductions,
+        local: &NodeIntroduction,
+        responses: &PeerIntroductionResults,
         may_have_cluster: bool,
-    ) -> FoundingStep {
+    ) -> ClusterBootstrapStep {
         let number = node_number(local.id);
         if let Some(member) = responses.values().flatten().find(|peer| !peer.members.is_empty()) {
             let leader = member.leader.unwrap_or(member.id);
             return match member.members.get(&leader) {
-                Some(address) => FoundingStep::Join(address.clone()),
-                None => FoundingStep::Wait(format!(
+                Some(address) => ClusterBootstrapStep::Join(address.clone()),
+                None => ClusterBootstrapStep::Wait(format!(
                     "node {} belongs to a cluster that has no leader: start its other members",
                     node_number(member.id)
                 )),
             };
         }
-        if !self.may_found || !local.founders.contains(&number) {
-            return FoundingStep::Wait(
+        if !self.may_bootstrap || !local.founders.contains(&number) {
+            return ClusterBootstrapStep::Wait(
                 "waiting to be added to a cluster with `blockraft member add`".to_owned(),
             );
         }
         for (expected, response) in responses {
             match response {
                 Err(reason) if !local.founders.contains(expected) => {
-                    return FoundingStep::Wait(format!(
+                    return ClusterBootstrapStep::Wait(format!(
                         "node {expected} of --peers may belong to an existing cluster, and is not available: {reason}"
                     ));
                 }
                 Err(reason) => {
-                    return FoundingStep::Wait(format!(
+                    return ClusterBootstrapStep::Wait(format!(
                         "founding a cluster requires all nodes of --members, and node {expected} is not available: {reason}"
                     ));
                 }
@@ -68,13 +68,13 @@ impl Founder {
                     let got = node_number(peer.id);
                     let flag =
                         if local.founders.contains(expected) { "--members" } else { "--peers" };
-                    return FoundingStep::Wait(format!(
+                    return ClusterBootstrapStep::Wait(format!(
                         "{flag} names node {expected}, but node {got} responds at its address: correct {flag} or --node-id"
                     ));
                 }
                 Ok(_) if !local.founders.contains(expected) => {}
                 Ok(peer) if peer.founders != local.founders => {
-                    return FoundingStep::Wait(format!(
+                    return ClusterBootstrapStep::Wait(format!(
                         "--members names the nodes {:?} here and {:?} at node {expected}: make them equal",
                         local.founders, peer.founders
                     ));
@@ -83,17 +83,19 @@ impl Founder {
             }
         }
         if may_have_cluster {
-            return FoundingStep::Wait(
+            return ClusterBootstrapStep::Wait(
                 "waiting to be contacted by this node's former cluster, if it had one".to_owned(),
             );
         }
         match local.founders.first() {
             Some(first) if *first != number => {
-                FoundingStep::Wait(format!("waiting for node {first} to found the cluster"))
+                ClusterBootstrapStep::Wait(format!("waiting for node {first} to found the cluster"))
             }
             _ => {
                 let peers = local.founders.iter().filter_map(|it| responses.get(it)?.as_ref().ok());
-                FoundingStep::Found(peers.map(|peer| peer.id).chain([local.id]).collect())
+                ClusterBootstrapStep::Bootstrap(
+                    peers.map(|peer| peer.id).chain([local.id]).collect(),
+                )
             }
         }
     }
@@ -102,48 +104,48 @@ impl Founder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_primitives::raft_id;
+    use blockraft_primitives::generate_raft_id;
 
     fn id(number: u64) -> NodeId {
-        raft_id(number, 5).unwrap()
+        generate_raft_id(number, 5).unwrap()
     }
 
     /// A node without a log that was started with `--members` of these numbers.
-    fn newcomer(number: u64, founders: &[u64]) -> Introduction {
+    fn node_without_log(number: u64, founders: &[u64]) -> NodeIntroduction {
         let founders = founders.iter().copied().collect();
-        Introduction { id: id(number), founders, ..Introduction::default() }
+        NodeIntroduction { id: id(number), founders, ..NodeIntroduction::default() }
     }
 
     fn plan(
-        local: &Introduction,
-        peers: &Introductions,
-        may_found: bool,
+        local: &NodeIntroduction,
+        peers: &PeerIntroductionResults,
+        may_bootstrap: bool,
         may_have_cluster: bool,
-    ) -> FoundingStep {
-        Founder { may_found }.plan(local, peers, may_have_cluster)
+    ) -> ClusterBootstrapStep {
+        ClusterBootstrapPolicy { may_bootstrap }.next_step(local, peers, may_have_cluster)
     }
 
-    fn wait(reason: &str) -> FoundingStep {
-        FoundingStep::Wait(reason.to_owned())
+    fn wait(reason: &str) -> ClusterBootstrapStep {
+        ClusterBootstrapStep::Wait(reason.to_owned())
     }
 
     #[test]
     fn initial_member_with_the_lowest_id_bootstraps_the_cluster() {
-        let all = [1, 2, 3].map(|number| newcomer(number, &[1, 2, 3]));
+        let all = [1, 2, 3].map(|number| node_without_log(number, &[1, 2, 3]));
         let plan_of = |number: usize| {
             let peers = all.iter().filter(|peer| peer.id != all[number - 1].id);
             let responses = peers.map(|peer| (node_number(peer.id), Ok(peer.clone()))).collect();
             plan(&all[number - 1], &responses, true, false)
         };
-        assert_eq!(plan_of(1), FoundingStep::Found([1, 2, 3].map(id).into()));
+        assert_eq!(plan_of(1), ClusterBootstrapStep::Bootstrap([1, 2, 3].map(id).into()));
         assert_eq!(plan_of(2), wait("waiting for node 1 to found the cluster"));
         assert_eq!(plan_of(3), wait("waiting for node 1 to found the cluster"));
     }
 
     #[test]
     fn cluster_is_not_bootstrapped_while_any_peer_may_have_a_log() {
-        let local = newcomer(1, &[1, 2, 3]);
-        let second = Ok(newcomer(2, &[1, 2, 3]));
+        let local = node_without_log(1, &[1, 2, 3]);
+        let second = Ok(node_without_log(2, &[1, 2, 3]));
         let check = |third, expected| {
             let responses = BTreeMap::from([(2, second.clone()), (3, third)]);
             assert_eq!(plan(&local, &responses, true, false), expected);
@@ -155,18 +157,18 @@ mod tests {
             ),
         );
         let members = BTreeMap::from([(2, "old:2".to_owned()), (3, "c:1".to_owned())]);
-        let with_log = Introduction { id: 3, members, ..newcomer(3, &[3]) };
-        check(Ok(with_log.clone()), FoundingStep::Join("c:1".to_owned()));
+        let with_log = NodeIntroduction { id: 3, members, ..node_without_log(3, &[3]) };
+        check(Ok(with_log.clone()), ClusterBootstrapStep::Join("c:1".to_owned()));
         check(
-            Ok(Introduction { leader: Some(2), ..with_log }),
-            FoundingStep::Join("old:2".to_owned()),
+            Ok(NodeIntroduction { leader: Some(2), ..with_log }),
+            ClusterBootstrapStep::Join("old:2".to_owned()),
         );
         check(
-            Ok(newcomer(3, &[3])),
+            Ok(node_without_log(3, &[3])),
             wait("--members names the nodes {1, 2, 3} here and {3} at node 3: make them equal"),
         );
         check(
-            Ok(newcomer(1, &[1, 2, 3])),
+            Ok(node_without_log(1, &[1, 2, 3])),
             wait(
                 "--members names node 3, but node 1 responds at its address: correct --members or --node-id",
             ),
@@ -175,11 +177,12 @@ mod tests {
 
     #[test]
     fn sole_founder_bootstraps_only_after_every_peer_has_reported_no_log() {
-        let local = newcomer(1, &[1]);
+        let local = node_without_log(1, &[1]);
         let members = BTreeMap::from([(id(3), "c:1".to_owned())]);
         let states = |number| {
-            let with_log = Introduction { members: members.clone(), ..newcomer(3, &[1]) };
-            [Ok(newcomer(number, &[])), Err("timed out".to_owned()), Ok(with_log)]
+            let with_log =
+                NodeIntroduction { members: members.clone(), ..node_without_log(3, &[1]) };
+            [Ok(node_without_log(number, &[])), Err("timed out".to_owned()), Ok(with_log)]
         };
         for second in states(2) {
             for third in states(3) {
@@ -187,11 +190,11 @@ mod tests {
                 let has_cluster = responses.values().flatten().any(|it| !it.members.is_empty());
                 let silent = responses.iter().find(|(_, response)| response.is_err());
                 let expected = match silent {
-                    _ if has_cluster => FoundingStep::Join("c:1".to_owned()),
+                    _ if has_cluster => ClusterBootstrapStep::Join("c:1".to_owned()),
                     Some((number, _)) => wait(&format!(
                         "node {number} of --peers may belong to an existing cluster, and is not available: timed out"
                     )),
-                    None => FoundingStep::Found([id(1)].into()),
+                    None => ClusterBootstrapStep::Bootstrap([id(1)].into()),
                 };
                 assert_eq!(plan(&local, &responses, true, false), expected, "{responses:?}");
             }
@@ -200,9 +203,9 @@ mod tests {
 
     #[test]
     fn sole_founder_waits_while_another_node_responds_at_the_address_of_a_peer() {
-        let local = newcomer(1, &[1]);
+        let local = node_without_log(1, &[1]);
         for got in [1, 3] {
-            let responses = BTreeMap::from([(2, Ok(newcomer(got, &[1])))]);
+            let responses = BTreeMap::from([(2, Ok(node_without_log(got, &[1])))]);
             let expected = wait(&format!(
                 "--peers names node 2, but node {got} responds at its address: correct --peers or --node-id"
             ));
@@ -212,11 +215,11 @@ mod tests {
 
     #[test]
     fn single_node_cluster_bootstraps_when_no_peer_makes_contact() {
-        let local = newcomer(1, &[1]);
+        let local = node_without_log(1, &[1]);
         let plan_standalone = |may_bootstrap, may_have_cluster| {
             plan(&local, &BTreeMap::new(), may_bootstrap, may_have_cluster)
         };
-        assert_eq!(plan_standalone(true, false), FoundingStep::Found([id(1)].into()));
+        assert_eq!(plan_standalone(true, false), ClusterBootstrapStep::Bootstrap([id(1)].into()));
         assert_eq!(
             plan_standalone(true, true),
             wait("waiting to be contacted by this node's former cluster, if it had one")

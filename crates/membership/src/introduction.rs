@@ -1,6 +1,6 @@
 //! The description that a node gives of itself to nodes that may not share its cluster.
 
-use crate::Member;
+use crate::MemberAddresses;
 use blockraft_primitives::{NodeId, node_number};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// add fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Introduction {
+pub struct NodeIntroduction {
     /// The node's Raft id.
     pub id: NodeId,
     /// The node's advertised addresses, if known.
-    pub address: Option<Member>,
+    pub address: Option<MemberAddresses>,
     /// The node numbers of the initial members with which the node would bootstrap a cluster.
     pub founders: BTreeSet<u64>,
     /// The Raft address of each member of the node's cluster; empty if the node has no log.
@@ -22,36 +22,36 @@ pub struct Introduction {
     pub leader: Option<NodeId>,
     /// Whether clients use the node. It decides which of two single-member clusters keeps its
     /// chain.
-    #[serde(default, skip_serializing_if = "Usage::is_default")]
-    pub usage: Usage,
+    #[serde(default, skip_serializing_if = "ClientUsageStatus::is_default")]
+    pub usage: ClientUsageStatus,
 }
 
 /// Whether a single-member cluster serves clients, and whether any has used it. The default, which
 /// releases before 0.2.0 imply, takes precedence over all others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Usage {
+pub struct ClientUsageStatus {
     /// Whether the node currently acknowledges no writes.
     pub is_held: bool,
     /// Whether no client has used the node's chain since it was bootstrapped or restored.
     pub is_unused: bool,
 }
 
-impl Usage {
+impl ClientUsageStatus {
     fn is_default(&self) -> bool {
         *self == Self::default()
     }
 }
 
-impl Introduction {
+impl NodeIntroduction {
     /// Returns whether the node is the only member of its cluster.
-    pub fn is_alone(&self) -> bool {
+    pub fn is_single_member(&self) -> bool {
         self.members.keys().eq([&self.id])
     }
 
     /// Returns whether this node has bootstrapped a single-member cluster, although the peer's
     /// cluster lists a member with this node's number and address.
-    pub fn is_apart_from(&self, peer: &Self) -> bool {
+    pub fn has_split_brain_with(&self, peer: &Self) -> bool {
         let is_this_machine = |(id, address): (&NodeId, &String)| {
             let mut local = self
                 .address
@@ -62,7 +62,7 @@ impl Introduction {
                 && node_number(*id) == node_number(self.id)
                 && local.any(|local| local == address)
         };
-        self.is_alone()
+        self.is_single_member()
             && !peer.members.contains_key(&self.id)
             && peer.members.iter().any(is_this_machine)
     }
@@ -71,20 +71,21 @@ impl Introduction {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_primitives::raft_id;
+    use blockraft_primitives::generate_raft_id;
 
     #[test]
     fn split_brain_is_detected_when_a_separate_cluster_lists_this_node_as_a_member() {
         let introduction = |id: NodeId, members: &[NodeId]| {
             let address_of = |id: &NodeId| format!("host{}:1", node_number(*id));
-            let address = Some(Member { raft_addr: address_of(&id), rpc_addr: String::new() });
+            let address =
+                Some(MemberAddresses { raft_addr: address_of(&id), rpc_addr: String::new() });
             let members = members.iter().map(|id| (*id, address_of(id))).collect();
-            Introduction { id, address, members, ..Introduction::default() }
+            NodeIntroduction { id, address, members, ..NodeIntroduction::default() }
         };
-        let new = raft_id(1, 5).unwrap();
+        let new = generate_raft_id(1, 5).unwrap();
         let check = |local: &[NodeId], others: &[NodeId], expected| {
             assert_eq!(
-                introduction(new, local).is_apart_from(&introduction(2, others)),
+                introduction(new, local).has_split_brain_with(&introduction(2, others)),
                 expected,
                 "{local:?} {others:?}"
             );

@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 
 /// The number of log indexes whose heads are retained. It covers several rounds of probes at the
 /// highest rate of entries.
-const POINT_COUNT_MAX: usize = 1 << 15;
+const HEAD_HISTORY_LEN_MAX: usize = 1 << 15;
 
 /// A member's head, and the log index at which it had that head.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChainPoint {
+pub struct HeadAtLogIndex {
     /// The index of the last applied entry.
     pub index: u64,
     /// The height of the head.
@@ -25,7 +25,7 @@ pub struct ChainPoint {
     pub exact: Option<(u64, u64)>,
 }
 
-impl ChainPoint {
+impl HeadAtLogIndex {
     /// Returns whether the points are equal in all fields that both have.
     pub(crate) fn matches(&self, other: &Self) -> bool {
         (self.index, self.hash) == (other.index, other.hash)
@@ -36,16 +36,16 @@ impl ChainPoint {
 /// The chain head after each of the most recently applied log entries. It is kept in memory, and is
 /// empty after a start.
 #[derive(Debug, Default)]
-pub struct Journal {
-    points: VecDeque<ChainPoint>,
+pub struct AppliedHeadHistory {
+    points: VecDeque<HeadAtLogIndex>,
 }
 
-impl Journal {
+impl AppliedHeadHistory {
     /// Records the head after a log entry has been applied completely.
-    pub fn record(&mut self, point: ChainPoint) {
-        self.discard_before_gap(&point);
+    pub fn record(&mut self, point: HeadAtLogIndex) {
+        self.clear_on_gap(&point);
         if self.points.back().is_none_or(|last| last.index < point.index) {
-            if self.points.len() == POINT_COUNT_MAX {
+            if self.points.len() == HEAD_HISTORY_LEN_MAX {
                 self.points.pop_front();
             }
             self.points.push_back(point);
@@ -57,31 +57,31 @@ impl Journal {
     /// On a chain that can unwind, an entry may move the head several times before its index is
     /// stored. A point that was found at the start or installed by a state transfer is therefore
     /// not exact there.
-    pub fn current(&mut self, stored: ChainPoint, can_unwind: bool) -> ChainPoint {
-        self.discard_before_gap(&stored);
+    pub fn current_point(&mut self, stored: HeadAtLogIndex, can_unwind: bool) -> HeadAtLogIndex {
+        self.clear_on_gap(&stored);
         if !can_unwind {
             self.record(stored);
         }
-        self.at(stored.index).unwrap_or(ChainPoint { exact: None, ..stored })
+        self.point_at_index(stored.index).unwrap_or(HeadAtLogIndex { exact: None, ..stored })
     }
 
     /// Accepts `stored` as exact if a confirmed leader's log ends at its index, because no later
     /// entry can be half applied then.
-    pub fn settle(&mut self, stored: ChainPoint, leader_last_index: u64) {
+    pub fn record_if_at_log_end(&mut self, stored: HeadAtLogIndex, leader_last_index: u64) {
         if stored.index == leader_last_index {
             self.record(stored);
         }
     }
 
     /// Returns the head at a log index, if it is recorded.
-    pub fn at(&self, index: u64) -> Option<ChainPoint> {
+    pub fn point_at_index(&self, index: u64) -> Option<HeadAtLogIndex> {
         let offset = index.checked_sub(self.points.front()?.index)?;
         self.points.get(usize::try_from(offset).ok()?).copied()
     }
 
     /// Clears the history if a state transfer has skipped entries, because it may have replaced the
     /// chain.
-    fn discard_before_gap(&mut self, next: &ChainPoint) {
+    fn clear_on_gap(&mut self, next: &HeadAtLogIndex) {
         if self.points.back().is_some_and(|last| last.index + 1 < next.index) {
             self.points.clear();
         }
@@ -92,31 +92,39 @@ impl Journal {
 mod tests {
     use super::*;
 
-    fn point(index: u64, number: u64) -> ChainPoint {
-        ChainPoint { index, number, hash: B256::with_last_byte(number as u8), exact: Some((1, 0)) }
+    fn point(index: u64, number: u64) -> HeadAtLogIndex {
+        HeadAtLogIndex {
+            index,
+            number,
+            hash: B256::with_last_byte(number as u8),
+            exact: Some((1, 0)),
+        }
     }
 
     #[test]
     fn partly_applied_entry_is_never_reported_as_fully_applied() {
-        let mut journal = Journal::default();
-        journal.settle(point(7, 2), 8);
-        assert_eq!(journal.current(point(7, 2), true).exact, None, "after a start");
+        let mut journal = AppliedHeadHistory::default();
+        journal.record_if_at_log_end(point(7, 2), 8);
+        assert_eq!(journal.current_point(point(7, 2), true).exact, None, "after a start");
         journal.record(point(8, 3));
-        assert_eq!(journal.current(point(8, 1), true), point(8, 3), "within entry 9");
+        assert_eq!(journal.current_point(point(8, 1), true), point(8, 3), "within entry 9");
     }
 
     #[test]
     fn raft_entries_skipped_by_a_snapshot_install_have_no_recorded_chain_head() {
-        let mut journal = Journal::default();
+        let mut journal = AppliedHeadHistory::default();
         journal.record(point(7, 2));
-        journal.settle(point(20, 2), 20);
-        assert_eq!([7, 15, 20].map(|index| journal.at(index)), [None, None, Some(point(20, 2))]);
+        journal.record_if_at_log_end(point(20, 2), 20);
+        assert_eq!(
+            [7, 15, 20].map(|index| journal.point_at_index(index)),
+            [None, None, Some(point(20, 2))]
+        );
     }
 
     #[test]
     fn history_of_chain_heads_by_raft_index_evicts_its_oldest_records() {
-        let mut journal = Journal::default();
-        (0..=POINT_COUNT_MAX as u64).for_each(|index| journal.record(point(index, 0)));
-        assert_eq!([0, 1].map(|index| journal.at(index)), [None, Some(point(1, 0))]);
+        let mut journal = AppliedHeadHistory::default();
+        (0..=HEAD_HISTORY_LEN_MAX as u64).for_each(|index| journal.record(point(index, 0)));
+        assert_eq!([0, 1].map(|index| journal.point_at_index(index)), [None, Some(point(1, 0))]);
     }
 }

@@ -1,17 +1,17 @@
 //! A summary of a member's recent leaderships, which is small enough for every probe.
 
-use blockraft_primitives::{Leadership, Leaderships};
+use blockraft_primitives::{LeadershipRecord, LeadershipTable};
 use serde::{Deserialize, Serialize};
 
 /// The number of terms that a digest covers. The table of leaderships never evicts one of them.
-const TERM_COUNT: u64 = 1024;
+const DIGEST_TERM_COUNT: u64 = 1024;
 
 /// A digest of the recent leaderships that a member has applied, by which diverged logs are
 /// detected.
 ///
 /// Earlier terms are included, because a member may follow a later leader before it is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeadershipDigest {
+pub struct LeadershipHistoryDigest {
     /// The term of the last leadership.
     term: u64,
     /// A hash of the leaderships' random ids.
@@ -24,12 +24,12 @@ pub struct LeadershipDigest {
     wrong_root_at: Option<u64>,
 }
 
-impl LeadershipDigest {
+impl LeadershipHistoryDigest {
     /// Returns the digest of a leadership table, or `None` if the table is empty.
-    pub fn of(leaderships: &Leaderships) -> Option<Self> {
-        let Leadership { term, checksum, ref wrong_roots, .. } = *leaderships.last()?;
-        let terms = term.saturating_sub(TERM_COUNT - 1)..=term;
-        let recent = terms.filter_map(|term| leaderships.of_term(term));
+    pub fn from_table(leaderships: &LeadershipTable) -> Option<Self> {
+        let LeadershipRecord { term, checksum, ref wrong_roots, .. } = *leaderships.last()?;
+        let terms = term.saturating_sub(DIGEST_TERM_COUNT - 1)..=term;
+        let recent = terms.filter_map(|term| leaderships.get_by_term(term));
         Some(Self {
             term,
             checksum,
@@ -59,7 +59,7 @@ impl LeadershipDigest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AppliedLog, Continuity};
+    use crate::{AppliedLogSummary, LogContinuity};
     use blockraft_primitives::LogPosition;
 
     fn start(term: u64) -> LogPosition {
@@ -68,13 +68,13 @@ mod tests {
 
     /// Applies `terms` leaderships, of which the first has this settings entry and leaves this
     /// state.
-    fn table(terms: u64, setting: &[u8], state: u64) -> Leaderships {
-        let mut table = Leaderships::default();
+    fn table(terms: u64, setting: &[u8], state: u64) -> LeadershipTable {
+        let mut table = LeadershipTable::default();
         for term in 1..=terms {
-            table.record(None, start(term), term);
-            table.record_state(start(term).index, if term == 2 { state } else { 0 });
+            table.record_leadership(None, start(term), term);
+            table.record_state_checksum(start(term).index, if term == 2 { state } else { 0 });
             if term == 1 {
-                table.record_settings(11, setting);
+                table.record_settings_entry(11, setting);
             }
         }
         table
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn different_entries_under_one_id_show_from_the_next_leadership_on() {
-        let digest = |table: &Leaderships| LeadershipDigest::of(table).unwrap();
+        let digest = |table: &LeadershipTable| LeadershipHistoryDigest::from_table(table).unwrap();
         let tables = (1..=3).flat_map(|terms| {
             [(b"a", 1, true), (b"b", 1, false), (b"a", 2, false)].map(
                 |(setting, state, is_same)| {
@@ -93,8 +93,9 @@ mod tests {
         for (terms, local, other, is_same) in &tables.collect::<Vec<_>>() {
             let differs = *terms > 1 && !is_same;
             assert_eq!(digest(local).contradicts(digest(other)), differs, "{other:?}");
-            let log = |leaderships| AppliedLog { leaderships, position: Some(start(*terms)) };
-            let expected = if differs { Continuity::Broken } else { Continuity::Proven };
+            let log =
+                |leaderships| AppliedLogSummary { leaderships, position: Some(start(*terms)) };
+            let expected = if differs { LogContinuity::Broken } else { LogContinuity::Proven };
             assert_eq!(log(other).continuity_with(log(local)), expected, "{other:?}");
         }
     }
@@ -108,10 +109,10 @@ mod tests {
                 table.record_wrong_root(*at);
             }
             if index >= start(2).index {
-                table.record(None, start(2), 2);
-                table.record_state(start(2).index, 0);
+                table.record_leadership(None, start(2), 2);
+                table.record_state_checksum(start(2).index, 0);
             }
-            LeadershipDigest::of(&table).unwrap()
+            LeadershipHistoryDigest::from_table(&table).unwrap()
         };
         for (claim, local, other, index, expected) in [
             ("both have rejected it", &[13][..], &[13][..], 15, false),
@@ -134,7 +135,7 @@ mod tests {
 
     #[test]
     fn checksum_is_the_same_in_every_release() {
-        let digest = LeadershipDigest::of(&table(2, b"a", 1)).unwrap();
+        let digest = LeadershipHistoryDigest::from_table(&table(2, b"a", 1)).unwrap();
         assert_eq!(digest.checksum, Some(0x7f51_9812_c8ac_ad97));
     }
 
@@ -142,8 +143,11 @@ mod tests {
     fn lagging_member_contradicts_nothing() {
         let behind = table(2, b"a", 1);
         let mut ahead = table(2, b"a", 1);
-        ahead.record_settings(21, b"later");
-        ahead.record_state(22, 7);
-        assert_eq!(LeadershipDigest::of(&behind), LeadershipDigest::of(&ahead));
+        ahead.record_settings_entry(21, b"later");
+        ahead.record_state_checksum(22, 7);
+        assert_eq!(
+            LeadershipHistoryDigest::from_table(&behind),
+            LeadershipHistoryDigest::from_table(&ahead)
+        );
     }
 }

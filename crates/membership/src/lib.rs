@@ -4,16 +4,18 @@
 //!
 //! **Public API**:
 //!
-//! - Bootstrap: a [`Founder`] decides whether a node without a log bootstraps a cluster or joins
-//!   one, and a [`SoleMember`] whether a single-member cluster yields to another cluster.
-//! - Replacement: [`due_change`] and [`classify`] replace members that have lost their log.
-//! - Clocks: [`ClockProbes`] compares this member's clock with those of the other voters, and
-//!   returns a [`ClockVerdict`]. A member with a skewed clock must not lead.
-//! - Divergence: a [`Comparison`] relates the other members' chains to the local [`Journal`], a
-//!   [`Quarantine`] keeps a contradicted member out of Raft, and an [`Inquiry`] decides whether
-//!   that member abandons its chain.
-//! - State transfer: the receiver verifies the blocks that [`disputed_blocks`] returns, and a
-//!   [`PulledComparison`] decides whether it may delete the database that it replaces.
+//! - Bootstrap: a [`ClusterBootstrapPolicy`] decides whether a node without a log bootstraps a
+//!   cluster or joins one, and a [`SplitBrainResolver`] whether a single-member cluster yields to
+//!   another cluster.
+//! - Replacement: [`next_membership_change`] and [`decide_rejoin`] replace members that have lost
+//!   their log.
+//! - Clocks: [`PeerClockSamples`] compares this member's clock with those of the other voters, and
+//!   returns a [`ClockSkewVerdict`]. A member with a skewed clock must not lead.
+//! - Divergence: a [`ChainDivergenceDetector`] relates the other members' chains to the local
+//!   [`AppliedHeadHistory`], a [`MemberQuarantineState`] keeps a contradicted member out of Raft,
+//!   and an [`ChainDivergenceInquiry`] decides whether that member abandons its chain.
+//! - State transfer: the receiver verifies the blocks that [`find_disputed_blocks`] returns, and a
+//!   [`StateTransferComparison`] decides whether it may delete the database that it replaces.
 //!
 //! **Invariants**: a member of a cluster abandons its chain only if a majority of the voters, each
 //! queried directly, holds one and the same other chain. A single-member cluster abandons only a
@@ -41,19 +43,30 @@ mod sole_member;
 mod transfer;
 mod usage;
 
-pub use chain_report::ChainReport;
-pub use clock_probes::{ClockCheck, ClockProbes, ClockSample};
-pub use clocks::ClockVerdict;
-pub use comparison::{Comparison, LocalChain, Query, StateRelation};
-pub use dispute::disputed_blocks;
-pub use founding::{Founder, FoundingStep, Introductions};
-pub use inquiry::Inquiry;
-pub use introduction::{Introduction, Usage};
-pub use journal::{ChainPoint, Journal};
-pub use leadership_digest::LeadershipDigest;
-pub use membership::{Member, MemberStatus, MembershipView};
-pub use quarantine::{Admission, EntryId, LeaderId, LogMatch, LogView, Quarantine};
-pub use replacement::{DueChange, Verdict, classify, due_change, has_caught_up, is_missing};
-pub use sole_member::{SearchOutcome, SoleMember};
-pub use transfer::{AppliedLog, Continuity, HeadStatus, PulledComparison, RetirementCause};
-pub use usage::UsageMark;
+pub use chain_report::PeerChainReport;
+pub use clock_probes::{LocalClockCheck, PeerClockSample, PeerClockSamples};
+pub use clocks::ClockSkewVerdict;
+pub use comparison::{
+    ChainDivergenceDetector, ChainProbeContext, LocalChainStatus, PeerStateRelation,
+};
+pub use dispute::find_disputed_blocks;
+pub use founding::{ClusterBootstrapPolicy, ClusterBootstrapStep, PeerIntroductionResults};
+pub use inquiry::ChainDivergenceInquiry;
+pub use introduction::{ClientUsageStatus, NodeIntroduction};
+pub use journal::{AppliedHeadHistory, HeadAtLogIndex};
+pub use leadership_digest::LeadershipHistoryDigest;
+pub use membership::{MemberAddresses, MembershipView, RaftMemberStatus};
+pub use quarantine::{
+    LeaderMessageHandling, LeaderOfTerm, MemberQuarantineState, RaftEntryId, RaftLogComparison,
+    RaftLogIdReader,
+};
+pub use replacement::{
+    AutomaticMembershipChange, RejoinDecision, decide_rejoin, has_learner_caught_up,
+    is_member_unresponsive, next_membership_change,
+};
+pub use sole_member::{SplitBrainResolver, SplitBrainSearchOutcome};
+pub use transfer::{
+    AppliedLogSummary, DatabaseRetirementCause, HeadContinuity, LogContinuity,
+    StateTransferComparison,
+};
+pub use usage::ClientActivityCounters;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 /// The addresses of a member, for other members and clients. Part of the replicated membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct MemberAddresses {
     /// `host:port` of the node-to-node listener.
     pub raft_addr: String,
     /// `host:port` of the JSON-RPC listener, for forwarding and for display.
@@ -15,24 +15,24 @@ pub struct Member {
 
 /// The Raft role and replication progress of one member, as this node sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberStatus {
+pub struct RaftMemberStatus {
     /// The member's id.
     pub id: NodeId,
     /// The member's addresses.
-    pub member: Member,
+    pub addresses: MemberAddresses,
     /// Whether the member is a voter, as opposed to a learner.
-    pub voter: bool,
+    pub is_voter: bool,
     /// The index of the last entry known to be durable on the member. Only the leader knows.
     pub matched_index: Option<u64>,
     /// Whether the member has responded recently. Only the leader knows.
-    pub answers: Option<bool>,
+    pub is_responsive: Option<bool>,
 }
 
 /// A member's view of its Raft group.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MembershipView<'a> {
     /// This member's id.
-    pub id: NodeId,
+    pub local_id: NodeId,
     /// The current term.
     pub term: u64,
     /// The leader, as far as this member knows.
@@ -40,20 +40,20 @@ pub struct MembershipView<'a> {
     /// The last index of this member's log.
     pub last_log_index: Option<u64>,
     /// Whether the group is in joint consensus.
-    pub is_changing: bool,
+    pub is_joint_consensus: bool,
     /// All members, ordered by id.
-    pub members: &'a [MemberStatus],
+    pub members: &'a [RaftMemberStatus],
 }
 
 impl MembershipView<'_> {
     /// Returns the ids of the voters.
     pub fn voters(&self) -> impl Iterator<Item = NodeId> {
-        self.members.iter().filter(|member| member.voter).map(|member| member.id)
+        self.members.iter().filter(|member| member.is_voter).map(|member| member.id)
     }
 
     /// Returns whether `predicate` holds for a majority of the voters. While a machine's new id
     /// replaces its old one, both are voters and count as one.
-    pub(crate) fn is_majority(&self, predicate: impl Fn(NodeId) -> bool) -> bool {
+    pub(crate) fn holds_for_majority(&self, predicate: impl Fn(NodeId) -> bool) -> bool {
         let all: BTreeSet<_> = self.voters().map(node_number).collect();
         let counted: BTreeSet<_> =
             self.voters().filter(|id| predicate(*id)).map(node_number).collect();

@@ -8,18 +8,18 @@
 //! The quarantine ends when a majority of the voters is compatible with this member's history, or
 //! when the log is replaced.
 
-use crate::{MembershipView, StateRelation};
+use crate::{MembershipView, PeerStateRelation};
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of reviews after which an unconfirmed member leaves quarantine, if no voter
 /// contradicts it and the responding voters form a majority only with it.
-const NEEDED_REVIEW_COUNT: u32 = 40;
+const QUARANTINE_RELEASE_REVIEW_COUNT: u32 = 40;
 
 /// The id of a log entry. Ids are ordered by term first, and ascend within a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct EntryId {
+pub struct RaftEntryId {
     /// The term of the leader that wrote the entry.
     pub term: u64,
     /// The entry's index.
@@ -28,7 +28,7 @@ pub struct EntryId {
 
 /// A leader in one of its terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaderId {
+pub struct LeaderOfTerm {
     /// The Raft term in which the node leads.
     pub term: u64,
     /// The leader's Raft id.
@@ -37,11 +37,11 @@ pub struct LeaderId {
 
 /// How a member handles a Raft message from a leader, depending on its quarantine state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Admission {
+pub enum LeaderMessageHandling {
     /// Raft handles the message.
-    Follow,
+    Accept,
     /// Raft sees only the leader's vote, and the message is refused.
-    Observe,
+    ObserveVoteOnly,
     /// The message is refused without reaching Raft, so that the leader's lease expires. A majority
     /// has confirmed this member against that leader, or the leader's chain is invalid.
     Ignore,
@@ -49,7 +49,7 @@ pub enum Admission {
 
 /// The result of comparing a Raft log with another member's committed entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LogMatch {
+pub enum RaftLogComparison {
     /// The log holds the committed entries, or may still receive them.
     Agrees,
     /// The log has different entries in place of the committed ones.
@@ -59,65 +59,66 @@ pub enum LogMatch {
 }
 
 /// Read access to the entry ids of a member's Raft log.
-pub trait LogView {
+pub trait RaftLogIdReader {
     /// Returns the term of the member's vote.
     fn voted_term(&self) -> Option<u64>;
     /// Returns the last entry that was dropped from the start of the log.
-    fn purged(&self) -> Option<EntryId>;
+    fn last_purged(&self) -> Option<RaftEntryId>;
     /// Returns the last entry that is known to be committed.
-    fn committed(&self) -> Option<EntryId>;
+    fn last_committed(&self) -> Option<RaftEntryId>;
     /// Returns the id of the last log entry.
-    fn last(&self) -> Option<EntryId>;
+    fn last_entry(&self) -> Option<RaftEntryId>;
     /// Returns the id at an index, from the purged entry to the last one.
-    fn id_at(&self, index: u64) -> Option<EntryId>;
+    fn id_at(&self, index: u64) -> Option<RaftEntryId>;
     /// Returns the first known entry of the term of the entry at `index`, if that entry is in the
     /// log.
-    fn term_start(&self, index: u64) -> Option<EntryId>;
+    fn first_entry_of_term(&self, index: u64) -> Option<RaftEntryId>;
 
     /// Returns the last committed id, preceded by the ids on both sides of the start of its term. A
     /// reused term seldom starts at the same index.
-    fn fingerprint(&self) -> Vec<EntryId> {
-        let Some(committed) = self.committed() else { return Vec::new() };
-        let start = self.term_start(committed.index);
+    fn fingerprint(&self) -> Vec<RaftEntryId> {
+        let Some(committed) = self.last_committed() else { return Vec::new() };
+        let start = self.first_entry_of_term(committed.index);
         let before = start.and_then(|start| self.id_at(start.index.checked_sub(1)?));
         before.into_iter().chain(start).chain([committed]).collect()
     }
 
     /// Compares another member's [`Self::fingerprint`] with this log.
-    fn compare(&self, fingerprint: &[EntryId]) -> LogMatch {
-        let (Some(peer_committed), Some(last)) = (fingerprint.last(), self.last()) else {
-            return LogMatch::Agrees;
+    fn compare_fingerprint(&self, fingerprint: &[RaftEntryId]) -> RaftLogComparison {
+        let (Some(peer_committed), Some(last)) = (fingerprint.last(), self.last_entry()) else {
+            return RaftLogComparison::Agrees;
         };
         // A member that is merely behind may hold uncommitted entries of a deposed leader, which
         // Raft will overwrite.
-        let end = if last.term < peer_committed.term { self.committed() } else { Some(last) };
-        if end.is_some_and(|end| fingerprint.iter().any(|id| contradicts(self, end, *id))) {
-            LogMatch::Contradicts
-        } else if self.purged().is_some_and(|purged| peer_committed.index < purged.index) {
-            LogMatch::Purged
+        let end = if last.term < peer_committed.term { self.last_committed() } else { Some(last) };
+        if end.is_some_and(|end| fingerprint.iter().any(|id| entry_contradicts_log(self, end, *id)))
+        {
+            RaftLogComparison::Contradicts
+        } else if self.last_purged().is_some_and(|purged| peer_committed.index < purged.index) {
+            RaftLogComparison::Purged
         } else {
-            LogMatch::Agrees
+            RaftLogComparison::Agrees
         }
     }
 }
 
 /// The quarantine state of a member. The caller stores [`Self::is_active`] with the log.
 #[derive(Debug, Default)]
-pub struct Quarantine {
+pub struct MemberQuarantineState {
     is_active: bool,
-    rival: Option<LeaderId>,
-    contradicted_by: BTreeSet<NodeId>,
+    conflicting_leader: Option<LeaderOfTerm>,
+    contradicting_voters: BTreeSet<NodeId>,
     /// The voters whose logs contradicted this member in the last review. Electing one would only
     /// restart the quarantine.
-    other_logs: BTreeSet<NodeId>,
+    voters_with_conflicting_logs: BTreeSet<NodeId>,
     /// The number of consecutive reviews in which no voter refuted this member, and the others were
     /// no majority without it.
-    needed_count: u32,
+    reviews_needed_for_majority: u32,
     /// The latest comparisons of chains. Silent members are absent.
-    relations: BTreeMap<NodeId, StateRelation>,
+    relations: BTreeMap<NodeId, PeerStateRelation>,
 }
 
-impl Quarantine {
+impl MemberQuarantineState {
     /// Creates the state of a member that starts, from the stored flag.
     pub fn new(is_active: bool) -> Self {
         Self { is_active, ..Self::default() }
@@ -129,114 +130,138 @@ impl Quarantine {
     }
 
     /// Returns the last leader that contradicted this member, until it is deposed or agrees again.
-    pub fn rival(&self) -> Option<LeaderId> {
-        self.rival
+    pub fn conflicting_leader(&self) -> Option<LeaderOfTerm> {
+        self.conflicting_leader
     }
 
     /// Returns whether [`Self::review`] must be called periodically.
     pub fn needs_review(&self) -> bool {
-        self.is_active || self.rival.is_some() || !self.other_logs.is_empty()
+        self.is_active
+            || self.conflicting_leader.is_some()
+            || !self.voters_with_conflicting_logs.is_empty()
     }
 
     /// Returns the voters that contradicted this member in the last review. It is empty without a
     /// quarantine or a conflicting leader.
-    pub fn contradicted_by(&self) -> &BTreeSet<NodeId> {
-        &self.contradicted_by
+    pub fn contradicting_voters(&self) -> &BTreeSet<NodeId> {
+        &self.contradicting_voters
     }
 
     /// Replaces the relations of the other members' chains.
-    pub fn set_relations(&mut self, relations: BTreeMap<NodeId, StateRelation>) {
+    pub fn set_relations(&mut self, relations: BTreeMap<NodeId, PeerStateRelation>) {
         self.relations = relations;
     }
 
     /// Checks the message of a leader whose log holds `ids`, and enters the quarantine if it
     /// contradicts this member.
-    pub fn admit(
+    pub fn check_leader_message(
         &mut self,
-        log: &impl LogView,
-        leader: LeaderId,
-        mut ids: impl Iterator<Item = EntryId>,
-    ) -> Admission {
-        let committed = log.committed();
+        log: &impl RaftLogIdReader,
+        leader: LeaderOfTerm,
+        mut ids: impl Iterator<Item = RaftEntryId>,
+    ) -> LeaderMessageHandling {
+        let committed = log.last_committed();
         // A deposed leader may lack committed entries, and Raft rejects it by its term.
         if Some(leader.term) >= log.voted_term().max(committed.map(|id| id.term)) {
-            let is_invalid = self.relations.get(&leader.node) == Some(&StateRelation::Invalid);
-            if !self.is_active && (is_invalid || self.rival == Some(leader)) {
-                return Admission::Ignore;
+            let is_invalid =
+                self.relations.get(&leader.node) == Some(&PeerStateRelation::InvalidStateRoot);
+            if !self.is_active && (is_invalid || self.conflicting_leader == Some(leader)) {
+                return LeaderMessageHandling::Ignore;
             }
-            if self.differs(leader.node)
-                || committed.is_some_and(|end| ids.any(|id| contradicts(log, end, id)))
+            if self.has_peer_diverged(leader.node)
+                || committed.is_some_and(|end| ids.any(|id| entry_contradicts_log(log, end, id)))
             {
                 self.is_active = true;
-                self.rival = Some(leader);
+                self.conflicting_leader = Some(leader);
             }
         }
-        if self.is_active { Admission::Observe } else { Admission::Follow }
+        if self.is_active {
+            LeaderMessageHandling::ObserveVoteOnly
+        } else {
+            LeaderMessageHandling::Accept
+        }
     }
 
     /// Returns whether this member may vote for `candidate`.
     pub fn may_vote_for(&self, candidate: NodeId) -> bool {
-        !self.is_active && !self.differs(candidate) && !self.other_logs.contains(&candidate)
+        !self.is_active
+            && !self.has_peer_diverged(candidate)
+            && !self.voters_with_conflicting_logs.contains(&candidate)
     }
 
     /// Ends or resumes the quarantine, given the other voters' responses to this member's
     /// fingerprint.
-    pub fn review(&mut self, view: &MembershipView<'_>, responses: &BTreeMap<NodeId, LogMatch>) {
+    pub fn review(
+        &mut self,
+        view: &MembershipView<'_>,
+        responses: &BTreeMap<NodeId, RaftLogComparison>,
+    ) {
         let verdict = |id| {
-            if id == view.id {
+            if id == view.local_id {
                 Some(true)
             } else {
-                confirms(*responses.get(&id)?, *self.relations.get(&id)?)
+                voter_confirms_history(*responses.get(&id)?, *self.relations.get(&id)?)
             }
         };
         let conflicting_voters =
-            view.voters().filter(|id| responses.get(id) == Some(&LogMatch::Contradicts));
-        self.other_logs = conflicting_voters.collect();
+            view.voters().filter(|id| responses.get(id) == Some(&RaftLogComparison::Contradicts));
+        self.voters_with_conflicting_logs = conflicting_voters.collect();
         // Voters that can neither confirm nor refute this member must not keep it out of a majority
         // that needs it.
-        let is_needed = self.rival.is_none()
-            && self.other_logs.is_empty()
-            && !view.voters().any(|id| self.differs(id))
-            && view.is_majority(|id| verdict(id).is_some())
-            && !view
-                .is_majority(|id| responses.contains_key(&id) || self.relations.contains_key(&id));
-        self.needed_count = if is_needed && self.is_active { self.needed_count + 1 } else { 0 };
-        if self.needed_count >= NEEDED_REVIEW_COUNT
-            || view.is_majority(|id| verdict(id) == Some(true))
+        let is_needed = self.conflicting_leader.is_none()
+            && self.voters_with_conflicting_logs.is_empty()
+            && !view.voters().any(|id| self.has_peer_diverged(id))
+            && view.holds_for_majority(|id| verdict(id).is_some())
+            && !view.holds_for_majority(|id| {
+                responses.contains_key(&id) || self.relations.contains_key(&id)
+            });
+        self.reviews_needed_for_majority =
+            if is_needed && self.is_active { self.reviews_needed_for_majority + 1 } else { 0 };
+        if self.reviews_needed_for_majority >= QUARANTINE_RELEASE_REVIEW_COUNT
+            || view.holds_for_majority(|id| verdict(id) == Some(true))
         {
             self.is_active = false;
-        } else if self.rival.is_some() && view.is_majority(|id| verdict(id) == Some(false)) {
+        } else if self.conflicting_leader.is_some()
+            && view.holds_for_majority(|id| verdict(id) == Some(false))
+        {
             // A voter that was far behind confirms any history, and may have continued with that of
             // the conflicting leader since.
             self.is_active = true;
         }
-        self.rival.take_if(|rival| rival.term < view.term || verdict(rival.node) == Some(true));
-        let is_disputed = self.is_active || self.rival.is_some();
+        self.conflicting_leader
+            .take_if(|rival| rival.term < view.term || verdict(rival.node) == Some(true));
+        let is_disputed = self.is_active || self.conflicting_leader.is_some();
         let against = view.voters().filter(|id| is_disputed && verdict(*id) == Some(false));
-        self.contradicted_by = against.collect();
+        self.contradicting_voters = against.collect();
     }
 
-    fn differs(&self, peer: NodeId) -> bool {
-        matches!(self.relations.get(&peer), Some(StateRelation::Differs | StateRelation::Invalid))
+    fn has_peer_diverged(&self, peer: NodeId) -> bool {
+        matches!(
+            self.relations.get(&peer),
+            Some(PeerStateRelation::Diverged | PeerStateRelation::InvalidStateRoot)
+        )
     }
 }
 
 /// Returns whether a voter is compatible with this member's history, or `None` if it counts for
 /// neither side.
-fn confirms(log: LogMatch, state: StateRelation) -> Option<bool> {
+fn voter_confirms_history(log: RaftLogComparison, state: PeerStateRelation) -> Option<bool> {
     match (log, state) {
-        (LogMatch::Contradicts, _) | (_, StateRelation::Differs | StateRelation::Invalid) => {
-            Some(false)
-        }
-        (_, StateRelation::Behind) => None,
-        (LogMatch::Agrees, _) => Some(true),
+        (RaftLogComparison::Contradicts, _)
+        | (_, PeerStateRelation::Diverged | PeerStateRelation::InvalidStateRoot) => Some(false),
+        (_, PeerStateRelation::Behind) => None,
+        (RaftLogComparison::Agrees, _) => Some(true),
         // A state transfer would replace this member's chain, so the voter must have its head.
-        (LogMatch::Purged, _) => Some(state == StateRelation::Same),
+        (RaftLogComparison::Purged, _) => Some(state == PeerStateRelation::Compatible),
     }
 }
 
 /// Returns whether a log that holds `id` cannot also hold the entries of `log` up to `end`.
-fn contradicts(log: &(impl LogView + ?Sized), end: EntryId, id: EntryId) -> bool {
+fn entry_contradicts_log(
+    log: &(impl RaftLogIdReader + ?Sized),
+    end: RaftEntryId,
+    id: RaftEntryId,
+) -> bool {
     if id.index <= end.index {
         id > end || log.id_at(id.index).is_some_and(|local| local != id)
     } else {

@@ -1,48 +1,58 @@
 //! Resolves a split brain between a single-member cluster and other clusters of the same name.
 
-use crate::Introduction;
+use crate::NodeIntroduction;
 use blockraft_primitives::node_number;
 use std::cmp::Reverse;
 
 /// The result of a single-member cluster's search for other clusters of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SearchOutcome {
+pub enum SplitBrainSearchOutcome {
     /// No other cluster takes precedence, so clients may be served.
-    Serve,
+    ServeClients,
     /// Search again before serving. The other node may be about to serve, after a search in which
     /// it could not reach this one.
-    Repeat,
+    SearchAgain,
     /// Do not serve clients yet, because another cluster exists but has no leader.
-    Wait {
+    WaitForPeerLeader {
         /// The node number of a member of the other cluster.
-        rival: u64,
+        peer_number: u64,
     },
     /// Stop serving, and join the other cluster unless a client has used this chain.
-    Yield {
+    YieldToPeerCluster {
         /// The node number of a member of the other cluster.
-        rival: u64,
+        peer_number: u64,
     },
 }
 
 /// Decides whether a single-member cluster serves clients or yields to another cluster.
 #[derive(Debug, Default)]
-pub struct SoleMember {
-    has_prevailed: bool,
+pub struct SplitBrainResolver {
+    has_taken_precedence: bool,
 }
 
-impl SoleMember {
+impl SplitBrainResolver {
     /// Concludes a search for other clusters, in which `peers` have responded.
-    pub fn end_search(&mut self, local: &Introduction, peers: &[Introduction]) -> SearchOutcome {
+    pub fn finish_search(
+        &mut self,
+        local: &NodeIntroduction,
+        peers: &[NodeIntroduction],
+    ) -> SplitBrainSearchOutcome {
         let decisions =
-            peers.iter().filter_map(|it| Some((decide(local, it)?, node_number(it.id))));
+            peers.iter().filter_map(|it| Some((decide_precedence(local, it)?, node_number(it.id))));
         match decisions.max() {
-            Some((Decision::Yield, rival)) => SearchOutcome::Yield { rival },
-            Some((Decision::Wait, rival)) => SearchOutcome::Wait { rival },
-            Some((Decision::Prevail, _)) if !self.has_prevailed => {
-                self.has_prevailed = true;
-                SearchOutcome::Repeat
+            Some((SplitBrainPrecedence::Yield, peer_number)) => {
+                SplitBrainSearchOutcome::YieldToPeerCluster { peer_number }
             }
-            Some((Decision::Prevail, _)) | None => SearchOutcome::Serve,
+            Some((SplitBrainPrecedence::Wait, peer_number)) => {
+                SplitBrainSearchOutcome::WaitForPeerLeader { peer_number }
+            }
+            Some((SplitBrainPrecedence::TakePrecedence, _)) if !self.has_taken_precedence => {
+                self.has_taken_precedence = true;
+                SplitBrainSearchOutcome::SearchAgain
+            }
+            Some((SplitBrainPrecedence::TakePrecedence, _)) | None => {
+                SplitBrainSearchOutcome::ServeClients
+            }
         }
     }
 }
@@ -50,9 +60,9 @@ impl SoleMember {
 /// The reaction of a single-member cluster to a node of another cluster, in rising order of
 /// urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Decision {
+enum SplitBrainPrecedence {
     /// The other node must yield.
-    Prevail,
+    TakePrecedence,
     /// The other cluster has no leader, so it can neither be joined nor ignored.
     Wait,
     /// This node must yield.
@@ -61,28 +71,40 @@ enum Decision {
 
 /// Decides which of two clusters yields. Returns `None` if the other node is not in a second
 /// cluster.
-fn decide(local: &Introduction, peer: &Introduction) -> Option<Decision> {
-    if peer.members.is_empty() || peer.members.contains_key(&local.id) || !local.is_alone() {
+fn decide_precedence(
+    local: &NodeIntroduction,
+    peer: &NodeIntroduction,
+) -> Option<SplitBrainPrecedence> {
+    if peer.members.is_empty() || peer.members.contains_key(&local.id) || !local.is_single_member()
+    {
         return None;
     }
     if peer.members.len() > 1 {
-        return Some(if peer.leader.is_some() { Decision::Yield } else { Decision::Wait });
+        return Some(if peer.leader.is_some() {
+            SplitBrainPrecedence::Yield
+        } else {
+            SplitBrainPrecedence::Wait
+        });
     }
-    let rank = |node: &Introduction| {
+    let rank = |node: &NodeIntroduction| {
         (!node.usage.is_held, !node.usage.is_unused, Reverse((node_number(node.id), node.id)))
     };
-    Some(if rank(local) > rank(peer) { Decision::Prevail } else { Decision::Yield })
+    Some(if rank(local) > rank(peer) {
+        SplitBrainPrecedence::TakePrecedence
+    } else {
+        SplitBrainPrecedence::Yield
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Usage;
+    use crate::ClientUsageStatus;
 
-    fn node(id: u64, members: &[u64], is_held: bool, is_unused: bool) -> Introduction {
+    fn node(id: u64, members: &[u64], is_held: bool, is_unused: bool) -> NodeIntroduction {
         let members = members.iter().map(|id| (*id, String::new())).collect();
-        let usage = Usage { is_held, is_unused };
-        Introduction { id, members, leader: Some(id), usage, ..Introduction::default() }
+        let usage = ClientUsageStatus { is_held, is_unused };
+        NodeIntroduction { id, members, leader: Some(id), usage, ..NodeIntroduction::default() }
     }
 
     #[test]
@@ -94,11 +116,15 @@ mod tests {
             // A node that serves goes before one that is held, then a used chain, then the lower
             // number.
             let expected = if first <= second {
-                (Some(Decision::Prevail), Some(Decision::Yield))
+                (Some(SplitBrainPrecedence::TakePrecedence), Some(SplitBrainPrecedence::Yield))
             } else {
-                (Some(Decision::Yield), Some(Decision::Prevail))
+                (Some(SplitBrainPrecedence::Yield), Some(SplitBrainPrecedence::TakePrecedence))
             };
-            assert_eq!((decide(&a, &b), decide(&b, &a)), expected, "{first:?} {second:?}");
+            assert_eq!(
+                (decide_precedence(&a, &b), decide_precedence(&b, &a)),
+                expected,
+                "{first:?} {second:?}"
+            );
         }
     }
 
@@ -106,13 +132,21 @@ mod tests {
     fn single_node_cluster_gives_way_to_a_multi_node_cluster_that_has_a_leader() {
         let local = node(1, &[1], false, false);
         let with_leader = node(2, &[2, 3], false, true);
-        assert_eq!(decide(&local, &with_leader), Some(Decision::Yield));
+        assert_eq!(decide_precedence(&local, &with_leader), Some(SplitBrainPrecedence::Yield));
         assert_eq!(
-            decide(&local, &Introduction { leader: None, ..with_leader }),
-            Some(Decision::Wait)
+            decide_precedence(&local, &NodeIntroduction { leader: None, ..with_leader }),
+            Some(SplitBrainPrecedence::Wait)
         );
-        assert_eq!(decide(&local, &node(2, &[], false, true)), None, "a node without a log");
-        assert_eq!(decide(&local, &node(2, &[1, 2], false, true)), None, "a removed member");
-        assert_eq!(decide(&local, &local), None, "its own address");
+        assert_eq!(
+            decide_precedence(&local, &node(2, &[], false, true)),
+            None,
+            "a node without a log"
+        );
+        assert_eq!(
+            decide_precedence(&local, &node(2, &[1, 2], false, true)),
+            None,
+            "a removed member"
+        );
+        assert_eq!(decide_precedence(&local, &local), None, "its own address");
     }
 }

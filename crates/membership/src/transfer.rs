@@ -4,20 +4,20 @@
 //! has a random id. Two states that have applied entries of one leadership therefore come from the
 //! same log, up to the lower of their positions in it.
 
-use blockraft_primitives::{Leaderships, LogPosition};
+use blockraft_primitives::{LeadershipTable, LogPosition};
 
 /// The part of the log that a state has applied.
 #[derive(Clone, Copy, Debug)]
-pub struct AppliedLog<'a> {
+pub struct AppliedLogSummary<'a> {
     /// The leadership table up to the last applied entry.
-    pub leaderships: &'a Leaderships,
+    pub leaderships: &'a LeadershipTable,
     /// The last applied entry.
     pub position: Option<LogPosition>,
 }
 
 /// Whether a pulled state has applied all entries that a member has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Continuity {
+pub enum LogContinuity {
     /// The pulled state has applied all of the member's entries.
     Proven,
     /// The pulled state comes from a log that lacks some of the member's entries, or only one of
@@ -30,7 +30,7 @@ pub enum Continuity {
 
 /// Whether the chain pulled by a state transfer contains the member's head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HeadStatus {
+pub enum HeadContinuity {
     /// The pulled chain has the member's head, or is known to have had it.
     Continued,
     /// The pulled chain has another block at the height of the member's head, or is shorter.
@@ -41,11 +41,11 @@ pub enum HeadStatus {
 
 /// The comparison of a member's state with the pulled state that is to replace it.
 #[derive(Clone, Copy, Debug)]
-pub struct PulledComparison {
+pub struct StateTransferComparison {
     /// Whether the pulled state has applied all of the member's log entries.
-    pub continuity: Continuity,
+    pub log_continuity: LogContinuity,
     /// Whether the pulled chain contains the member's head.
-    pub head: HeadStatus,
+    pub head_continuity: HeadContinuity,
     /// Whether a log entry may unwind blocks of the chain.
     pub can_unwind: bool,
     /// Whether the member retains all blocks or all states, and the pulled state lacks old ones.
@@ -54,78 +54,83 @@ pub struct PulledComparison {
 
 /// The reason why a state transfer retires the database that it replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RetirementCause {
+pub enum DatabaseRetirementCause {
     /// The cluster has continued without some of the member's entries or blocks.
     Diverged,
     /// Neither the logs nor the heads show that the cluster has the member's state.
-    Unproven,
+    ContinuityUnproven,
     /// The cluster has the member's state, but not its old blocks or states.
-    History,
+    DonorLacksHistory,
 }
 
-impl AppliedLog<'_> {
+impl AppliedLogSummary<'_> {
     /// Returns whether this log, which is that of a pulled state, continues the member's `local`
     /// log.
-    pub fn continuity_with(&self, local: AppliedLog<'_>) -> Continuity {
+    pub fn continuity_with(&self, local: AppliedLogSummary<'_>) -> LogContinuity {
         let (Some(end), Some(position)) = (self.position, local.position) else {
-            return Continuity::Unknown;
+            return LogContinuity::Unknown;
         };
         let Some(latest) = local.leaderships.last().filter(|_| position.index <= end.index) else {
-            return Continuity::Unknown;
+            return LogContinuity::Unknown;
         };
-        let Some(shared) = self.leaderships.of_term(latest.term).filter(|it| it.matches(latest))
+        let Some(shared) =
+            self.leaderships.get_by_term(latest.term).filter(|it| it.is_consistent_with(latest))
         else {
-            let is_evicted = self.leaderships.may_have_evicted(latest.term);
-            return if is_evicted { Continuity::Unknown } else { Continuity::Broken };
+            let is_evicted = self.leaderships.may_have_evicted_term(latest.term);
+            return if is_evicted { LogContinuity::Unknown } else { LogContinuity::Broken };
         };
         if shared.wrong_roots_up_to(position.index) != latest.wrong_roots {
-            return Continuity::Broken;
+            return LogContinuity::Broken;
         }
         if position.term != shared.term {
-            return Continuity::Unknown;
+            return LogContinuity::Unknown;
         }
         let last_index = if end.term == shared.term { Some(end.index) } else { shared.last_index };
         if position.index <= last_index.unwrap_or(shared.first_index) {
-            Continuity::Proven
-        } else if last_index.is_some() || self.has_left_term_at(shared.term, position.index) {
-            Continuity::Broken
+            LogContinuity::Proven
+        } else if last_index.is_some() || self.is_index_after_term(shared.term, position.index) {
+            LogContinuity::Broken
         } else {
-            Continuity::Unknown
+            LogContinuity::Unknown
         }
     }
 
     /// Returns whether the entry at `index` is known to be of a later term than `term`, whose end
     /// is not recorded. The entry before the next recorded leadership then has a later term, like
     /// the one that a cluster recovery or a restore appends.
-    fn has_left_term_at(&self, term: u64, index: u64) -> bool {
+    fn is_index_after_term(&self, term: u64, index: u64) -> bool {
         let last_term = self.leaderships.last().map_or(term, |it| it.term);
-        let next = (term + 1..=last_term).find_map(|later| self.leaderships.of_term(later));
+        let next = (term + 1..=last_term).find_map(|later| self.leaderships.get_by_term(later));
         next.is_some_and(|next| index + 1 >= next.first_index)
     }
 }
 
-impl PulledComparison {
+impl StateTransferComparison {
     /// Returns the reason to retire the member's database, or `None` if it may be deleted.
-    pub fn retirement_cause(&self) -> Option<RetirementCause> {
-        match (self.continuity, self.head) {
-            (Continuity::Broken, _) => Some(RetirementCause::Diverged),
+    pub fn retirement_cause(&self) -> Option<DatabaseRetirementCause> {
+        match (self.log_continuity, self.head_continuity) {
+            (LogContinuity::Broken, _) => Some(DatabaseRetirementCause::Diverged),
             // Only an unwind replaces a head, even if the tables show no difference.
-            (_, HeadStatus::Replaced) if !self.can_unwind => Some(RetirementCause::Diverged),
-            (Continuity::Proven, _) | (_, HeadStatus::Continued) => {
-                self.lacks_history.then_some(RetirementCause::History)
+            (_, HeadContinuity::Replaced) if !self.can_unwind => {
+                Some(DatabaseRetirementCause::Diverged)
             }
-            (Continuity::Unknown, _) => Some(RetirementCause::Unproven),
+            (LogContinuity::Proven, _) | (_, HeadContinuity::Continued) => {
+                self.lacks_history.then_some(DatabaseRetirementCause::DonorLacksHistory)
+            }
+            (LogContinuity::Unknown, _) => Some(DatabaseRetirementCause::ContinuityUnproven),
         }
     }
 }
 
-impl RetirementCause {
+impl DatabaseRetirementCause {
     /// Returns the explanation of the retirement that is shown to the operator.
     pub fn reason(self) -> &'static str {
         match self {
             Self::Diverged => "the cluster continued with another chain",
-            Self::Unproven => "the cluster's chain could not be shown to continue it",
-            Self::History => "its donor had pruned its old blocks or states; this is no divergence",
+            Self::ContinuityUnproven => "the cluster's chain could not be shown to continue it",
+            Self::DonorLacksHistory => {
+                "its donor had pruned its old blocks or states; this is no divergence"
+            }
         }
     }
 }
@@ -138,15 +143,15 @@ mod tests {
     /// Applies a log in which a digit is the first entry of the next term, with that id. A `-` is
     /// such an entry without an id, a letter records an id within a term, and a `.` is any other
     /// entry. A `!` is a block that is rejected for its root.
-    fn apply(log: &str) -> (Leaderships, Option<LogPosition>) {
-        let mut leaderships = Leaderships::default();
+    fn apply(log: &str) -> (LeadershipTable, Option<LogPosition>) {
+        let mut leaderships = LeadershipTable::default();
         let mut applied = None::<LogPosition>;
         for (index, entry) in (0..).zip(log.bytes()) {
             let is_election = entry == b'-' || entry.is_ascii_digit();
             let term = applied.map_or(0, |it| it.term) + u64::from(is_election);
             let position = LogPosition { term, leader: 0, index };
             if entry.is_ascii_alphanumeric() {
-                leaderships.record(applied, position, entry.into());
+                leaderships.record_leadership(applied, position, entry.into());
             } else if entry == b'!' {
                 leaderships.record_wrong_root(index);
             }
@@ -155,16 +160,16 @@ mod tests {
         (leaderships, applied)
     }
 
-    fn continuity(local: &str, pulled: &str) -> Continuity {
+    fn continuity(local: &str, pulled: &str) -> LogContinuity {
         let local = apply(local);
         let pulled = apply(pulled);
-        AppliedLog { leaderships: &pulled.0, position: pulled.1 }
-            .continuity_with(AppliedLog { leaderships: &local.0, position: local.1 })
+        AppliedLogSummary { leaderships: &pulled.0, position: pulled.1 }
+            .continuity_with(AppliedLogSummary { leaderships: &local.0, position: local.1 })
     }
 
     #[test]
     fn continuity_is_proven_only_for_a_prefix_of_the_pulled_log() {
-        use Continuity::{Broken, Proven, Unknown};
+        use LogContinuity::{Broken, Proven, Unknown};
         for (claim, local, pulled, expected) in [
             ("the same leadership", "1..", "1....", Proven),
             ("the end of an earlier leadership", "1..", "1..2.3.", Proven),
@@ -200,25 +205,37 @@ mod tests {
 
     #[test]
     fn database_is_deleted_only_if_the_cluster_has_all_of_it() {
-        use RetirementCause::{Diverged, History, Unproven};
+        use DatabaseRetirementCause::{ContinuityUnproven, Diverged, DonorLacksHistory};
         // The causes on a chain that only grows, and on one that can unwind.
-        for (continuity, head, causes) in [
-            (Continuity::Proven, HeadStatus::Continued, [None, None]),
-            (Continuity::Proven, HeadStatus::Unknown, [None, None]),
-            (Continuity::Proven, HeadStatus::Replaced, [Some(Diverged), None]),
-            (Continuity::Unknown, HeadStatus::Continued, [None, None]),
-            (Continuity::Unknown, HeadStatus::Unknown, [Some(Unproven); 2]),
-            (Continuity::Unknown, HeadStatus::Replaced, [Some(Diverged), Some(Unproven)]),
-            (Continuity::Broken, HeadStatus::Continued, [Some(Diverged); 2]),
-            (Continuity::Broken, HeadStatus::Unknown, [Some(Diverged); 2]),
-            (Continuity::Broken, HeadStatus::Replaced, [Some(Diverged); 2]),
+        for (log_continuity, head_continuity, causes) in [
+            (LogContinuity::Proven, HeadContinuity::Continued, [None, None]),
+            (LogContinuity::Proven, HeadContinuity::Unknown, [None, None]),
+            (LogContinuity::Proven, HeadContinuity::Replaced, [Some(Diverged), None]),
+            (LogContinuity::Unknown, HeadContinuity::Continued, [None, None]),
+            (LogContinuity::Unknown, HeadContinuity::Unknown, [Some(ContinuityUnproven); 2]),
+            (
+                LogContinuity::Unknown,
+                HeadContinuity::Replaced,
+                [Some(Diverged), Some(ContinuityUnproven)],
+            ),
+            (LogContinuity::Broken, HeadContinuity::Continued, [Some(Diverged); 2]),
+            (LogContinuity::Broken, HeadContinuity::Unknown, [Some(Diverged); 2]),
+            (LogContinuity::Broken, HeadContinuity::Replaced, [Some(Diverged); 2]),
         ] {
             for (can_unwind, cause) in [false, true].into_iter().zip(causes) {
-                let pruning =
-                    PulledComparison { continuity, head, can_unwind, lacks_history: false };
+                let pruning = StateTransferComparison {
+                    log_continuity,
+                    head_continuity,
+                    can_unwind,
+                    lacks_history: false,
+                };
                 assert_eq!(pruning.retirement_cause(), cause, "{pruning:?}");
-                let archive = PulledComparison { lacks_history: true, ..pruning };
-                assert_eq!(archive.retirement_cause(), cause.or(Some(History)), "{archive:?}");
+                let archive = StateTransferComparison { lacks_history: true, ..pruning };
+                assert_eq!(
+                    archive.retirement_cause(),
+                    cause.or(Some(DonorLacksHistory)),
+                    "{archive:?}"
+                );
             }
         }
     }

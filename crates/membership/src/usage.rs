@@ -4,12 +4,12 @@ use blockraft_primitives::AdmissionId;
 use serde::{Deserialize, Serialize};
 
 /// The number of blocks that one check reads. A chain with more unchecked blocks counts as used.
-const CHECKED_BLOCK_COUNT_MAX: u64 = 20_000;
+const ACTIVITY_SCAN_BLOCK_COUNT_MAX: u64 = 20_000;
 
 /// The counters of a chain by which client activity is detected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct UsageMark {
+pub struct ClientActivityCounters {
     /// The next admission id.
     pub next_admission: AdmissionId,
     /// The log index of the last command of a test method.
@@ -18,14 +18,14 @@ pub struct UsageMark {
     pub height: u64,
 }
 
-impl UsageMark {
+impl ClientActivityCounters {
     /// Returns the `current` counters if no client has used the chain since these were read.
     ///
     /// The transactions of an instant block take no admission ids, so the blocks are checked too.
     /// `is_empty` returns whether the block at a height is known to have no transactions.
-    pub fn advance(self, current: Self, is_empty: impl Fn(u64) -> bool) -> Option<Self> {
+    pub fn advance_if_unused(self, current: Self, is_empty: impl Fn(u64) -> bool) -> Option<Self> {
         let is_unused = Self { height: current.height, ..self } == current
-            && current.height.checked_sub(self.height)? <= CHECKED_BLOCK_COUNT_MAX
+            && current.height.checked_sub(self.height)? <= ACTIVITY_SCAN_BLOCK_COUNT_MAX
             && (self.height + 1..=current.height).all(is_empty);
         is_unused.then_some(current)
     }
@@ -37,16 +37,22 @@ mod tests {
 
     #[test]
     fn chain_counts_as_unused_until_a_transaction_dev_rpc_call_or_unwind_occurs() {
-        let counters = UsageMark { next_admission: AdmissionId(4), command_index: 2, height: 10 };
+        let counters =
+            ClientActivityCounters { next_admission: AdmissionId(4), command_index: 2, height: 10 };
         for (claim, current, is_unused) in [
             ("unchanged", counters, true),
-            ("empty blocks", UsageMark { height: 14, ..counters }, true),
-            ("an instant block", UsageMark { height: 20, ..counters }, false),
-            ("an admission", UsageMark { next_admission: AdmissionId(5), ..counters }, false),
-            ("a test method", UsageMark { command_index: 30, ..counters }, false),
-            ("an unwind", UsageMark { height: 9, ..counters }, false),
+            ("empty blocks", ClientActivityCounters { height: 14, ..counters }, true),
+            ("an instant block", ClientActivityCounters { height: 20, ..counters }, false),
+            (
+                "an admission",
+                ClientActivityCounters { next_admission: AdmissionId(5), ..counters },
+                false,
+            ),
+            ("a test method", ClientActivityCounters { command_index: 30, ..counters }, false),
+            ("an unwind", ClientActivityCounters { height: 9, ..counters }, false),
         ] {
-            let advanced = counters.advance(current, |height| ![10, 15].contains(&height));
+            let advanced =
+                counters.advance_if_unused(current, |height| ![10, 15].contains(&height));
             assert_eq!(advanced, is_unused.then_some(current), "{claim}");
         }
     }

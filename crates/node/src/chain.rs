@@ -1,8 +1,9 @@
 //! This node's chain: the store, the trie and the pool, to which the `replica` crate's decisions
 //! are applied.
 //!
-//! [`Chain`] applies log entries in log order. [`HeadTrie`] keeps the state trie, which may be some
-//! blocks ahead on a leader. [`BlockBuilder`] executes the blocks that the leader plans.
+//! [`ReplicatedChain`] applies log entries in log order. [`HeadStateTrie`] keeps the state trie,
+//! which may be some blocks ahead on a leader. [`BlockBuilder`] executes the blocks that the leader
+//! plans.
 
 pub(crate) mod application;
 pub(crate) mod donor;
@@ -13,220 +14,230 @@ pub(crate) mod read_only;
 pub(crate) mod trie;
 
 use crate::{
-    chain::own_entries::OwnEntries,
+    chain::own_entries::ProposedEntryCache,
     error::NodeError,
-    observe::{shared_work::SharedWorkTotals, timeline::Timelines},
+    observe::{shared_work::SharedWorkTotals, timeline::TimelineRecorder},
     peers::deadline::PendingWrites,
 };
 use alloy_primitives::{Address, B256, U256};
-use blockraft_api::{BadBlocks, HeadChange, HeadHistory, TxTimeline};
-use blockraft_membership::Journal;
+use blockraft_api::{BadBlockCache, HeadChange, HeadHistory, TxTimeline};
+use blockraft_membership::AppliedHeadHistory;
 use blockraft_primitives::{
-    AccountProof, BlockTiming, Finality, NodeId, StateDiff, StateError, Transaction,
+    AccountProof, BlockTiming, FinalityHashes, NodeId, StateDiff, StateReadError, Transaction,
 };
-use blockraft_replica::{LocalOptions, NextBlockContext, PayloadStore};
+use blockraft_replica::{LocalBlockOptions, NextBlockOptions, SubmittedPayloadStore};
 use blockraft_scheduler::PartitionId;
-use blockraft_storage::{StorageError, Store, transfer::Staged};
-use blockraft_txpool::{Pool, PrecheckedBatch};
-use blockraft_upstream::Base;
+use blockraft_storage::{StorageError, Store, transfer::StagedGeneration};
+use blockraft_txpool::{PrecheckedBatch, TransactionPool};
+use blockraft_upstream::ForkBackend;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 
-pub(crate) use build::{BlockBuilder, BlockOptions, ParentAccess};
-pub(crate) use contracts::missing_contracts;
+pub(crate) use build::{BlockBuilder, BlockBuilderOptions, ParentStateAvailability};
+pub(crate) use contracts::missing_system_contracts;
 pub(crate) use mode::ChainMode;
-pub(crate) use replay::ReplayError;
-pub(crate) use trie::HeadTrie;
+pub(crate) use replay::BlockReplayError;
+pub(crate) use trie::HeadStateTrie;
 
-use divergence::Divergence;
-use pool_threads::PoolThreads;
-use read_ahead::ReadAhead;
+use divergence::StateDivergenceReporter;
+use pool_threads::TxPoolUpdateThreads;
+use read_ahead::StateReadAhead;
 
 /// This member's replicated state machine: the store, the state trie and the transaction pool, to
 /// which committed log entries are applied.
-pub(crate) struct Chain {
+pub(crate) struct ReplicatedChain {
     pub(crate) store: Store,
-    pub(crate) pool: Arc<RwLock<Pool>>,
-    pool_threads: Option<PoolThreads>,
+    pub(crate) pool: Arc<RwLock<TransactionPool>>,
+    pool_threads: Option<TxPoolUpdateThreads>,
     /// This node's block-building options, which the replicated settings override.
-    pub(crate) local: LocalOptions,
+    pub(crate) local_options: LocalBlockOptions,
     /// Broadcasts each block that is added to or removed from the canonical chain.
-    pub(crate) heads: broadcast::Sender<HeadChange>,
+    pub(crate) head_changes: broadcast::Sender<HeadChange>,
     /// The recent changes of the head, for subscriptions that continue here after a failover.
     pub(crate) head_history: HeadHistory,
     /// Broadcasts the pool's transactions that became executable with an `Admit` entry.
-    pub(crate) pending: broadcast::Sender<Arc<[Transaction]>>,
+    pub(crate) pending_transactions: broadcast::Sender<Arc<[Transaction]>>,
     /// The safe and finalized blocks of the last forkchoice update.
-    pub(crate) finality: watch::Sender<Finality>,
+    pub(crate) finality: watch::Sender<FinalityHashes>,
     /// Counters of the work that this node has done for other members.
     pub(crate) shared_work: SharedWorkTotals,
     /// Payloads and build requests received from a consensus client, as recorded in the log.
-    pub(crate) named: Mutex<PayloadStore>,
+    pub(crate) submitted_payloads: Mutex<SubmittedPayloadStore>,
     /// Payloads that this member found invalid.
-    pub(crate) bad_blocks: Arc<BadBlocks>,
+    pub(crate) bad_blocks: Arc<BadBlockCache>,
     /// Timestamps of the processing stages of recent blocks and their transactions.
-    pub(crate) timelines: Timelines,
+    pub(crate) timelines: TimelineRecorder,
     /// Entries that this node proposed as leader and has not applied yet.
-    pub(crate) own_entries: OwnEntries,
+    pub(crate) proposed_entries: ProposedEntryCache,
     /// Writes with a deadline that this node accepted as leader and has not applied yet.
     pub(crate) pending_writes: PendingWrites,
     /// The chain head after each of the most recent log entries. No other lock is acquired while
     /// this one is held.
-    pub(crate) journal: Mutex<Journal>,
-    pub(crate) trie: HeadTrie,
-    pub(crate) divergence: Divergence,
-    pub(crate) read_ahead: ReadAhead,
+    pub(crate) head_journal: Mutex<AppliedHeadHistory>,
+    pub(crate) trie: HeadStateTrie,
+    pub(crate) divergence: StateDivergenceReporter,
+    pub(crate) read_ahead: StateReadAhead,
     /// Access to the upstream chain's state, if this chain is a fork.
-    base: RwLock<Option<Base>>,
+    fork_backend: RwLock<Option<ForkBackend>>,
     /// The upstream state that the next `Restart` command switches the fork to.
-    pub(crate) next_base: Mutex<Option<Base>>,
+    pub(crate) next_fork_backend: Mutex<Option<ForkBackend>>,
 }
 
 /// Opens the state machine and the block builder on a store. Loads the trie, checks
 /// it against the head, and loads the pool.
-pub(crate) fn open(
+pub(crate) fn open_chain(
     store: Store,
-    options: BlockOptions,
+    options: BlockBuilderOptions,
     trie_memory_bytes: usize,
-) -> Result<(Arc<Chain>, Arc<BlockBuilder>), NodeError> {
-    contracts::warn_of_missing(&store)?;
-    let workers = Arc::new(build::workers(options.threads)?);
-    let trie = HeadTrie::open(store.clone(), workers.clone(), trie_memory_bytes)?;
-    let chain = Arc::new(Chain {
+) -> Result<(Arc<ReplicatedChain>, Arc<BlockBuilder>), NodeError> {
+    contracts::warn_of_missing_system_contracts(&store)?;
+    let workers = Arc::new(build::start_block_thread_pool(options.threads)?);
+    let trie = HeadStateTrie::open(store.clone(), workers.clone(), trie_memory_bytes)?;
+    let chain = Arc::new(ReplicatedChain {
         pool: Arc::default(),
-        pool_threads: PoolThreads::start(workers.current_num_threads())?,
-        local: options.local,
-        heads: broadcast::channel(1024).0,
+        pool_threads: TxPoolUpdateThreads::start(workers.current_num_threads())?,
+        local_options: options.local,
+        head_changes: broadcast::channel(1024).0,
         head_history: HeadHistory::new(&store),
-        pending: broadcast::channel(16 * 1024).0,
+        pending_transactions: broadcast::channel(16 * 1024).0,
         shared_work: SharedWorkTotals::default(),
         finality: watch::Sender::new(store.finality()),
-        named: Mutex::default(),
+        submitted_payloads: Mutex::default(),
         bad_blocks: Arc::default(),
-        timelines: Timelines::new(),
-        own_entries: OwnEntries::default(),
+        timelines: TimelineRecorder::new(),
+        proposed_entries: ProposedEntryCache::default(),
         pending_writes: PendingWrites::default(),
-        journal: Mutex::default(),
+        head_journal: Mutex::default(),
         trie,
-        divergence: Divergence::new(store.clone()),
-        read_ahead: ReadAhead::default(),
-        base: RwLock::default(),
-        next_base: Mutex::default(),
+        divergence: StateDivergenceReporter::new(store.clone()),
+        read_ahead: StateReadAhead::default(),
+        fork_backend: RwLock::default(),
+        next_fork_backend: Mutex::default(),
         store,
     });
-    *chain.pool.write() = chain.stored_pool()?;
+    *chain.pool.write() = chain.load_stored_pool()?;
     let builder = Arc::new(BlockBuilder::new(chain.clone(), workers));
     Ok((chain, builder))
 }
 
-impl Chain {
+impl ReplicatedChain {
     /// Returns the options of the block that follows the head.
-    pub(crate) fn next_block(&self) -> NextBlockContext {
-        NextBlockContext::of(self, &self.local)
+    pub(crate) fn next_block_context(&self) -> NextBlockOptions {
+        NextBlockOptions::read(self, &self.local_options)
     }
 
     /// Returns the intervals between the blocks that this node builds.
-    pub(crate) fn timing(&self) -> BlockTiming {
-        self.next_block().timing()
+    pub(crate) fn block_timing(&self) -> BlockTiming {
+        self.next_block_context().block_timing()
     }
 
     /// Returns when a transaction of a recent block passed each stage, as this node observed it.
-    pub(crate) fn timeline(
+    pub(crate) fn transaction_timeline(
         &self,
         transaction: B256,
         node_id: NodeId,
     ) -> Result<Option<TxTimeline>, StorageError> {
-        let Some(location) = self.store.transaction(&transaction)? else { return Ok(None) };
+        let Some(location) = self.store.transaction_location(&transaction)? else {
+            return Ok(None);
+        };
         let Some(block) = self.store.block(location.block)? else { return Ok(None) };
         let Some(tx) = block.transactions.get(location.index) else { return Ok(None) };
-        let partition = PartitionId::of(tx.signer());
-        let found = self.timelines.find(&block.hash(), location.index, partition, node_id);
+        let partition = PartitionId::of_address(tx.signer());
+        let found =
+            self.timelines.transaction_timeline(&block.hash(), location.index, partition, node_id);
         Ok(found.map(|timeline| TxTimeline {
             transaction_hash: transaction,
-            shard: Some(self.store.shard_of(partition.0) as u64),
+            shard: Some(self.store.shard_of_partition(partition.0) as u64),
             state_root: Some(block.header.state_root),
             ..timeline
         }))
     }
 
     /// Checks a batch against pool and state before it is proposed.
-    pub(crate) fn precheck(
+    pub(crate) fn precheck_batch(
         &self,
         transactions: Vec<Transaction>,
-    ) -> Result<PrecheckedBatch, StateError> {
-        self.read_ahead.senders(&transactions);
-        blockraft_replica::precheck(self, transactions)
+    ) -> Result<PrecheckedBatch, StateReadError> {
+        self.read_ahead.prefetch_senders(&transactions);
+        blockraft_replica::precheck_transactions(self, transactions)
     }
 
     /// Returns for each transaction whether it is in the pool or in a block.
-    pub(crate) fn are_known(&self, transactions: &[Transaction]) -> Vec<bool> {
-        self.read_ahead.senders(transactions);
-        blockraft_replica::are_known(self, transactions)
+    pub(crate) fn are_pooled_or_included(&self, transactions: &[Transaction]) -> Vec<bool> {
+        self.read_ahead.prefetch_senders(transactions);
+        blockraft_replica::are_transactions_known(self, transactions)
     }
 
     /// Loads the pool that was stored with the applied position.
-    fn stored_pool(&self) -> Result<Pool, NodeError> {
-        Ok(blockraft_replica::restore_pool(self, self.store.pool_records()?)?)
+    fn load_stored_pool(&self) -> Result<TransactionPool, NodeError> {
+        Ok(blockraft_replica::restore_pool_from_records(self, self.store.pool_records()?)?)
     }
 
     /// Proves an account and some of its slots at a block (EIP-1186).
-    pub(crate) fn prove(
+    pub(crate) fn prove_account(
         &self,
         number: u64,
         address: Address,
         slots: &[U256],
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<AccountProof, NodeError> {
-        let edits = self.store.development().edits_on(number).map(|edits| edits.diff());
-        let proof = self.trie.prove(number, edits.as_deref(), address, slots, is_cancelled);
-        proof.inspect_err(|error| self.divergence.check(error, None))
+        let edits =
+            self.store.development_state().edits_on_block(number).map(|edits| edits.merged_diff());
+        let proof = self.trie.prove_account(number, edits.as_deref(), address, slots, is_cancelled);
+        proof.inspect_err(|error| self.divergence.report_if_wrong_state(error, None))
     }
 
     /// Returns the state root that results from applying `changes` to the state of block `number`.
-    pub(crate) fn simulated_root(
+    pub(crate) fn simulated_state_root(
         &self,
         number: u64,
         changes: &StateDiff,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<B256, NodeError> {
-        let edits = self.store.development().edits_on(number).map(|edits| edits.diff());
+        let edits =
+            self.store.development_state().edits_on_block(number).map(|edits| edits.merged_diff());
         let edited = edits.map(|edits| edits.followed_by(changes));
-        let root =
-            self.trie.simulated_root(number, edited.as_ref().unwrap_or(changes), is_cancelled);
-        root.inspect_err(|error| self.divergence.check(error, None))
+        let root = self.trie.simulated_state_root(
+            number,
+            edited.as_ref().unwrap_or(changes),
+            is_cancelled,
+        );
+        root.inspect_err(|error| self.divergence.report_if_wrong_state(error, None))
     }
 
     /// Installs a state snapshot from another member, replacing the local state, and notifies
     /// subscribers of the changes.
-    pub(crate) fn install(&self, staged: Staged) -> Result<(), NodeError> {
+    pub(crate) fn install_snapshot(&self, staged: StagedGeneration) -> Result<(), NodeError> {
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
         let from = self.store.head().number;
-        self.install_with_base(staged)?;
+        self.install_store_and_fork_backend(staged)?;
         self.finality.send_replace(self.store.finality());
         self.trie.reopen(&mut trie)?;
-        let before = std::mem::replace(&mut *pool, self.stored_pool()?);
+        let before = std::mem::replace(&mut *pool, self.load_stored_pool()?);
         let to = self.store.head().number;
         tracing::info!(block = to, "snapshot installed");
         let executable = pool.content().into_values().flat_map(|sender| sender.executable);
         let arrived: Arc<[Transaction]> =
-            executable.filter(|tx| before.by_hash(tx.tx_hash()).is_none()).collect();
+            executable.filter(|tx| before.get_by_hash(tx.tx_hash()).is_none()).collect();
         // Sending fails only if there are no subscribers.
         if !arrived.is_empty() {
-            let _ = self.pending.send(arrived);
+            let _ = self.pending_transactions.send(arrived);
         }
-        self.head_history.record_transfer(&self.store, from);
+        self.head_history.record_state_transfer(&self.store, from);
         if to > from {
-            let _ = self.heads.send(HeadChange::Jumped { from, to });
+            let _ = self.head_changes.send(HeadChange::StateTransferred { from, to });
         }
         Ok(())
     }
 }
 
-impl std::fmt::Debug for Chain {
+impl std::fmt::Debug for ReplicatedChain {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Chain").field("head", &self.store.head().number).finish_non_exhaustive()
+        f.debug_struct("ReplicatedChain")
+            .field("head", &self.store.head().number)
+            .finish_non_exhaustive()
     }
 }
 

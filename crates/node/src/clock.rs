@@ -1,9 +1,9 @@
 //! The node's clocks, read here and passed on as arguments.
 #![expect(clippy::disallowed_methods, reason = "this is the place where clocks are read")]
 
-use blockraft_primitives::Tick;
+use blockraft_primitives::MonotonicMillis;
 use blockraft_replica::ClockReading;
-use blockraft_scheduler::{Micros, RunTime};
+use blockraft_scheduler::{ExecutionTime, MonotonicMicros};
 use nix::time::ClockId;
 use std::{
     sync::{
@@ -16,34 +16,34 @@ use tokio::time::Instant;
 
 /// A monotonic clock that starts at its creation.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clock {
-    started: Instant,
+pub(crate) struct MonotonicClock {
+    started_at: Instant,
 }
 
-impl Clock {
+impl MonotonicClock {
     pub(crate) fn start() -> Self {
-        Self { started: Instant::now() }
+        Self { started_at: Instant::now() }
     }
 
     /// Returns the milliseconds since the clock started.
-    fn tick(&self) -> Tick {
-        Tick(self.started.elapsed().as_millis() as u64)
+    fn elapsed_ticks(&self) -> MonotonicMillis {
+        MonotonicMillis(self.started_at.elapsed().as_millis() as u64)
     }
 
     /// Returns the microseconds since the clock started.
-    pub(crate) fn micros(&self) -> Micros {
-        Micros(self.started.elapsed().as_micros() as u64)
+    pub(crate) fn elapsed_micros(&self) -> MonotonicMicros {
+        MonotonicMicros(self.started_at.elapsed().as_micros() as u64)
     }
 
     /// Returns the instant at which this clock shows `at`.
-    pub(crate) fn instant_at(&self, at: Micros) -> std::time::Instant {
-        (self.started + Duration::from_micros(at.0)).into_std()
+    pub(crate) fn instant_at(&self, at: MonotonicMicros) -> std::time::Instant {
+        (self.started_at + Duration::from_micros(at.0)).into_std()
     }
 }
 
 /// One reading of the wall clock, stored as its offset from the monotonic clock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct WallClock {
+pub(crate) struct WallClockSample {
     /// Unix time at tick 0, in milliseconds.
     start_unix_ms: u64,
 }
@@ -52,32 +52,32 @@ pub(crate) struct WallClock {
 /// since. A wall-clock jump therefore does not affect the chain's time until it has been compared
 /// with the other members' clocks.
 #[derive(Clone, Debug)]
-pub(crate) struct BlockClock {
-    ticks: Clock,
+pub(crate) struct BlockTimestampClock {
+    monotonic: MonotonicClock,
     /// The adopted Unix time at tick 0, in milliseconds.
     start_unix_ms: Arc<AtomicU64>,
 }
 
-impl BlockClock {
+impl BlockTimestampClock {
     pub(crate) fn start() -> Self {
-        let clock = Self { ticks: Clock::start(), start_unix_ms: Arc::default() };
-        clock.adopt(clock.read());
+        let clock = Self { monotonic: MonotonicClock::start(), start_unix_ms: Arc::default() };
+        clock.adopt_reading(clock.read_wall_clock());
         clock
     }
 
     /// Reads the wall clock.
-    pub(crate) fn read(&self) -> WallClock {
-        let start_unix_ms = Self::wall_clock_ms().saturating_sub(self.ticks.tick().0);
-        WallClock { start_unix_ms }
+    pub(crate) fn read_wall_clock(&self) -> WallClockSample {
+        let start_unix_ms = Self::wall_clock_ms().saturating_sub(self.monotonic.elapsed_ticks().0);
+        WallClockSample { start_unix_ms }
     }
 
     /// Returns the current Unix time according to `reading`, in milliseconds.
-    pub(crate) fn unix_ms(&self, reading: WallClock) -> u64 {
-        reading.start_unix_ms + self.ticks.tick().0
+    pub(crate) fn unix_ms(&self, reading: WallClockSample) -> u64 {
+        reading.start_unix_ms + self.monotonic.elapsed_ticks().0
     }
 
     /// Adopts a verified wall-clock reading as the base of block timestamps.
-    pub(crate) fn adopt(&self, reading: WallClock) {
+    pub(crate) fn adopt_reading(&self, reading: WallClockSample) {
         self.start_unix_ms.store(reading.start_unix_ms, Ordering::Relaxed);
     }
 
@@ -87,31 +87,34 @@ impl BlockClock {
     }
 
     pub(crate) fn now(&self) -> ClockReading {
-        let tick = self.ticks.tick();
-        ClockReading { tick, unix_ms: self.start_unix_ms.load(Ordering::Relaxed) + tick.0 }
+        let monotonic = self.monotonic.elapsed_ticks();
+        ClockReading {
+            monotonic,
+            unix_ms: self.start_unix_ms.load(Ordering::Relaxed) + monotonic.0,
+        }
     }
 
     /// Returns the instant at which a tick is reached.
-    pub(crate) fn instant(&self, tick: Tick) -> Instant {
-        self.ticks.started + Duration::from_millis(tick.0)
+    pub(crate) fn instant_at_tick(&self, tick: MonotonicMillis) -> Instant {
+        self.monotonic.started_at + Duration::from_millis(tick.0)
     }
 }
 
 /// A monotonic clock in microseconds. It starts at 1, so that 0 can mean "not measured".
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MicroClock {
-    started: std::time::Instant,
+pub(crate) struct MicrosecondClock {
+    started_at: std::time::Instant,
     started_unix_micros: u64,
 }
 
-impl MicroClock {
+impl MicrosecondClock {
     pub(crate) fn start() -> Self {
         let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { started: std::time::Instant::now(), started_unix_micros: unix.as_micros() as u64 }
+        Self { started_at: std::time::Instant::now(), started_unix_micros: unix.as_micros() as u64 }
     }
 
     pub(crate) fn now(&self) -> u64 {
-        1 + self.started.elapsed().as_micros() as u64
+        1 + self.started_at.elapsed().as_micros() as u64
     }
 
     /// Converts a time of this clock to Unix microseconds.
@@ -121,12 +124,12 @@ impl MicroClock {
 }
 
 /// Returns the current Unix time in seconds.
-pub fn unix_seconds() -> u64 {
+pub fn unix_now_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 /// Runs a function and measures its duration and the process's CPU usage.
-pub(crate) fn measure_run<T>(run: impl FnOnce() -> T) -> (T, RunTime) {
+pub(crate) fn measure_run_time<T>(run: impl FnOnce() -> T) -> (T, ExecutionTime) {
     let cpu_time = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().ok().map(Duration::from);
     let stopwatch = Stopwatch::start();
     let cpu_start = cpu_time();
@@ -134,7 +137,7 @@ pub(crate) fn measure_run<T>(run: impl FnOnce() -> T) -> (T, RunTime) {
     let cpu = cpu_time().zip(cpu_start).map(|(end, start)| end.saturating_sub(start));
     let wall_ns = stopwatch.elapsed_ns();
     let cpu_permille = cpu.and_then(|cpu| (cpu.as_nanos() as u64 * 1000).checked_div(wall_ns));
-    (result, RunTime { wall_ns, cpu_permille: cpu_permille.unwrap_or(1000) })
+    (result, ExecutionTime { wall_ns, cpu_permille: cpu_permille.unwrap_or(1000) })
 }
 
 /// Measures the time elapsed since its creation.

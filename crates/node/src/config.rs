@@ -1,22 +1,22 @@
 //! A member's configuration, grouped by the part that reads it.
 
-use crate::Member;
+use crate::MemberAddresses;
 use alloy_primitives::Address;
-use blockraft_primitives::{BaseValue, limits};
-use blockraft_raft::Security;
-use blockraft_scheduler::{Distribution, RecoveryPolicy};
+use blockraft_primitives::{ForkBaseValue, limits};
+use blockraft_raft::TransportSecurity;
+use blockraft_scheduler::{DistributionPolicy, SenderRecoveryPolicy};
 use blockraft_txpool::SubmissionRules;
-use blockraft_upstream::{EndpointUrl, ForkError, Upstream, UpstreamOptions};
+use blockraft_upstream::{EndpointUrl, UpstreamClient, UpstreamError, UpstreamOptions};
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 /// Default interval between Raft heartbeats, in milliseconds.
-pub const RAFT_HEARTBEAT_MS: u64 = 50;
+pub const DEFAULT_RAFT_HEARTBEAT_MS: u64 = 50;
 /// Default minimum Raft election timeout, in milliseconds; the maximum is twice that.
-pub const RAFT_ELECTION_MS: u64 = 300;
+pub const DEFAULT_RAFT_ELECTION_TIMEOUT_MS: u64 = 300;
 
 /// The configuration of a member's services.
 #[derive(Clone, Debug)]
-pub struct ServicesConfig {
+pub struct NodeServicesConfig {
     /// The node id that the operator assigned. If given, it must match the data directory's.
     pub node_id: Option<u64>,
     /// An initialised data directory.
@@ -28,20 +28,20 @@ pub struct ServicesConfig {
     /// Options for history retention and memory limits.
     pub storage: StorageOptions,
     /// Options for transaction admission and block building.
-    pub blocks: BlocksOptions,
+    pub blocks: BlockProductionOptions,
     /// Options of a development node; `None` for any other node.
-    pub development: Option<DevelopmentOptions>,
+    pub development: Option<DevelopmentNodeOptions>,
     /// Options that apply if the genesis is that of a fork of another chain.
-    pub fork: ForkOptions,
+    pub fork: PersistentForkOptions,
     /// The chain to follow, if any.
-    pub follow: FollowOptions,
+    pub follow: FollowChainOptions,
 }
 
 /// The properties of a member's RPC server that its services depend on.
 #[derive(Clone, Debug)]
 pub struct RpcServerInfo {
     /// The address at which the RPC server listens for clients.
-    pub listen: SocketAddr,
+    pub listen_addr: SocketAddr,
     /// The result of `web3_clientVersion`.
     pub client_version: String,
     /// Whether a key protects the test methods.
@@ -52,54 +52,54 @@ pub struct RpcServerInfo {
 
 /// Options for following another chain.
 #[derive(Clone, Debug)]
-pub struct FollowOptions {
+pub struct FollowChainOptions {
     /// One client for each URL that blocks are taken from.
-    pub upstreams: Vec<Arc<Upstream>>,
+    pub upstreams: Vec<Arc<UpstreamClient>>,
     /// The endpoint to which transactions are forwarded, instead of the upstreams.
-    pub forwarder: Option<Arc<Upstream>>,
+    pub tx_forward_endpoint: Option<Arc<UpstreamClient>>,
     /// The maximum lag behind the upstream's head at which this member is still ready.
     pub lag_max: Duration,
     /// The `config.transitions` entries that the given genesis file adds to those in the data
     /// directory.
-    pub transitions: Vec<blockraft_primitives::Transition>,
+    pub transitions: Vec<blockraft_primitives::PoaGenesisTransition>,
 }
 
-impl Default for FollowOptions {
+impl Default for FollowChainOptions {
     fn default() -> Self {
         Self {
             upstreams: Vec::new(),
-            forwarder: None,
+            tx_forward_endpoint: None,
             transitions: Vec::new(),
             lag_max: Duration::from_secs(30),
         }
     }
 }
 
-impl FollowOptions {
+impl FollowChainOptions {
     /// Creates the upstream clients. The headers go only to `urls`. Errors on a malformed header.
     pub fn connect(
         urls: Vec<EndpointUrl>,
         headers: &[String],
         forwarder: Option<EndpointUrl>,
-    ) -> Result<Self, ForkError> {
+    ) -> Result<Self, UpstreamError> {
         let connect = |url, headers: &[String]| {
             let options = UpstreamOptions {
                 headers: headers.to_vec(),
                 timeout: Duration::from_secs(10),
                 // The follower decides when to retry, and at which URL.
-                retries: 0,
-                backoff: Duration::from_millis(20),
-                units_per_second: None,
+                retry_count_max: 0,
+                initial_backoff: Duration::from_millis(20),
+                compute_units_per_second: None,
                 ..UpstreamOptions::default()
             };
-            Upstream::new(vec![url], options).map(Arc::new)
+            UpstreamClient::new(vec![url], options).map(Arc::new)
         };
         Ok(Self {
             upstreams: urls
                 .into_iter()
                 .map(|url| connect(url, headers))
                 .collect::<Result<_, _>>()?,
-            forwarder: forwarder.map(|url| connect(url, &[])).transpose()?,
+            tx_forward_endpoint: forwarder.map(|url| connect(url, &[])).transpose()?,
             ..Self::default()
         })
     }
@@ -107,14 +107,14 @@ impl FollowOptions {
 
 /// Options of a fork whose base values are kept in the log.
 #[derive(Clone, Debug, Default)]
-pub struct ForkOptions {
+pub struct PersistentForkOptions {
     /// The upstream client. Without one, this member relays its calls through the others.
-    pub upstream: Option<Arc<Upstream>>,
+    pub upstream: Option<Arc<UpstreamClient>>,
     /// Base values that were already fetched to create the genesis.
-    pub known: Vec<BaseValue>,
+    pub genesis_base_values: Vec<ForkBaseValue>,
     /// Keys that are fetched at the start, so that value transfers between local accounts never
     /// need the upstream.
-    pub preload: Vec<blockraft_upstream::Key>,
+    pub preload_keys: Vec<blockraft_upstream::UpstreamStateKey>,
     /// Opens the upstream at another block when the fork is reset.
     pub opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
 }
@@ -123,34 +123,34 @@ pub struct ForkOptions {
 #[derive(Clone, Debug)]
 pub struct RaftOptions {
     /// The address at which this node listens for other members.
-    pub listen: SocketAddr,
+    pub listen_addr: SocketAddr,
     /// How connections to other members are secured.
-    pub security: Security,
+    pub security: TransportSecurity,
     /// The members that the cluster starts with, by their numbers.
-    pub members: Vec<(u64, Member)>,
+    pub members: Vec<(u64, MemberAddresses)>,
     /// Further nodes, which must all report that they have no log before a cluster is bootstrapped.
-    pub peers: Vec<(u64, Member)>,
+    pub peers: Vec<(u64, MemberAddresses)>,
     /// Whether to bootstrap a cluster of `members` if none of them has a log.
     pub bootstrap: bool,
     /// Whether no earlier cluster can know this node. A single member then bootstraps its cluster
     /// without listening for one.
     pub is_standalone: bool,
-    /// See [`blockraft_raft::RaftConfig::flushes_in_place`].
+    /// See [`blockraft_raft::RaftConfig::flushes_inline`].
     pub flushes_in_place: bool,
     /// Milliseconds between heartbeats.
     pub heartbeat_ms: u64,
     /// Minimum election timeout, in milliseconds.
-    pub election_ms: u64,
+    pub election_timeout_ms: u64,
     /// Number of applied log entries between compactions of the Raft log.
     pub snapshot_entry_interval: u64,
     /// Number of log entries that a compaction retains for slightly lagging members.
-    pub log_entries_kept: u64,
+    pub retained_log_entries: u64,
 }
 
 impl RaftOptions {
     /// Returns whether the node with this number would bootstrap a cluster on an empty data
     /// directory without querying any other node.
-    pub(crate) fn founds_unasked(&self, number: u64) -> bool {
+    pub(crate) fn bootstraps_without_peers(&self, number: u64) -> bool {
         let mut known = self.members.iter().chain(&self.peers);
         self.bootstrap
             && !self.is_standalone
@@ -159,19 +159,19 @@ impl RaftOptions {
     }
 
     /// Returns the default options for a member that listens at `listen`.
-    pub fn new(listen: SocketAddr, members: Vec<(u64, Member)>) -> Self {
+    pub fn new(listen_addr: SocketAddr, members: Vec<(u64, MemberAddresses)>) -> Self {
         Self {
-            listen,
-            security: Security::default(),
+            listen_addr,
+            security: TransportSecurity::default(),
             members,
             peers: Vec::new(),
             bootstrap: true,
             is_standalone: false,
             flushes_in_place: false,
-            heartbeat_ms: RAFT_HEARTBEAT_MS,
-            election_ms: RAFT_ELECTION_MS,
+            heartbeat_ms: DEFAULT_RAFT_HEARTBEAT_MS,
+            election_timeout_ms: DEFAULT_RAFT_ELECTION_TIMEOUT_MS,
             snapshot_entry_interval: limits::SNAPSHOT_ENTRY_INTERVAL,
-            log_entries_kept: limits::LOG_ENTRIES_KEPT,
+            retained_log_entries: limits::RAFT_LOG_RETAINED_ENTRY_COUNT,
         }
     }
 }
@@ -183,7 +183,7 @@ pub struct StorageOptions {
     pub history_blocks: Option<u64>,
     /// Number of recent blocks that are retained with their receipts; all if `None`. A block whose
     /// state is retained is never pruned.
-    pub blocks_kept: Option<u64>,
+    pub retained_blocks: Option<u64>,
     /// Memory limit of the state trie, in bytes. The least recently used branches are evicted and
     /// read from disk on demand.
     pub trie_memory_bytes: Option<usize>,
@@ -195,7 +195,7 @@ pub struct StorageOptions {
 
 /// Options for admission, and for the blocks that this node builds.
 #[derive(Clone, Debug)]
-pub struct BlocksOptions {
+pub struct BlockProductionOptions {
     /// Milliseconds between blocks, unless a setting says otherwise; the genesis file's when
     /// absent.
     pub block_time_ms: Option<u64>,
@@ -206,35 +206,35 @@ pub struct BlocksOptions {
     /// when absent.
     pub threads: Option<usize>,
     /// Whether other members execute parts of a block.
-    pub distribution: Distribution,
+    pub distribution: DistributionPolicy,
     /// Whether `--root-sharing` was given. It has no effect, and the node logs a warning.
     pub root_sharing: bool,
     /// Which member recovers the senders of transactions that arrive here.
-    pub recover_at: RecoveryPolicy,
+    pub sender_recovery_policy: SenderRecoveryPolicy,
     /// This node's requirements for transactions beyond the chain's rules.
-    pub submission: SubmissionRules,
+    pub submission_rules: SubmissionRules,
 }
 
-impl Default for BlocksOptions {
+impl Default for BlockProductionOptions {
     /// Returns options with which the node shares no work with other members.
     fn default() -> Self {
         Self {
             block_time_ms: None,
             fee_recipient: None,
             threads: None,
-            distribution: Distribution::Off,
+            distribution: DistributionPolicy::Off,
             root_sharing: false,
-            recover_at: RecoveryPolicy::Gateway,
-            submission: SubmissionRules::default(),
+            sender_recovery_policy: SenderRecoveryPolicy::Gateway,
+            submission_rules: SubmissionRules::default(),
         }
     }
 }
 
 /// Options of a development node. It serves test methods, and holds its clients until it is set up.
 #[derive(Clone, Debug, Default)]
-pub struct DevelopmentOptions {
+pub struct DevelopmentNodeOptions {
     /// The state of the chain that a temporary fork continues; its values stay out of the log.
-    pub base: Option<blockraft_upstream::Base>,
+    pub fork_base: Option<blockraft_upstream::ForkBackend>,
     /// Opens the upstream chain that a reset switches to; only for a temporary chain.
     pub fork_opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
 }

@@ -6,49 +6,53 @@ mod history;
 pub(crate) mod replay;
 
 use crate::{
-    chain::Chain,
-    clock::BlockClock,
+    chain::ReplicatedChain,
+    clock::BlockTimestampClock,
     compat::previous,
-    peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerRequest, Peers, wire},
+    peers::{
+        LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
+        TypedPeerRequest, wire,
+    },
 };
 use blockraft_api::DevelopmentError;
 use blockraft_primitives::{
-    DevelopmentCommand, DevelopmentOutcome, DevelopmentReply, LogEntry, limits::LEADER_WAIT_MS,
+    DevelopmentCommand, DevelopmentCommandOutcome, DevelopmentCommandResponse, LogEntry,
+    limits::NO_LEADER_TIMEOUT_MS,
 };
-use blockraft_raft::{HandlerError, Output, ProposeError};
-use blockraft_replica::{EntryResult, Tip, unwind_refusal};
-use blockraft_upstream::Key;
+use blockraft_raft::{ApplyResponse, PeerHandlerError, ProposeError};
+use blockraft_replica::{AppliedEntryResult, ChainTipSnapshot, unwind_refusal_reason};
+use blockraft_upstream::UpstreamStateKey;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
 /// How long a mining command waits for the next applied entry before it fails.
-const STANDSTILL: Duration = Duration::from_secs(10);
+const MINING_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The leader's response to a development command.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Answer {
-    Applied(DevelopmentReply),
+pub(crate) enum DevelopmentLeaderResponse {
+    Applied(DevelopmentCommandResponse),
     /// The member cannot propose the command now. Nothing was written to the log.
     NotLeader,
     /// The outcome is unknown: the entry may still be committed.
     Unknown,
 }
 
-impl PeerRequest for DevelopmentCommand {
-    const KIND: Kind = Kind::Development;
-    type Response = Answer;
+impl TypedPeerRequest for DevelopmentCommand {
+    const KIND: PeerMessageKind = PeerMessageKind::Development;
+    type Response = DevelopmentLeaderResponse;
 
     fn timeout(&self) -> Duration {
-        Duration::from_millis(LEADER_WAIT_MS)
+        Duration::from_millis(NO_LEADER_TIMEOUT_MS)
     }
 
     fn encode(&self) -> Bytes {
         wire::to_json(self)
     }
 
-    fn decode_response(bytes: Bytes) -> Result<Answer, Malformed> {
+    fn decode_response(bytes: Bytes) -> Result<DevelopmentLeaderResponse, MalformedMessageError> {
         wire::from_json(&bytes)
     }
 }
@@ -56,111 +60,124 @@ impl PeerRequest for DevelopmentCommand {
 impl LeaderRequest for DevelopmentCommand {
     const IS_IDEMPOTENT: bool = false;
 
-    fn should_retry(response: &Answer) -> bool {
-        matches!(response, Answer::NotLeader)
+    fn should_retry(response: &DevelopmentLeaderResponse) -> bool {
+        matches!(response, DevelopmentLeaderResponse::NotLeader)
     }
 }
 
 /// Executes the commands of test methods on a development chain, through the leader.
 #[derive(Clone, Debug)]
 pub(crate) struct DevelopmentService {
-    pub(crate) chain: Arc<Chain>,
-    pub(crate) peers: Peers,
-    pub(crate) clock: BlockClock,
+    pub(crate) chain: Arc<ReplicatedChain>,
+    pub(crate) peers: PeerClient,
+    pub(crate) clock: BlockTimestampClock,
 }
 
 impl DevelopmentService {
     /// Has the cluster execute a command, and waits until this member has applied it.
-    pub(crate) async fn carry_out(
+    pub(crate) async fn execute_command(
         self,
         command: DevelopmentCommand,
-    ) -> Result<DevelopmentOutcome, DevelopmentError> {
-        if let Some(base) = self.chain.fork() {
+    ) -> Result<DevelopmentCommandOutcome, DevelopmentError> {
+        if let Some(base) = self.chain.fork_backend() {
             if matches!(command, DevelopmentCommand::Restart(_))
-                && let Err(error) = previous::check_fork_reset(&self.chain.store, &self.peers).await
+                && let Err(error) =
+                    previous::check_fork_reset_supported(&self.chain.store, &self.peers).await
             {
-                return Err(DevelopmentError::Fork(error.into()));
+                return Err(DevelopmentError::ForkPreparationFailed(error.into()));
             }
             // Applying the entry must not depend on the upstream.
-            let accounts =
-                self.chain.store.non_local_accounts(command.edits().map(|edit| edit.address));
-            let accounts: Vec<_> = accounts.into_iter().map(Key::Account).collect();
+            let accounts = self
+                .chain
+                .store
+                .accounts_without_local_state(command.account_edits().map(|edit| edit.address));
+            let accounts: Vec<_> = accounts.into_iter().map(UpstreamStateKey::Account).collect();
             let logged = async {
                 base.fetch(accounts).await?;
                 base.wait_until_logged().await
             };
             if let Err(error) = logged.await {
-                return Err(DevelopmentError::Fork(error.into()));
+                return Err(DevelopmentError::ForkPreparationFailed(error.into()));
             }
         }
-        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+        let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let propose_locally = || self.propose(command.clone());
-        let response = match self.peers.at_leader(&command, propose_locally, deadline).await {
-            Ok(Answer::Applied(response)) => response,
-            Err(LeaderError::NoLeader) => return Err(DevelopmentError::NoLeader),
-            Ok(_) | Err(_) => return Err(DevelopmentError::OutcomeUnknown),
-        };
-        self.follow(&response).await?;
+        let response =
+            match self.peers.request_from_leader(&command, propose_locally, deadline).await {
+                Ok(DevelopmentLeaderResponse::Applied(response)) => response,
+                Err(LeaderRequestError::NoLeader) => return Err(DevelopmentError::NoLeader),
+                Ok(_) | Err(_) => return Err(DevelopmentError::OutcomeUnknown),
+            };
+        self.wait_until_applied(&response).await?;
         Ok(response.outcome)
     }
 
     /// Proposes a command that another member has forwarded, and returns the encoded response.
-    pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
+    pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, PeerHandlerError> {
         Ok(wire::to_json(&self.propose(wire::from_json(request)?).await))
     }
 
     /// Proposes a command to the log, if this node leads. Until the replicated settings say that
     /// this is a development chain, the caller is made to retry.
-    async fn propose(&self, command: DevelopmentCommand) -> Answer {
-        if !self.chain.store.settings().is_for_development() {
-            return Answer::NotLeader;
+    async fn propose(&self, command: DevelopmentCommand) -> DevelopmentLeaderResponse {
+        if !self.chain.store.settings().is_development_in_replicated_state() {
+            return DevelopmentLeaderResponse::NotLeader;
         }
-        let Some(command) = history::with_history(&self.chain.store, &self.peers, command).await
+        let Some(command) =
+            history::with_unwind_limit(&self.chain.store, &self.peers, command).await
         else {
-            return Answer::NotLeader;
+            return DevelopmentLeaderResponse::NotLeader;
         };
         let now_ms = self.clock.now().unix_ms;
-        let refusal = || unwind_refusal(&*self.chain, &command);
+        let refusal = || unwind_refusal_reason(&*self.chain, &command);
         // A member of an earlier release would fail on the entry. The barrier confirms that this
         // member leads and is up to date.
         if refusal().is_some() {
-            if self.peers.raft.barrier().await.is_err() {
-                return Answer::NotLeader;
+            if self.peers.raft.read_barrier().await.is_err() {
+                return DevelopmentLeaderResponse::NotLeader;
             }
             if let Some(reason) = refusal() {
-                let outcome = DevelopmentOutcome::Refused(reason);
-                let index = *self.peers.progress.borrow();
-                return Answer::Applied(DevelopmentReply { index, outcome });
+                let outcome = DevelopmentCommandOutcome::Refused(reason);
+                let index = *self.peers.applied_index.borrow();
+                return DevelopmentLeaderResponse::Applied(DevelopmentCommandResponse {
+                    index,
+                    outcome,
+                });
             }
         }
-        let entry = self.chain.store.development().entry(command, now_ms);
+        let entry = self.chain.store.development_state().entry_for_command(command, now_ms);
         let entry = LogEntry::Development(Box::new(entry)).encode();
         let output = self.chain.pending_writes.propose(&self.peers.raft, entry.into()).await;
-        match output.map(Output::downcast) {
-            Ok(Some(EntryResult::Development(response))) => Answer::Applied(response),
-            Err(ProposeError::NotLeader { .. }) => Answer::NotLeader,
-            Ok(_) | Err(_) => Answer::Unknown,
+        match output.map(ApplyResponse::downcast) {
+            Ok(Some(AppliedEntryResult::Development(response))) => {
+                DevelopmentLeaderResponse::Applied(response)
+            }
+            Err(ProposeError::NotLeader { .. }) => DevelopmentLeaderResponse::NotLeader,
+            Ok(_) | Err(_) => DevelopmentLeaderResponse::Unknown,
         }
     }
 
     /// Waits until this member has applied the command's entry and the blocks that it requested.
-    async fn follow(&self, response: &DevelopmentReply) -> Result<(), DevelopmentError> {
-        let mut progress = self.peers.progress.clone();
+    async fn wait_until_applied(
+        &self,
+        response: &DevelopmentCommandResponse,
+    ) -> Result<(), DevelopmentError> {
+        let mut progress = self.peers.applied_index.clone();
         let until = match response.outcome {
-            DevelopmentOutcome::Mining { until } => until,
+            DevelopmentCommandOutcome::Mining { until } => until,
             _ => 0,
         };
-        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+        let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let applied = self.peers.wait_for_index(response.index, deadline).await;
-        applied.map_err(|_| DevelopmentError::Behind)?;
+        applied.map_err(|_| DevelopmentError::NotAppliedInTime)?;
         // A revert cancels the requested blocks, so the head may never reach `until`.
         let is_mining = || {
-            let tip = Tip::of(&*self.chain);
-            tip.header.number < until && tip.requested_blocks > 0
+            let tip = ChainTipSnapshot::read(&*self.chain);
+            tip.header.number < until && tip.requested_block_count > 0
         };
         while is_mining() {
-            if !matches!(timeout(STANDSTILL, progress.changed()).await, Ok(Ok(()))) {
-                return Err(DevelopmentError::Behind);
+            if !matches!(timeout(MINING_STALL_TIMEOUT, progress.changed()).await, Ok(Ok(()))) {
+                return Err(DevelopmentError::NotAppliedInTime);
             }
         }
         Ok(())
@@ -174,8 +191,19 @@ mod tests {
     #[test]
     fn dev_command_wire_format_is_stable() {
         let command = DevelopmentCommand::Rollback { depth: 2 };
-        wire::golden(Kind::Development, "request", &PeerRequest::encode(&command));
-        let response = DevelopmentReply { index: 7, outcome: DevelopmentOutcome::Snapshot(1) };
-        wire::golden(Kind::Development, "response", &wire::to_json(&Answer::Applied(response)));
+        wire::assert_golden_bytes(
+            PeerMessageKind::Development,
+            "request",
+            &TypedPeerRequest::encode(&command),
+        );
+        let response = DevelopmentCommandResponse {
+            index: 7,
+            outcome: DevelopmentCommandOutcome::Snapshot(1),
+        };
+        wire::assert_golden_bytes(
+            PeerMessageKind::Development,
+            "response",
+            &wire::to_json(&DevelopmentLeaderResponse::Applied(response)),
+        );
     }
 }

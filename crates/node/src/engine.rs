@@ -15,19 +15,19 @@ mod recovery;
 mod terminal;
 mod validate;
 
-pub(crate) use followed::{FollowedBlock, Obstacle};
+pub(crate) use followed::{FollowedBlock, FollowedBlockRejection};
 
 use self::{
-    branch::{BranchState, tip_header},
-    build::{Builds, id_of},
-    propose::{Proposal, Proposer},
-    terminal::TerminalBlock,
-    validate::{PayloadRules, Verdict},
+    branch::{PayloadBranchState, branch_tip_header},
+    build::{PayloadBuildJobs, derive_payload_id},
+    propose::{EngineEntryProposer, PayloadReplicationHandle},
+    terminal::TerminalPowBlockFinder,
+    validate::{PayloadValidationResult, PayloadValidationRules},
 };
 use crate::{
-    chain::{BlockBuilder, Chain},
+    chain::{BlockBuilder, ReplicatedChain},
     error::NodeError,
-    peers::Peers,
+    peers::PeerClient,
 };
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
@@ -36,31 +36,33 @@ use blockraft_api::{
     BuiltPayload, EngineCall, EngineError, PayloadId, PayloadStatus, PayloadStatusEnum,
 };
 use blockraft_primitives::{
-    NamedPayload, StateError,
-    limits::{ENGINE_BUILD_COUNT_MAX, ENGINE_BUILD_WAIT_MS, ENGINE_REORG_BLOCK_COUNT_MAX},
+    StateReadError, SubmittedPayload,
+    limits::{
+        ENGINE_PAYLOAD_BUILD_COUNT_MAX, ENGINE_PAYLOAD_ID_TIMEOUT_MS, ENGINE_REORG_BLOCK_COUNT_MAX,
+    },
 };
-use blockraft_raft::Spawner;
-use blockraft_replica::{Branch, InvalidPayload, Payloads};
+use blockraft_raft::TaskSpawner;
+use blockraft_replica::{InvalidPayload, PayloadBranch, PayloadTree};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, task::JoinError, time::Instant};
 
 /// Maximum number of attempts when a concurrent head change invalidates a plan.
-const PLAN_ATTEMPTS_MAX: usize = 5;
+const HEAD_RACE_ATTEMPT_COUNT_MAX: usize = 5;
 
 /// The task that serves Engine API calls, one at a time.
-pub(crate) struct Engine {
-    chain: Arc<Chain>,
+pub(crate) struct EngineApiTask {
+    chain: Arc<ReplicatedChain>,
     builder: Arc<BlockBuilder>,
-    proposer: Proposer,
-    terminal: TerminalBlock,
-    payloads: Payloads,
-    builds: Builds,
+    proposer: EngineEntryProposer,
+    terminal_block: TerminalPowBlockFinder,
+    payloads: PayloadTree,
+    builds: PayloadBuildJobs,
     /// Pending proposals that replicate locally built payloads to the other members.
-    announced: BTreeMap<B256, Proposal>,
+    pending_replications: BTreeMap<B256, PayloadReplicationHandle>,
     /// The head that this member's consensus client requested last.
-    client_head: B256,
+    last_requested_head: B256,
     /// The last requested head that no member knew, so that it is logged only once.
-    unknown_head: B256,
+    last_unknown_head: B256,
 }
 
 /// A block from outside the cluster that is to be validated.
@@ -72,22 +74,29 @@ struct PayloadInput<'a> {
     access_list: Option<&'a BlockAccessList>,
 }
 
-impl Engine {
-    pub(crate) fn new(builder: Arc<BlockBuilder>, peers: &Peers, spawner: &Spawner) -> Self {
+impl EngineApiTask {
+    pub(crate) fn new(
+        builder: Arc<BlockBuilder>,
+        peers: &PeerClient,
+        spawner: &TaskSpawner,
+    ) -> Self {
         let chain = builder.chain.clone();
-        let proposer =
-            Proposer { chain: chain.clone(), peers: peers.clone(), spawner: spawner.clone() };
+        let proposer = EngineEntryProposer {
+            chain: chain.clone(),
+            peers: peers.clone(),
+            spawner: spawner.clone(),
+        };
         let terminal = chain.store.genesis().spec.terminal_total_difficulty();
         Self {
-            terminal: TerminalBlock::new(terminal),
+            terminal_block: TerminalPowBlockFinder::new(terminal),
             chain,
             builder,
             proposer,
-            payloads: Payloads::default(),
-            builds: Builds::default(),
-            announced: BTreeMap::new(),
-            client_head: B256::ZERO,
-            unknown_head: B256::ZERO,
+            payloads: PayloadTree::default(),
+            builds: PayloadBuildJobs::default(),
+            pending_replications: BTreeMap::new(),
+            last_requested_head: B256::ZERO,
+            last_unknown_head: B256::ZERO,
         }
     }
 
@@ -96,21 +105,22 @@ impl Engine {
     pub(crate) async fn run(mut self, mut calls: mpsc::Receiver<EngineCall>) {
         while let Some(call) = calls.recv().await {
             match call {
-                EngineCall::NewPayload { hash, block, access_list, reply } => {
-                    if let Some((reply, deadline)) = reply.begin() {
+                EngineCall::NewPayload { hash, block, access_list, responder } => {
+                    if let Some((responder, deadline)) = responder.start() {
                         let payload =
                             PayloadInput { hash, block: &block, access_list: access_list.as_ref() };
-                        let _ = reply.send(self.new_payload(payload, deadline).await);
+                        let _ = responder.send(self.new_payload(payload, deadline).await);
                     }
                 }
-                EngineCall::Forkchoice { state, build, reply } => {
-                    if let Some((reply, deadline)) = reply.begin() {
-                        let _ = reply.send(self.forkchoice(state, build, deadline).await);
+                EngineCall::ForkchoiceUpdated { state, payload_request, responder } => {
+                    if let Some((responder, deadline)) = responder.start() {
+                        let _ = responder
+                            .send(self.forkchoice_updated(state, payload_request, deadline).await);
                     }
                 }
-                EngineCall::GetPayload { id, reply } => {
-                    if let Some((reply, deadline)) = reply.begin() {
-                        let _ = reply.send(self.get_payload(id, deadline).await);
+                EngineCall::GetPayload { id, responder } => {
+                    if let Some((responder, deadline)) = responder.start() {
+                        let _ = responder.send(self.get_payload(id, deadline).await);
                     }
                 }
             }
@@ -125,76 +135,76 @@ impl Engine {
         deadline: Instant,
     ) -> Result<PayloadStatus, EngineError> {
         let PayloadInput { hash, block, access_list } = payload;
-        if self.committed(&hash)?.is_some() {
-            return Ok(valid(hash));
+        if self.canonical_block_number(&hash)?.is_some() {
+            return Ok(valid_status(hash));
         }
-        if let Some(status) = self.known_invalid(hash, block.header.parent_hash) {
+        if let Some(status) = self.cached_invalid_status(hash, block.header.parent_hash) {
             return Ok(status);
         }
         let parent = block.header.parent_hash;
         let branch = match self.payloads.get(&hash) {
             Some(_) => None,
-            None => match self.find(parent, deadline).await? {
+            None => match self.find_branch(parent, deadline).await? {
                 Some(branch) => Some(branch),
                 None => {
                     let unknown = || PayloadStatus::from_status(PayloadStatusEnum::Syncing);
-                    return Ok(self.known_invalid(hash, parent).unwrap_or_else(unknown));
+                    return Ok(self.cached_invalid_status(hash, parent).unwrap_or_else(unknown));
                 }
             },
         };
-        let submitted = || named_payload(hash, block, access_list.map(alloy_rlp::encode));
-        let proposal = self.announce(hash, submitted, deadline);
+        let submitted = || to_submitted_payload(hash, block, access_list.map(alloy_rlp::encode));
+        let proposal = self.start_replication(hash, submitted, deadline);
         let status = match branch {
-            None => valid(hash),
+            None => valid_status(hash),
             Some(branch) => {
                 tokio::task::block_in_place(|| self.execute_on_branch(payload, branch))?
             }
         };
         if status.is_valid() {
-            self.confirm(proposal, submitted, deadline).await?;
+            self.wait_for_replication(proposal, submitted, deadline).await?;
         }
         Ok(status)
     }
 
     /// Returns the `INVALID` status if the payload or its parent is already known to be invalid.
-    fn known_invalid(&mut self, hash: B256, parent: B256) -> Option<PayloadStatus> {
+    fn cached_invalid_status(&mut self, hash: B256, parent: B256) -> Option<PayloadStatus> {
         if let Some(known) = self.payloads.get_invalid(&hash) {
-            return Some(invalid(known));
+            return Some(invalid_status(known));
         }
         let known = self.payloads.get_invalid(&parent)?;
         let reason = format!("links to the rejected block {parent}: {}", known.reason);
-        let latest_valid = known.latest_valid;
-        Some(self.reject(hash, InvalidPayload { latest_valid, reason }))
+        let latest_valid_hash = known.latest_valid_hash;
+        Some(self.reject_payload(hash, InvalidPayload { latest_valid_hash, reason }))
     }
 
     /// Starts replicating a payload to the other members, unless they have it. The proposal runs to
     /// completion in the background.
-    fn announce(
+    fn start_replication(
         &mut self,
         hash: B256,
-        submitted: impl Fn() -> NamedPayload,
+        submitted: impl Fn() -> SubmittedPayload,
         deadline: Instant,
-    ) -> Option<Proposal> {
-        if self.chain.named.lock().get(&hash).is_some() {
+    ) -> Option<PayloadReplicationHandle> {
+        if self.chain.submitted_payloads.lock().get(&hash).is_some() {
             return None;
         }
-        let pending = self.announced.remove(&hash);
-        Some(pending.unwrap_or_else(|| self.proposer.announce(submitted(), deadline)))
+        let pending = self.pending_replications.remove(&hash);
+        Some(pending.unwrap_or_else(|| self.proposer.replicate_payload(submitted(), deadline)))
     }
 
     /// Waits until a majority has a payload.
-    async fn confirm(
+    async fn wait_for_replication(
         &self,
-        proposal: Option<Proposal>,
-        submitted: impl Fn() -> NamedPayload,
+        proposal: Option<PayloadReplicationHandle>,
+        submitted: impl Fn() -> SubmittedPayload,
         deadline: Instant,
     ) -> Result<(), EngineError> {
         let Some(proposal) = proposal else { return Ok(()) };
-        let committed = proposal.await.unwrap_or_else(|error| Err(task_ended(&error)));
+        let committed = proposal.await.unwrap_or_else(|error| Err(replication_task_error(&error)));
         // A proposal that started when the payload was built may have timed out by now.
         if committed.is_err() && Instant::now() < deadline {
-            let retried = self.proposer.announce(submitted(), deadline).await;
-            retried.unwrap_or_else(|error| Err(task_ended(&error)))?;
+            let retried = self.proposer.replicate_payload(submitted(), deadline).await;
+            retried.unwrap_or_else(|error| Err(replication_task_error(&error)))?;
             return Ok(());
         }
         committed.map(drop)
@@ -204,35 +214,45 @@ impl Engine {
     fn execute_on_branch(
         &mut self,
         payload: PayloadInput<'_>,
-        mut branch: Branch,
+        mut branch: PayloadBranch,
     ) -> Result<PayloadStatus, EngineError> {
         let PayloadInput { hash, block, .. } = payload;
         let parent = block.header.parent_hash;
         let number = block.header.number;
-        for _ in 0..PLAN_ATTEMPTS_MAX {
+        for _ in 0..HEAD_RACE_ATTEMPT_COUNT_MAX {
             let unwind_count = self.chain.store.unwind_count();
             let head = self.chain.store.head();
             let depth = head.number.saturating_sub(branch.ancestor.0);
             if depth > ENGINE_REORG_BLOCK_COUNT_MAX {
                 return Ok(PayloadStatus::from_status(PayloadStatusEnum::Accepted));
             }
-            let result = match tip_header(&self.chain, &branch) {
-                Ok(header) if branch.payloads.is_empty() && !self.admits(&header)? => {
-                    return Ok(not_terminal(&header));
+            let result = match branch_tip_header(&self.chain, &branch) {
+                Ok(header)
+                    if branch.payloads.is_empty()
+                        && !self.is_terminal_or_post_merge(&header)? =>
+                {
+                    return Ok(not_terminal_block_status(&header));
                 }
                 Ok(header) => {
-                    let rules = PayloadRules::new(&self.builder);
-                    validate::validate(&self.builder, &rules, &branch, &header, payload, None)
-                        .map(|verdict| (header, verdict))
+                    let rules = PayloadValidationRules::new(&self.builder);
+                    validate::validate_payload(
+                        &self.builder,
+                        &rules,
+                        &branch,
+                        &header,
+                        payload,
+                        None,
+                    )
+                    .map(|verdict| (header, verdict))
                 }
                 Err(error) => Err(error),
             };
             match result {
-                Ok((_, Verdict::Valid(candidate))) => {
+                Ok((_, PayloadValidationResult::Valid(candidate))) => {
                     self.payloads.insert(*candidate);
-                    return Ok(valid(hash));
+                    return Ok(valid_status(hash));
                 }
-                Ok((header, Verdict::Invalid(error))) => {
+                Ok((header, PayloadValidationResult::Invalid(error))) => {
                     let reason = error.to_string();
                     tracing::warn!(
                         number, %hash, %reason,
@@ -241,11 +261,13 @@ impl Engine {
                     self.chain.bad_blocks.insert(block.clone());
                     // If the parent is a proof-of-work block, the latest valid hash is reported as
                     // zero.
-                    let latest_valid =
+                    let latest_valid_hash =
                         if header.difficulty.is_zero() { parent } else { B256::ZERO };
-                    return Ok(self.reject(hash, InvalidPayload { latest_valid, reason }));
+                    return Ok(
+                        self.reject_payload(hash, InvalidPayload { latest_valid_hash, reason })
+                    );
                 }
-                Err(NodeError::State(StateError::Pruned { .. })) => {
+                Err(NodeError::State(StateReadError::Pruned { .. })) => {
                     return Ok(PayloadStatus::from_status(PayloadStatusEnum::Accepted));
                 }
                 // The client of another member has moved the head since the branch was found, and
@@ -253,22 +275,22 @@ impl Engine {
                 Err(_)
                     if self.chain.store.unwind_count() != unwind_count
                         || self.chain.store.head().hash() != head.hash()
-                        || self.committed(&branch.ancestor.1)?.is_none() =>
+                        || self.canonical_block_number(&branch.ancestor.1)?.is_none() =>
                 {
-                    match self.branch(parent)? {
+                    match self.validated_branch_to(parent)? {
                         Some(current_branch) => branch = current_branch,
                         None => return Ok(PayloadStatus::from_status(PayloadStatusEnum::Syncing)),
                     }
                 }
-                Err(error) => return Err(internal(error)),
+                Err(error) => return Err(internal_engine_error(error)),
             }
         }
         Err(head_moving_error())
     }
 
-    fn reject(&mut self, hash: B256, known: InvalidPayload) -> PayloadStatus {
-        let status = invalid(&known);
-        self.payloads.reject(hash, known);
+    fn reject_payload(&mut self, hash: B256, known: InvalidPayload) -> PayloadStatus {
+        let status = invalid_status(&known);
+        self.payloads.mark_invalid(hash, known);
         status
     }
 
@@ -280,101 +302,118 @@ impl Engine {
         id: PayloadId,
         deadline: Instant,
     ) -> Result<Arc<BuiltPayload>, EngineError> {
-        if !self.adopt_build(id) {
-            let catch_up_deadline = Instant::now() + Duration::from_millis(ENGINE_BUILD_WAIT_MS);
+        if !self.adopt_remote_build_request(id) {
+            let catch_up_deadline =
+                Instant::now() + Duration::from_millis(ENGINE_PAYLOAD_ID_TIMEOUT_MS);
             self.proposer.catch_up(catch_up_deadline).await?;
-            self.adopt_build(id);
+            self.adopt_remote_build_request(id);
         }
         let (parent, request) = match self.builds.get(id) {
             None => return Err(EngineError::UnknownPayload),
-            Some(build::Build { built: Some(built), .. }) => return Ok(built.clone()),
-            Some(build::Build { parent, request, .. }) => (*parent, request.clone()),
+            Some(build::PayloadBuildJob { built_payload: Some(built), .. }) => {
+                return Ok(built.clone());
+            }
+            Some(build::PayloadBuildJob { parent, request, .. }) => (*parent, request.clone()),
         };
         let (candidate, built) = loop {
             let unwind_count = self.chain.store.unwind_count();
-            let branch = self.find(parent, deadline).await?.ok_or(EngineError::UnknownPayload)?;
-            let rules = PayloadRules::new(&self.builder);
-            let building = || build::build(&self.builder, &rules, &branch, &request);
+            let branch =
+                self.find_branch(parent, deadline).await?.ok_or(EngineError::UnknownPayload)?;
+            let rules = PayloadValidationRules::new(&self.builder);
+            let building =
+                || build::build_payload_on_branch(&self.builder, &rules, &branch, &request);
             match tokio::task::block_in_place(building) {
                 // Another member's client has moved the head meanwhile, so the parent is now on a
                 // branch.
                 Err(_)
                     if self.chain.store.unwind_count() != unwind_count
                         && Instant::now() < deadline => {}
-                built => break built.map_err(internal)?,
+                built => break built.map_err(internal_engine_error)?,
             }
         };
         let built = Arc::new(built);
         self.payloads.insert(candidate);
-        self.builds.finish(id, built.clone());
+        self.builds.set_built_payload(id, built.clone());
         // The client will submit this payload next, so start replicating it now.
-        let submitted = || named_payload(built.hash, &built.block, built.access_list.clone());
-        if let Some(proposal) = self.announce(built.hash, submitted, deadline) {
-            if self.announced.len() >= ENGINE_BUILD_COUNT_MAX {
-                self.announced.pop_first();
+        let submitted =
+            || to_submitted_payload(built.hash, &built.block, built.access_list.clone());
+        if let Some(proposal) = self.start_replication(built.hash, submitted, deadline) {
+            if self.pending_replications.len() >= ENGINE_PAYLOAD_BUILD_COUNT_MAX {
+                self.pending_replications.pop_first();
             }
-            self.announced.insert(built.hash, proposal);
+            self.pending_replications.insert(built.hash, proposal);
         }
         Ok(built)
     }
 
     /// Adopts a build request that was made at another member. Returns whether this member now
     /// knows the build.
-    fn adopt_build(&mut self, id: PayloadId) -> bool {
+    fn adopt_remote_build_request(&mut self, id: PayloadId) -> bool {
         if self.builds.get(id).is_some() {
             return true;
         }
-        let known = self.chain.named.lock().builds().find(|build| id_of(build) == id).cloned();
-        known.map(|build| self.builds.begin(build)).is_some()
+        let known = self
+            .chain
+            .submitted_payloads
+            .lock()
+            .build_requests()
+            .find(|build| derive_payload_id(build) == id)
+            .cloned();
+        known.map(|build| self.builds.register(build)).is_some()
     }
 
-    fn admits(&mut self, header: &Sealed<Header>) -> Result<bool, EngineError> {
-        let terminal = &mut self.terminal;
+    fn is_terminal_or_post_merge(&mut self, header: &Sealed<Header>) -> Result<bool, EngineError> {
+        let terminal = &mut self.terminal_block;
         let store = &self.chain.store;
         // This may block: the first call reads the chain up to the terminal proof-of-work block.
-        tokio::task::block_in_place(|| terminal.admits(store, header)).map_err(internal)
+        tokio::task::block_in_place(|| terminal.is_terminal_or_post_merge(store, header))
+            .map_err(internal_engine_error)
     }
 
-    fn branch(&self, tip: B256) -> Result<Option<Branch>, EngineError> {
-        self.payloads.branch(tip, |hash| self.committed(hash))
+    fn validated_branch_to(&self, tip: B256) -> Result<Option<PayloadBranch>, EngineError> {
+        self.payloads.branch_to(tip, |hash| self.canonical_block_number(hash))
     }
 
     /// Returns the number of the canonical block with this hash. An unwind lowers the head before
     /// it removes the blocks, so those above the head do not count.
-    fn committed(&self, hash: &B256) -> Result<Option<u64>, EngineError> {
-        let number = self.chain.store.number_of(hash).map_err(|error| internal(error.into()))?;
+    fn canonical_block_number(&self, hash: &B256) -> Result<Option<u64>, EngineError> {
+        let number = self
+            .chain
+            .store
+            .block_number_by_hash(hash)
+            .map_err(|error| internal_engine_error(error.into()))?;
         Ok(number.filter(|number| *number <= self.chain.store.head().number))
     }
 }
 
-fn valid(hash: B256) -> PayloadStatus {
+fn valid_status(hash: B256) -> PayloadStatus {
     PayloadStatus::new(PayloadStatusEnum::Valid, Some(hash))
 }
 
-fn invalid(known: &InvalidPayload) -> PayloadStatus {
+fn invalid_status(known: &InvalidPayload) -> PayloadStatus {
     let status = PayloadStatusEnum::Invalid { validation_error: known.reason.clone() };
-    PayloadStatus::new(status, Some(known.latest_valid))
+    PayloadStatus::new(status, Some(known.latest_valid_hash))
 }
 
 /// Returns the status that the Paris specification prescribes for a proof-of-work block that is not
 /// the terminal one.
-fn not_terminal(header: &Header) -> PayloadStatus {
+fn not_terminal_block_status(header: &Header) -> PayloadStatus {
     let number = header.number;
     let reason =
         format!("block {number} is not the one that reached the terminal total difficulty");
-    invalid(&InvalidPayload { latest_valid: B256::ZERO, reason })
+    invalid_status(&InvalidPayload { latest_valid_hash: B256::ZERO, reason })
 }
 
-fn named_payload(
+fn to_submitted_payload(
     hash: B256,
     block: &Block<TxEnvelope>,
     access_list: Option<impl Into<Bytes>>,
-) -> NamedPayload {
-    NamedPayload {
+) -> SubmittedPayload {
+    SubmittedPayload {
         hash,
-        parent: block.header.parent_hash,
+        parent_hash: block.header.parent_hash,
         number: block.header.number,
-        block: alloy_rlp::encode(block).into(),
+        block_rlp: alloy_rlp::encode(block).into(),
         access_list: access_list.map(Into::into),
     }
 }
@@ -383,11 +422,11 @@ fn head_moving_error() -> EngineError {
     EngineError::Unavailable("the head moved again and again".to_owned())
 }
 
-fn task_ended(error: &JoinError) -> EngineError {
+fn replication_task_error(error: &JoinError) -> EngineError {
     EngineError::Internal(format!("a payload did not reach the other members: {error}"))
 }
 
-fn internal(error: NodeError) -> EngineError {
+fn internal_engine_error(error: NodeError) -> EngineError {
     tracing::error!(%error, "an Engine API request failed with an internal error");
     EngineError::Internal(error.to_string())
 }

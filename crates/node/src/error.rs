@@ -1,10 +1,10 @@
 //! The errors that stop a node or prevent it from starting.
 
 use alloy_primitives::B256;
-use blockraft_membership::UsageMark;
-use blockraft_primitives::{NodeId, StateError};
+use blockraft_membership::ClientActivityCounters;
+use blockraft_primitives::{NodeId, StateReadError};
 use blockraft_replica::ReplicaError;
-use blockraft_storage::transfer::TransferError;
+use blockraft_storage::transfer::StateTransferError;
 use blockraft_trie::TrieError;
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -15,24 +15,24 @@ pub enum NodeError {
     #[error(
         "this chain is not a fork: remove --fork-url, or create a forked chain with `blockraft genesis --fork-url`"
     )]
-    NoFork,
+    NotAFork,
     /// A URL of `--follow` serves another chain.
     #[error("the upstream is on a different chain: {0}. Check --follow and the genesis file")]
-    OtherUpstream(String),
+    UpstreamChainMismatch(String),
     /// A second source of blocks was configured for a chain that follows another one or has taken
     /// it over.
     #[error(
         "the Engine API and forking are not available on a chain that follows an upstream or was taken over from one: \
          remove --authrpc.* and --fork-url"
     )]
-    TwoSources,
+    ConflictingBlockSources,
     /// The genesis file has a new transition that cannot be added to the stored chain.
     #[error(
         "cannot add the genesis file's `config.transitions` entry for block {block}: new entries are accepted only while \
          following another chain, and must begin after the head (block {head}). Start with the earlier file, or without \
          --genesis"
     )]
-    Transition {
+    InvalidGenesisTransition {
         /// The transition's `block`.
         block: u64,
         /// The height of the head.
@@ -50,16 +50,16 @@ pub enum NodeError {
     },
     /// A test key was given for a chain without test methods.
     #[error("test methods are available only on development chains: remove --test-key")]
-    NoTestMethods,
+    TestKeyWithoutTestMethods,
     /// A storage operation failed.
     #[error(transparent)]
     Storage(#[from] blockraft_storage::StorageError),
     /// A state transfer or backup failed.
     #[error(transparent)]
-    Transfer(#[from] TransferError),
+    StateTransfer(#[from] StateTransferError),
     /// The state could not be read.
     #[error(transparent)]
-    State(#[from] StateError),
+    State(#[from] StateReadError),
     /// Execution failed for a reason that is not a transaction's own.
     #[error(transparent)]
     Execution(#[from] blockraft_execution::ExecutionError),
@@ -92,7 +92,7 @@ pub enum NodeError {
         "--members names {configured}, but the data directory belongs to a cluster of {logged}: --members applies only \
          to new clusters. To join the listed nodes instead, back up and then remove the data directory"
     )]
-    OtherMembers {
+    MembersMismatch {
         /// The members named in `--members`.
         configured: String,
         /// The members that the log names.
@@ -100,16 +100,16 @@ pub enum NodeError {
     },
     /// The machine belongs to another cluster than the one that this node has bootstrapped.
     #[error("this node bootstrapped a separate chain instead of joining its existing cluster")]
-    FoundedApart {
+    SplitBrain {
         /// The mark up to which no client has used that chain.
-        unused_at: UsageMark,
+        unused_at: ClientActivityCounters,
     },
     /// A majority has continued with different blocks, for example after a member's disk was
     /// restored from an older image.
     #[error(
         "this node's chain is not the cluster's, which node {leader} leads, from block {from} on"
     )]
-    OtherChain {
+    MinorityChain {
         /// The leader's node number.
         leader: u64,
         /// The first height at which the chains may differ.
@@ -123,7 +123,7 @@ pub enum NodeError {
         datadir.display(),
         path.display()
     )]
-    LogLost {
+    RaftLogLost {
         /// The data directory.
         datadir: PathBuf,
         /// The log's last file, or its folder if it has none.
@@ -134,13 +134,13 @@ pub enum NodeError {
     /// The node id is too large: a Raft id also needs bits that distinguish the successive logs of
     /// one node.
     #[error("node id {0} is too large: choose one below 4294967296")]
-    NodeIdTooGreat(u64),
+    NodeIdTooLarge(u64),
     /// The state trie could not be loaded.
     #[error(transparent)]
     Trie(#[from] TrieError),
     /// A thread could not be spawned.
     #[error("cannot start a thread: {0}")]
-    Thread(#[source] std::io::Error),
+    ThreadSpawn(#[source] std::io::Error),
     /// The RPC server did not start.
     #[error(transparent)]
     Rpc(Box<dyn std::error::Error + Send + Sync>),
@@ -152,7 +152,7 @@ pub enum NodeError {
     #[error(
         "state root of block {number} is {got} here, the header says {expected}: this node's state is wrong, it stops"
     )]
-    WrongRoot {
+    StateRootMismatch {
         /// Block height.
         number: u64,
         /// The state root that this node computed.
@@ -162,10 +162,10 @@ pub enum NodeError {
     },
     /// An earlier failure left the trie partly updated.
     #[error("the state trie is not usable after an earlier failure: this node must start again")]
-    TrieLost,
+    TriePoisoned,
     /// The running node detected that its state has diverged.
     #[error("{0}")]
-    Diverged(String),
+    StateDiverged(String),
     /// The data directory belongs to another member.
     #[error(
         "the data directory belongs to node {got}, but this node is configured as node \
@@ -186,7 +186,7 @@ pub enum NodeError {
         "a history of {got} blocks is too short for a chain driven by a consensus \
          client: set --history to at least {expected}"
     )]
-    ShortHistory {
+    HistoryTooShort {
         /// The configured history length, in blocks.
         got: u64,
         /// The minimum history length, in blocks.
@@ -197,7 +197,7 @@ pub enum NodeError {
     StateDamaged(String),
     /// The port for other nodes cannot be opened.
     #[error("cannot listen for other nodes on {address}: {source}")]
-    Listen {
+    PeerListenFailed {
         /// The address that could not be bound.
         address: SocketAddr,
         /// The socket error.
@@ -205,13 +205,13 @@ pub enum NodeError {
     },
     /// The target directory of a restore already contains a chain.
     #[error("{0} already contains a chain: specify a new directory")]
-    InUse(PathBuf),
+    DirectoryHasChain(PathBuf),
     /// A damaged shard cannot be rebuilt from the available data.
     #[error("cannot rebuild: {0}")]
-    NoSource(String),
+    NoRebuildSource(String),
     /// A log record cannot be decoded.
     #[error("log entry {index} cannot be read: {source}")]
-    LogRecord {
+    UndecodableLogEntry {
         /// The entry's log index.
         index: u64,
         /// The decoding error.
@@ -227,7 +227,7 @@ pub enum NodeError {
     },
     /// A snapshot could not be downloaded from a peer.
     #[error("cannot download a snapshot from node {peer}: {problem}")]
-    PeerSnapshot {
+    SnapshotDownloadFailed {
         /// The peer's node id.
         peer: NodeId,
         /// A description of the failure.
@@ -235,7 +235,7 @@ pub enum NodeError {
     },
     /// The metrics recorder could not be installed.
     #[error("cannot set up metrics: {0}")]
-    Metrics(String),
+    MetricsSetup(String),
     /// An essential thread or task ended unexpectedly.
     #[error("the {0} ended unexpectedly")]
     TaskEnded(&'static str),
@@ -248,10 +248,10 @@ pub enum NodeError {
 
 /// The reason why a test method's command failed on a development chain.
 #[derive(Debug, thiserror::Error)]
-pub enum CommandError {
+pub enum DevelopmentCommandError {
     /// The chain is not a development chain.
     #[error("test methods are available only on development chains")]
-    NotDevelopment,
+    NotDevelopmentChain,
     /// The command was not executed, or its outcome is unknown.
     #[error(transparent)]
     NoOutcome(#[from] blockraft_api::DevelopmentError),
@@ -278,20 +278,24 @@ impl NodeError {
     /// Returns whether a write has failed for lack of disk space.
     pub(crate) fn is_disk_full(&self) -> bool {
         match self {
-            Self::Storage(error) | Self::Transfer(TransferError::Storage(error)) => error.is_full(),
+            Self::Storage(error) | Self::StateTransfer(StateTransferError::Storage(error)) => {
+                error.is_out_of_space()
+            }
             _ => false,
         }
     }
 
     /// Returns whether this node's state has diverged from the chain's, which
-    /// [`crate::offline::heal`] may repair.
-    pub const fn is_wrong_state(&self) -> bool {
+    /// [`crate::offline::auto_repair_state`] may repair.
+    pub const fn is_state_divergence(&self) -> bool {
         matches!(
             self,
-            Self::WrongRoot { .. }
-                | Self::TrieLost
-                | Self::Diverged(_)
-                | Self::Trie(TrieError::FlatStateDiffers { .. } | TrieError::LeafOrder { .. })
+            Self::StateRootMismatch { .. }
+                | Self::TriePoisoned
+                | Self::StateDiverged(_)
+                | Self::Trie(
+                    TrieError::FlatStateMismatch { .. } | TrieError::LeafOutOfOrder { .. }
+                )
         )
     }
 }

@@ -25,10 +25,10 @@ mod take_over;
 mod targets;
 mod task;
 
-pub(crate) use inherited::settle_inherited_take_over;
-pub(crate) use kept::kept_settings;
-pub use kept::settings_not_kept;
+pub(crate) use inherited::resolve_inherited_take_over;
+pub use kept::settings_dropped_by_take_over;
+pub(crate) use kept::settings_retained_by_take_over;
 pub use messages::TakeOverReport;
 pub(crate) use service::FollowService;
-pub(crate) use source::Sources;
-pub(crate) use task::FollowTask;
+pub(crate) use source::UpstreamSources;
+pub(crate) use task::UpstreamFollowTask;

@@ -2,9 +2,9 @@
 //!
 //! A block is accepted only after it has been validated against every rule of its hardfork,
 //! executed, and its state root verified. [`import_chain`] imports a chain file into a data
-//! directory, through a [`StoredChain`], and [`export_chain`] writes one; [`MemoryChain`] keeps a
-//! tree of blocks in memory and follows the best branch; [`execute_alone`] runs single
-//! transactions.
+//! directory, through a [`DataDirChainImporter`], and [`export_chain`] writes one;
+//! [`InMemoryChainImporter`] keeps a tree of blocks in memory and follows the best branch;
+//! [`execute_single_transaction`] runs single transactions.
 
 mod alone;
 mod branches;
@@ -24,13 +24,13 @@ mod stage_times;
 mod verify;
 mod write_behind;
 
-pub use alone::execute_alone;
-pub use durable::StoredChain;
-pub use error::{FailedBlock, ImportError, ImportFailure};
-pub use export::{ExportError, ExportSummary, export_chain, export_range};
-pub use memory::MemoryChain;
-pub use record_reader::{RawBlock, SourceError};
-pub use run::{ImportProgress, ImportSummary, import_chain};
-pub use shares::Workers;
-pub use source::{ChainSource, count_blocks};
-pub use stage_times::ImportStages;
+pub use alone::execute_single_transaction;
+pub use durable::DataDirChainImporter;
+pub use error::{BlockImportError, ChainImportFailure, ImportFailureLocation};
+pub use export::{ChainExportError, ChainExportSummary, export_chain, resolve_export_range};
+pub use memory::InMemoryChainImporter;
+pub use record_reader::{ChainFileBlock, ChainFileError};
+pub use run::{ChainImportProgress, ChainImportSummary, import_chain};
+pub use shares::ImportParallelism;
+pub use source::{ChainFileReader, count_chain_file_blocks};
+pub use stage_times::ImportStageTimes;

@@ -38,20 +38,21 @@ mod state_sync;
 mod worker;
 
 pub use admin::{backup, operator};
-pub use blockraft_raft::{Member, Security, TlsOptions};
+pub use blockraft_raft::{MemberAddresses, PeerTlsOptions, TransportSecurity};
 pub use blockraft_scheduler::{
-    BlockFeedback, Distribution, PartitionId, PartitionMap, PlanMode, PlanOptions, Planner,
-    RecoveryPolicy, Worker,
+    AvailableWorker, DistributionPolicy, ExecutionFeedback, ExecutionPlanner, PartitionId,
+    PartitionMap, PlacementMode, PlannerOptions, SenderRecoveryPolicy,
 };
 pub use blockraft_txpool::SubmissionRules;
-pub use chain::read_only::is_read_only;
-pub use clock::unix_seconds;
+pub use chain::read_only::is_read_only_chain;
+pub use clock::unix_now_seconds;
 pub use config::{
-    BlocksOptions, DevelopmentOptions, FollowOptions, ForkOptions, RAFT_ELECTION_MS,
-    RAFT_HEARTBEAT_MS, RaftOptions, RpcServerInfo, ServicesConfig, StorageOptions,
+    BlockProductionOptions, DEFAULT_RAFT_ELECTION_TIMEOUT_MS, DEFAULT_RAFT_HEARTBEAT_MS,
+    DevelopmentNodeOptions, FollowChainOptions, NodeServicesConfig, PersistentForkOptions,
+    RaftOptions, RpcServerInfo, StorageOptions,
 };
-pub use error::{CommandError, NodeError};
-pub use follow::settings_not_kept;
+pub use error::{DevelopmentCommandError, NodeError};
+pub use follow::settings_dropped_by_take_over;
 pub use membership::bootstrap::has_no_peers;
 pub use services::{ForwardedCallHandler, NodeServices};
-pub use sharing::distributor::gas_used_of;
+pub use sharing::distributor::gas_used_per_transaction;

@@ -8,4 +8,4 @@ pub(crate) mod introduction;
 pub(crate) mod reconcile;
 pub(crate) mod split_brain;
 
-pub use changes::Command;
+pub use changes::MembershipCommand;

@@ -3,9 +3,9 @@
 //! over. The background tasks of a running member are in `maintenance`.
 //!
 //! MDBX has no checksums, so the state on disk is trusted only if it hashes to the header's state
-//! root ([`scrub`]). If it does not, the shards are rebuilt from another member, a backup or the
-//! genesis, and the blocks of the log ([`locate`], [`repair`]), and compared record by record to
-//! locate the damage.
+//! root ([`scrub_state`]). If it does not, the shards are rebuilt from another member, a backup or
+//! the genesis, and the blocks of the log ([`locate_state_damage`], [`repair_state`]), and compared
+//! record by record to locate the damage.
 
 mod blocks;
 mod fetch;
@@ -18,18 +18,23 @@ mod scrub;
 mod survivor;
 mod take_over;
 
-pub use blockraft_storage::{Damage, EnvironmentSize, Maintenance, StoreOptions, TableSizes};
-pub use blocks::repair_blocks;
-pub use fetch::{SnapshotPeer, repair_from_peer};
-pub use heal::heal;
-pub use rebuild::{RepairReport, Source, locate, repair, repair_by_replay};
+pub use blockraft_storage::{
+    DamageReport, MaintenanceStore, MdbxEnvironmentSize, StoreOptions, TableStats,
+};
+pub use blocks::repair_stored_blocks;
+pub use fetch::{RepairSourcePeer, repair_state_from_peer};
+pub use heal::auto_repair_state;
+pub use rebuild::{
+    ShardRebuildSource, StateRepairReport, locate_state_damage, repair_state,
+    repair_state_by_reexecution,
+};
 pub use reset::reset_to_genesis;
-pub(crate) use restore::Restored;
-pub use restore::{RestoreReport, restore};
-pub use retired::{SavedRetired, save_retired};
-pub use scrub::{Progress, ScrubReport, scrub};
-pub use survivor::{Recovery, Survivor, has_lost_log, survey};
-pub use take_over::{TakeOverError, take_over};
+pub(crate) use restore::RestoredChainMarker;
+pub use restore::{BackupRestoreReport, restore_from_backup};
+pub use retired::{RetiredGenerationBackup, back_up_retired_generation};
+pub use scrub::{StateScrubProgress, StateScrubReport, scrub_state};
+pub use survivor::{ClusterRecovery, MemberLogSummary, has_lost_log, read_log_summary};
+pub use take_over::{OfflineTakeOverError, take_over_stopped_directory};
 
 #[cfg(test)]
 mod tests;

@@ -7,50 +7,50 @@ mod storage;
 mod tasks;
 
 use crate::{
-    ServicesConfig,
-    chain::{BlockBuilder, Chain, ChainMode},
-    engine::Engine,
-    error::{CommandError, NodeError},
-    follow::Sources,
+    NodeServicesConfig,
+    chain::{BlockBuilder, ChainMode, ReplicatedChain},
+    engine::EngineApiTask,
+    error::{DevelopmentCommandError, NodeError},
+    follow::UpstreamSources,
     observe::telemetry,
 };
 use blockraft_api::{AllowlistBackend, EngineCall, ForkOpener, RpcContext};
 use blockraft_primitives::{
-    DevelopmentCommand, DevelopmentOutcome, Finality, NodeId, limits::ENGINE_CALL_QUEUE_LEN_MAX,
-    node_number,
+    DevelopmentCommand, DevelopmentCommandOutcome, FinalityHashes, NodeId,
+    limits::ENGINE_CALL_QUEUE_LEN_MAX, node_number,
 };
-use blockraft_raft::Spawner;
+use blockraft_raft::TaskSpawner;
 use blockraft_storage::Store;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
-use raft::Consensus;
+use raft::RaftService;
 use std::{fmt, sync::Arc, time::Duration};
-use storage::Persister;
-use tasks::Tasks;
+use storage::PersisterHandle;
+use tasks::NodeTaskHandles;
 use tokio::sync::{mpsc, watch};
 
 pub use peer_handler::ForwardedCallHandler;
 
 /// How long a stopping leader waits for its leadership transfer. If all members stop at once, the
 /// transfer never completes.
-const HANDOVER_TIMEOUT: Duration = Duration::from_millis(400);
+const SHUTDOWN_LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long shutdown waits for background tasks to exit.
 const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long startup waits for a leader before clients are served. It applies to a single-member
 /// cluster, and to a member with a consensus client.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+const STARTUP_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between checks of whether the log has enabled development mode.
-const AGREEMENT_PAUSE: Duration = Duration::from_millis(5);
-/// How long [`NodeServices::ready`] waits for a leader, in seconds.
-const READY_TIMEOUT_S: u64 = 30;
+const DEVELOPMENT_MODE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long [`NodeServices::wait_until_ready`] waits for a leader, in seconds.
+const READY_TIMEOUT_SECONDS: u64 = 30;
 
 /// The running services of a member: its store, its Raft node and its tasks.
 pub struct NodeServices {
     builder: Arc<BlockBuilder>,
-    chain: Arc<Chain>,
-    tasks: Tasks,
-    spawner: Spawner,
-    persister: Persister,
+    chain: Arc<ReplicatedChain>,
+    tasks: NodeTaskHandles,
+    spawner: TaskSpawner,
+    persister: PersisterHandle,
     metrics: PrometheusHandle,
     fork_opener: Option<Arc<dyn ForkOpener>>,
 }
@@ -63,21 +63,28 @@ impl fmt::Debug for NodeServices {
 
 impl NodeServices {
     /// Opens the data directory, and starts Raft and all tasks.
-    pub fn start(config: ServicesConfig) -> BoxFuture<'static, Result<Self, NodeError>> {
+    pub fn start(config: NodeServicesConfig) -> BoxFuture<'static, Result<Self, NodeError>> {
         // Boxed, so that it is compiled here and not again in each program that calls it.
-        Box::pin(Self::start_parts(config))
+        Box::pin(Self::start_unboxed(config))
     }
 
-    async fn start_parts(config: ServicesConfig) -> Result<Self, NodeError> {
-        let metrics = telemetry::install()?;
-        let spawner = Spawner::default();
-        let (store, builder, base_maintenance) = storage::open(&config, &spawner).await?;
+    async fn start_unboxed(config: NodeServicesConfig) -> Result<Self, NodeError> {
+        let metrics = telemetry::install_metrics_recorder()?;
+        let spawner = TaskSpawner::default();
+        let (store, builder, base_maintenance) = storage::open_storage(&config, &spawner).await?;
         let chain = builder.chain.clone();
-        let sources = Sources::open(&config.follow, &chain).await?;
-        let persister = Persister::start(&config, &store)?;
-        let consensus = Consensus::start(&config, &chain, &persister.persistence, &spawner).await?;
-        let tasks =
-            Tasks::start(&config, &builder, &persister.persistence, consensus, sources, &spawner)?;
+        let sources = UpstreamSources::open(&config.follow, &chain).await?;
+        let persister = PersisterHandle::start(&config, &store)?;
+        let consensus =
+            RaftService::start(&config, &chain, &persister.persistence, &spawner).await?;
+        let tasks = NodeTaskHandles::start(
+            &config,
+            &builder,
+            &persister.persistence,
+            consensus,
+            sources,
+            &spawner,
+        )?;
         if let Some(maintenance) = base_maintenance {
             spawner.spawn_critical(
                 "fork state replication task",
@@ -91,19 +98,22 @@ impl NodeServices {
             let mut status = tasks.raft.status();
             let caught_up = async {
                 if status.wait_for(|now| now.is_leader()).await.is_ok() {
-                    let _ = tasks.raft.barrier().await;
+                    let _ = tasks.raft.read_barrier().await;
                 }
             };
-            let _ = tokio::time::timeout(ELECTION_TIMEOUT, caught_up).await;
+            let _ = tokio::time::timeout(STARTUP_LEADER_TIMEOUT, caught_up).await;
         }
         if config.rpc.has_engine_api && config.raft.members.len() > 1 {
             // Catch up with the cluster first: a consensus client does not fail over while it can
             // reach this member.
             let mut cluster = tasks.cluster.clone();
             let ready = cluster.wait_for(|status| status.unready_reasons().is_empty());
-            let _ = tokio::time::timeout(ELECTION_TIMEOUT, ready).await;
+            let _ = tokio::time::timeout(STARTUP_LEADER_TIMEOUT, ready).await;
         }
-        spawner.spawn_critical("maintenance of metrics", telemetry::drain_samples(metrics.clone()));
+        spawner.spawn_critical(
+            "maintenance of metrics",
+            telemetry::run_metrics_upkeep(metrics.clone()),
+        );
         let development_opener = config.development.and_then(|options| options.fork_opener);
         let fork_opener = development_opener.or(config.fork.opener);
         Ok(Self { builder, chain, tasks, spawner, persister, metrics, fork_opener })
@@ -120,7 +130,7 @@ impl NodeServices {
     }
 
     /// Returns the spawner whose tasks end with the services.
-    pub fn spawner(&self) -> &Spawner {
+    pub fn spawner(&self) -> &TaskSpawner {
         &self.spawner
     }
 
@@ -131,62 +141,68 @@ impl NodeServices {
 
     /// Returns the handles through which the RPC server reads the chain and submits transactions.
     pub fn rpc_context(&self) -> RpcContext {
-        backend::context(&self.builder, &self.tasks, self.fork_opener.clone())
+        backend::build_rpc_context(&self.builder, &self.tasks, self.fork_opener.clone())
     }
 
     /// Returns the backend of the `perm_` methods.
-    pub fn allowlists(&self) -> Arc<dyn AllowlistBackend> {
+    pub fn allowlist_backend(&self) -> Arc<dyn AllowlistBackend> {
         Arc::new(self.tasks.settings.clone())
     }
 
     /// Returns the safe and the finalized block, if a consensus client chooses them.
-    pub fn finality(&self) -> Option<watch::Receiver<Finality>> {
+    pub fn subscribe_finality(&self) -> Option<watch::Receiver<FinalityHashes>> {
         (self.tasks.mode == ChainMode::ConsensusClient).then(|| self.chain.finality.subscribe())
     }
 
     /// Returns a function that renders all metrics in Prometheus' text format.
-    pub fn metrics_page(&self) -> impl Fn() -> String + Send + Sync + use<> {
+    pub fn metrics_renderer(&self) -> impl Fn() -> String + Send + Sync + use<> {
         let metrics = self.metrics.clone();
         let store = self.chain.store.clone();
-        let codes = self.builder.codes.clone();
-        move || telemetry::page(&metrics, &store, &codes)
+        let codes = self.builder.code_cache.clone();
+        move || telemetry::render_metrics_page(&metrics, &store, &codes)
     }
 
     /// Starts the task behind the Engine API, and returns its queue.
-    pub fn start_engine(&self) -> mpsc::Sender<EngineCall> {
+    pub fn start_engine_api_task(&self) -> mpsc::Sender<EngineCall> {
         let (sender, calls) = mpsc::channel(ENGINE_CALL_QUEUE_LEN_MAX);
-        let engine = Engine::new(self.builder.clone(), &self.tasks.peers, &self.spawner);
+        let engine = EngineApiTask::new(self.builder.clone(), &self.tasks.peers, &self.spawner);
         self.spawner.spawn_critical("engine", engine.run(calls));
         sender
     }
 
     /// Passes the calls that other members forward to `handler`. Only the first handler is kept.
     pub fn serve_forwarded_calls(&self, handler: ForwardedCallHandler) {
-        let _ = self.tasks.calls.set(handler);
+        let _ = self.tasks.forwarded_call_handler.set(handler);
     }
 
     /// Notifies the block producer that clients can reach this member.
     pub async fn notify_serving_clients(&self) {
-        self.tasks.producer.serve().await;
+        self.tasks.producer.notify_serving_clients().await;
     }
 
     /// Returns the block time that is in effect, in milliseconds.
     pub fn block_time_ms(&self) -> u64 {
-        self.chain.timing().block_time_ms
+        self.chain.block_timing().block_time_ms
     }
 
     /// Executes a test method's command on a development chain.
-    pub async fn develop(&self, command: DevelopmentCommand) -> Result<(), CommandError> {
-        let service = self.tasks.development.clone().ok_or(CommandError::NotDevelopment)?;
-        match service.carry_out(command).await? {
-            DevelopmentOutcome::Refused(reason) => Err(CommandError::Refused(reason)),
+    pub async fn execute_development_command(
+        &self,
+        command: DevelopmentCommand,
+    ) -> Result<(), DevelopmentCommandError> {
+        let service =
+            self.tasks.development.clone().ok_or(DevelopmentCommandError::NotDevelopmentChain)?;
+        match service.execute_command(command).await? {
+            DevelopmentCommandOutcome::Refused(reason) => {
+                Err(DevelopmentCommandError::Refused(reason))
+            }
             _ => Ok(()),
         }
     }
 
     /// Completes once this node is ready for clients: it leads or follows a leader, and has caught
     /// up with the cluster.
-    pub async fn ready(&self) -> Result<(), NodeError> {
+    pub async fn wait_until_ready(&self) -> Result<(), NodeError> {
         let mut cluster = self.tasks.cluster.clone();
         let ready = async {
             // The result locks the status, so it must be gone before the next wait.
@@ -194,33 +210,33 @@ impl NodeServices {
                 cluster.wait_for(|status| status.unready_reasons().is_empty()).await.map(drop);
             // The rules for transactions depend on the replicated settings.
             while self.tasks.mode == ChainMode::Development
-                && !self.chain.store.settings().is_for_development()
+                && !self.chain.store.settings().is_development_in_replicated_state()
             {
-                tokio::time::sleep(AGREEMENT_PAUSE).await;
+                tokio::time::sleep(DEVELOPMENT_MODE_POLL_INTERVAL).await;
             }
             ready
         };
-        match tokio::time::timeout(Duration::from_secs(READY_TIMEOUT_S), ready).await {
+        match tokio::time::timeout(Duration::from_secs(READY_TIMEOUT_SECONDS), ready).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(NodeError::TaskEnded("status task")),
-            Err(_) => Err(NodeError::NoLeader(READY_TIMEOUT_S)),
+            Err(_) => Err(NodeError::NoLeader(READY_TIMEOUT_SECONDS)),
         }
     }
 
     /// Completes with the error when the node fails fatally. The process should then exit and leave
     /// leadership to another member.
-    pub async fn failed(&mut self) -> NodeError {
+    pub async fn wait_for_failure(&mut self) -> NodeError {
         let mut divergence = self.chain.divergence.subscribe();
         tokio::select! {
             biased;
             Ok(found) = divergence.wait_for(Option::is_some) => {
-                NodeError::Diverged(found.clone().unwrap_or_default())
+                NodeError::StateDiverged(found.clone().unwrap_or_default())
             }
-            error = self.tasks.raft.failed() => NodeError::RaftFailed(error),
-            error = self.persister.failed() => error,
-            Ok(error) = &mut self.tasks.scrub_failed => error,
-            Ok(error) = &mut self.tasks.founded_apart => error,
-            name = self.spawner.ended() => NodeError::TaskEnded(name),
+            error = self.tasks.raft.wait_for_failure() => NodeError::RaftFailed(error),
+            error = self.persister.wait_for_failure() => error,
+            Ok(error) = &mut self.tasks.scrub_failure => error,
+            Ok(error) = &mut self.tasks.divergence_failure => error,
+            name = self.spawner.wait_for_critical_exit() => NodeError::TaskEnded(name),
         }
     }
 
@@ -230,7 +246,7 @@ impl NodeServices {
         if let Err(error) = self.tasks.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly; the next start will recover from the log");
         }
-        self.spawner.stop.cancel();
+        self.spawner.shutdown.cancel();
         self.spawner.tasks.close();
         if tokio::time::timeout(TASKS_STOP_TIMEOUT, self.spawner.tasks.wait()).await.is_err() {
             tracing::warn!(
@@ -250,14 +266,14 @@ impl NodeServices {
     }
 
     /// Transfers leadership to another voter, if this member leads.
-    pub async fn hand_over(&self) {
+    pub async fn transfer_leadership(&self) {
         let status = self.tasks.raft.status().borrow().clone();
-        let has_other_voters = status.members.iter().any(|m| m.voter && m.id != self.node_id());
+        let has_other_voters = status.members.iter().any(|m| m.is_voter && m.id != self.node_id());
         if !status.is_leader() || !has_other_voters {
             return;
         }
         let transfer = self.tasks.raft.transfer_leadership(None);
-        match tokio::time::timeout(HANDOVER_TIMEOUT, transfer).await {
+        match tokio::time::timeout(SHUTDOWN_LEADERSHIP_TRANSFER_TIMEOUT, transfer).await {
             Ok(Ok(to)) => tracing::info!(
                 to = node_number(to),
                 "leadership handed over to another member before shutdown"
@@ -275,7 +291,7 @@ impl NodeServices {
 }
 
 /// Returns the mode in which a node with this configuration runs a stored chain.
-fn chain_mode(config: &ServicesConfig, store: &Store) -> ChainMode {
+fn chain_mode(config: &NodeServicesConfig, store: &Store) -> ChainMode {
     let has_upstream = !config.follow.upstreams.is_empty();
-    ChainMode::of(store, config.rpc.has_engine_api, config.development.is_some(), has_upstream)
+    ChainMode::detect(store, config.rpc.has_engine_api, config.development.is_some(), has_upstream)
 }

@@ -6,31 +6,34 @@ mod free_gas;
 mod modes;
 
 use crate::{
-    chain::{Chain, ChainMode, missing_contracts},
+    chain::{ChainMode, ReplicatedChain, missing_system_contracts},
     clock,
     compat::unsupported,
     health::{
-        capabilities::Capabilities,
-        monitor::{PeerMonitor, ProbeError},
-        probe::Probe,
+        capabilities::ReleaseCapabilities,
+        monitor::{HealthProbeError, PeerMonitor},
+        probe::HealthProbe,
     },
-    membership::changes::COMMIT_TIMEOUT,
-    peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerError, PeerRequest, Peers, wire},
+    membership::changes::CHANGE_COMMIT_TIMEOUT,
+    peers::{
+        LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
+        PeerRequestError, TypedPeerRequest, wire,
+    },
 };
 use alloy_consensus::Header;
 use blockraft_api::{AllowlistBackend, AllowlistChangeError, async_trait};
 use blockraft_primitives::{
-    AllowlistChange, AllowlistError, Allowlists, ClusterOptions, ClusterVersion, LogEntry, NodeId,
-    SettingsChange, SettingsContent, SettingsEntry, SettingsError, SourceChange,
-    limits::LEADER_WAIT_MS, node_number,
+    AllowlistChange, AllowlistError, Allowlists, BlockSourceChange, ClusterOptions, ClusterVersion,
+    LogEntry, NodeId, SettingsChange, SettingsEntry, SettingsEntryContent, SettingsError,
+    limits::NO_LEADER_TIMEOUT_MS, node_number,
 };
-use blockraft_raft::{HandlerError, ProposeError};
-use blockraft_replica::EntryResult;
-use blockraft_upstream::Upstream;
+use blockraft_raft::{PeerHandlerError, ProposeError};
+use blockraft_replica::AppliedEntryResult;
+use blockraft_upstream::UpstreamClient;
 use bytes::Bytes;
 use free_gas::has_free_transactions;
 use futures::{FutureExt, future::join_all};
-use modes::BlockMaker;
+use modes::BlockProducerKind;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
@@ -39,11 +42,11 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-pub use cluster_settings::{ClusterSettings, MemberRelease, Release};
+pub use cluster_settings::{ClusterSettings, MemberReleaseReport, ReleaseCompatibility};
 
 /// An operator's command to show or change the cluster's settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Command {
+pub enum ClusterSettingsCommand {
     /// Returns the settings.
     Show,
     /// Changes some settings.
@@ -52,7 +55,7 @@ pub enum Command {
 
 /// The response to a settings command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Reply {
+pub(crate) enum SettingsCommandResponse {
     /// The request succeeded. Holds the settings after it.
     Done(Box<ClusterSettings>),
     /// The request was refused, for this reason.
@@ -65,24 +68,25 @@ pub(crate) enum Reply {
 
 /// The wire form of a settings change that a member forwards to the leader.
 #[derive(Debug, Serialize, Deserialize)]
-enum Request {
-    /// Requests that the leader append a change to the log. The response is a [`Reply`].
+enum ForwardedSettingsRequest {
+    /// Requests that the leader append a change to the log. The response is a
+    /// [`SettingsCommandResponse`].
     Set(SettingsChange),
 }
 
-impl PeerRequest for SettingsChange {
-    const KIND: Kind = Kind::Settings;
-    type Response = Reply;
+impl TypedPeerRequest for SettingsChange {
+    const KIND: PeerMessageKind = PeerMessageKind::Settings;
+    type Response = SettingsCommandResponse;
 
     fn timeout(&self) -> Duration {
-        2 * COMMIT_TIMEOUT
+        2 * CHANGE_COMMIT_TIMEOUT
     }
 
     fn encode(&self) -> Bytes {
-        wire::to_json(&Request::Set(self.clone()))
+        wire::to_json(&ForwardedSettingsRequest::Set(self.clone()))
     }
 
-    fn decode_response(bytes: Bytes) -> Result<Reply, Malformed> {
+    fn decode_response(bytes: Bytes) -> Result<SettingsCommandResponse, MalformedMessageError> {
         wire::from_json(&bytes)
     }
 }
@@ -90,59 +94,64 @@ impl PeerRequest for SettingsChange {
 impl LeaderRequest for SettingsChange {
     const IS_IDEMPOTENT: bool = false;
 
-    fn should_retry(response: &Reply) -> bool {
-        *response == Reply::NotLeader
+    fn should_retry(response: &SettingsCommandResponse) -> bool {
+        *response == SettingsCommandResponse::NotLeader
     }
 }
 
 /// How long a leader waits for the entries of earlier terms before it validates a change.
-const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+const SETTINGS_READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a change waits to learn whether a followed cluster serves its settings.
-const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+const UPSTREAM_SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first delay before a leader checks again whether all members respond.
-const RETRY_PAUSE: Duration = Duration::from_millis(5);
+const MEMBER_PROBE_BACKOFF_MIN: Duration = Duration::from_millis(5);
 /// The longest delay before a leader checks again whether all members respond.
-const MEMBERS_PAUSE_MAX: Duration = Duration::from_secs(10);
+const MEMBER_PROBE_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// Reads the cluster's settings, and changes them through the leader.
 #[derive(Clone, Debug)]
 pub(crate) struct SettingsService {
-    pub(crate) chain: Arc<Chain>,
-    pub(crate) peers: Peers,
+    pub(crate) chain: Arc<ReplicatedChain>,
+    pub(crate) peers: PeerClient,
     pub(crate) monitor: Arc<PeerMonitor>,
     /// Held while a change is validated and committed, because an entry takes effect only if the
     /// settings have not changed since it was validated.
-    pub(crate) changing: Arc<Mutex<()>>,
+    pub(crate) change_lock: Arc<Mutex<()>>,
     /// Whether this node turns its chain into a development chain, as `dev` and `anvil` do. A
     /// member's genesis file alone must not: a replacement member with another file would open the
     /// test methods of a running cluster.
-    pub(crate) development: bool,
+    pub(crate) enables_development: bool,
     /// The URLs of `--follow`.
-    pub(crate) upstreams: Vec<Arc<Upstream>>,
+    pub(crate) upstreams: Vec<Arc<UpstreamClient>>,
 }
 
 impl SettingsService {
     /// Executes an operator's settings command.
-    pub(crate) async fn carry_out(&self, command: &Command) -> Reply {
+    pub(crate) async fn execute(
+        &self,
+        command: &ClusterSettingsCommand,
+    ) -> SettingsCommandResponse {
         let mut response = match command {
-            Command::Show => Reply::Done(Box::new(self.show().await)),
-            Command::Set(change) => self.change(change).boxed().await,
+            ClusterSettingsCommand::Show => {
+                SettingsCommandResponse::Done(Box::new(self.current_settings().await))
+            }
+            ClusterSettingsCommand::Set(change) => self.change_and_wait(change).boxed().await,
         };
-        if let Reply::Done(settings) = &mut response {
+        if let SettingsCommandResponse::Done(settings) = &mut response {
             settings.allowlists = self.chain.store.settings().effective_allowlists();
         }
         response
     }
 
     /// Sends a change to the leader, and waits until this member has applied it.
-    async fn change(&self, change: &SettingsChange) -> Reply {
-        let response = self.ask_leader(change).await;
-        if matches!(response, Reply::Done(_)) {
+    async fn change_and_wait(&self, change: &SettingsChange) -> SettingsCommandResponse {
+        let response = self.send_to_leader(change).await;
+        if matches!(response, SettingsCommandResponse::Done(_)) {
             // The change is committed, so a timeout here is no failure.
-            let deadline = Instant::now() + COMMIT_TIMEOUT;
+            let deadline = Instant::now() + CHANGE_COMMIT_TIMEOUT;
             let _ = self.peers.read_barrier(deadline).await;
             if let Some(upgrade) = &change.hardfork {
-                let _ = timeout_at(deadline, self.wait_for_fork(&upgrade.key)).await;
+                let _ = timeout_at(deadline, self.wait_for_hardfork(&upgrade.key)).await;
             }
         }
         response
@@ -150,57 +159,68 @@ impl SettingsService {
 
     /// Waits for the first block of a time-based hardfork, which an idle leader builds too. Until
     /// then, admission and gas estimates follow the earlier rules.
-    async fn wait_for_fork(&self, key: &str) {
+    async fn wait_for_hardfork(&self, key: &str) {
         let store = &self.chain.store;
-        let mut progress = self.peers.progress.clone();
+        let mut progress = self.peers.applied_index.clone();
         let is_pending =
-            || store.settings().forks_after(&store.head()).iter().any(|fork| fork == key);
-        if key.ends_with("Time") && !self.chain.timing().on_demand {
+            || store.settings().pending_hardforks(&store.head()).iter().any(|fork| fork == key);
+        if key.ends_with("Time") && !self.chain.block_timing().on_demand {
             while is_pending() && progress.changed().await.is_ok() {}
         }
     }
 
-    async fn ask_leader(&self, change: &SettingsChange) -> Reply {
-        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        match self.peers.at_leader(change, || self.set(change).boxed(), deadline).await {
+    async fn send_to_leader(&self, change: &SettingsChange) -> SettingsCommandResponse {
+        let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
+        match self
+            .peers
+            .request_from_leader(change, || self.change_as_leader(change).boxed(), deadline)
+            .await
+        {
             Ok(response) => response,
-            Err(LeaderError::NoLeader) => Reply::NotLeader,
-            Err(LeaderError::Peer(PeerError::Refused(_))) => {
+            Err(LeaderRequestError::NoLeader) => SettingsCommandResponse::NotLeader,
+            Err(LeaderRequestError::Peer(PeerRequestError::Refused(_))) => {
                 let leader = self.peers.raft.status().borrow().leader;
-                Reply::Refused(old_release_reason(leader.map_or(0, node_number), "these settings"))
+                SettingsCommandResponse::Refused(old_release_reason(
+                    leader.map_or(0, node_number),
+                    "these settings",
+                ))
             }
-            Err(error) => Reply::Refused(format!("{error}; check the settings before retrying")),
+            Err(error) => SettingsCommandResponse::Refused(format!(
+                "{error}; check the settings before retrying"
+            )),
         }
     }
 
     /// Responds to a settings change that another member has forwarded.
-    pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
-        let Request::Set(change) = wire::from_json(request)?;
-        Ok(wire::to_json(&self.set(&change).boxed().await))
+    pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, PeerHandlerError> {
+        let ForwardedSettingsRequest::Set(change) = wire::from_json(request)?;
+        Ok(wire::to_json(&self.change_as_leader(&change).boxed().await))
     }
 
     /// While this node leads, raises the cluster version and logs the options of its genesis file,
     /// each once all members can read it. Returns when the log has the genesis options and the
     /// latest version.
-    pub(crate) async fn keep_genesis(self) {
+    pub(crate) async fn log_genesis_and_version(self) {
         let store = &self.chain.store;
         let mut status = self.peers.raft.status();
-        let mut backoff = RETRY_PAUSE;
-        let lacks_development = |agreed: &ClusterOptions| self.development && !agreed.development;
+        let mut backoff = MEMBER_PROBE_BACKOFF_MIN;
+        let lacks_development =
+            |agreed: &ClusterOptions| self.enables_development && !agreed.development;
         let lacks_genesis =
             || store.settings().record().genesis.as_ref().is_none_or(lacks_development);
-        while lacks_genesis() || store.settings().version() < ClusterVersion::LATEST {
+        while lacks_genesis() || store.settings().cluster_version() < ClusterVersion::LATEST {
             if status.wait_for(|status| status.is_leader()).await.is_err() {
                 return;
             }
-            let versions = self.wanted_versions();
+            let versions = self.pending_version_upgrades();
             if lacks_genesis() || !versions.is_empty() {
                 let members = self.probe_members().await;
-                let is_supported =
-                    |content: &SettingsContent| self.check_programs(&members, content).is_ok();
+                let is_supported = |content: &SettingsEntryContent| {
+                    self.check_member_releases(&members, content).is_ok()
+                };
                 let version = versions.into_iter().rfind(is_supported);
                 let genesis =
-                    lacks_genesis().then(|| SettingsContent::Genesis(self.genesis_options()));
+                    lacks_genesis().then(|| SettingsEntryContent::Genesis(self.genesis_options()));
                 let genesis = genesis.filter(is_supported);
                 for content in version.into_iter().chain(genesis) {
                     // If it is refused or lost, the next iteration proposes it again.
@@ -208,65 +228,67 @@ impl SettingsService {
                 }
             }
             sleep(backoff).await;
-            backoff = (2 * backoff).min(MEMBERS_PAUSE_MAX);
+            backoff = (2 * backoff).min(MEMBER_PROBE_BACKOFF_MAX);
         }
     }
 
     /// Returns a settings entry for each cluster version that the cluster lacks and would use,
     /// oldest first. Version 3 serves only instant blocks, so other chains skip it.
-    fn wanted_versions(&self) -> Vec<SettingsContent> {
+    fn pending_version_upgrades(&self) -> Vec<SettingsEntryContent> {
         let settings = self.chain.store.settings();
-        let has_instant_blocks = self.chain.timing().is_instant()
+        let has_instant_blocks = self.chain.block_timing().is_instant_mining()
             && self.monitor.mode != ChainMode::ConsensusClient
-            && !settings.expects_foreign_blocks(self.monitor.has_upstream);
+            && !settings.expects_upstream_blocks(self.monitor.has_upstream);
         let wanted = [
             Some(ClusterVersion::V2),
             has_instant_blocks.then_some(ClusterVersion::V3),
             Some(ClusterVersion::V4),
             Some(ClusterVersion::V5),
         ];
-        let missing = wanted.into_iter().flatten().filter(|version| *version > settings.version());
-        missing.map(SettingsContent::Version).collect()
+        let missing =
+            wanted.into_iter().flatten().filter(|version| *version > settings.cluster_version());
+        missing.map(SettingsEntryContent::Version).collect()
     }
 
     /// Validates a change and appends it to the log, if this node leads.
-    async fn set(&self, request: &SettingsChange) -> Reply {
+    async fn change_as_leader(&self, request: &SettingsChange) -> SettingsCommandResponse {
         if !self.peers.raft.status().borrow().is_leader() {
-            return Reply::NotLeader;
+            return SettingsCommandResponse::NotLeader;
         }
         // A new leader must apply the earlier changes before it validates this one.
-        if self.peers.read_barrier(Instant::now() + BARRIER_TIMEOUT).await.is_err() {
-            return Reply::NotLeader;
+        if self.peers.read_barrier(Instant::now() + SETTINGS_READ_BARRIER_TIMEOUT).await.is_err() {
+            return SettingsCommandResponse::NotLeader;
         }
-        if let Some(reason) = self.refusal(request).await {
-            return Reply::Refused(reason.to_owned());
+        if let Some(reason) = self.block_source_refusal(request).await {
+            return SettingsCommandResponse::Refused(reason.to_owned());
         }
         if let Err(reason) = self.check_free_gas(request).await {
-            return Reply::Refused(reason.to_string());
+            return SettingsCommandResponse::Refused(reason.to_string());
         }
         let members = self.probe_members().await;
-        match timeout(COMMIT_TIMEOUT, self.commit(request, &members)).await {
+        match timeout(CHANGE_COMMIT_TIMEOUT, self.validate_and_propose(request, &members)).await {
             Ok(Ok(response)) => response,
-            Ok(Err(ProposeError::NotLeader { .. })) => Reply::NotLeader,
-            Ok(Err(_)) | Err(_) => Reply::Refused(
+            Ok(Err(ProposeError::NotLeader { .. })) => SettingsCommandResponse::NotLeader,
+            Ok(Err(_)) | Err(_) => SettingsCommandResponse::Refused(
                 "the change has not been committed, but may still take effect; check the settings before retrying"
                     .to_owned(),
             ),
         }
     }
 
-    fn block_maker(&self) -> BlockMaker {
-        BlockMaker::of(&self.chain.store, self.monitor.mode)
+    fn block_producer(&self) -> BlockProducerKind {
+        BlockProducerKind::detect(&self.chain.store, self.monitor.mode)
     }
 
     /// Returns the reason why a change cannot work with the source of this chain's blocks, if there
     /// is one.
-    async fn refusal(&self, request: &SettingsChange) -> Option<&'static str> {
+    async fn block_source_refusal(&self, request: &SettingsChange) -> Option<&'static str> {
         let is_halted = self.monitor.follow_status().is_some_and(|it| it.invalid_block.is_some());
-        let producer = self.block_maker();
-        let reason = producer.refusal(request, is_halted)?;
-        if producer == BlockMaker::Cluster && self.upstream_lacks_settings().await {
-            return BlockMaker::ClusterWithoutSettings.refusal(request, is_halted);
+        let producer = self.block_producer();
+        let reason = producer.refusal_reason(request, is_halted)?;
+        if producer == BlockProducerKind::FollowedCluster && self.upstream_lacks_settings().await {
+            return BlockProducerKind::FollowedClusterWithoutSettings
+                .refusal_reason(request, is_halted);
         }
         Some(reason)
     }
@@ -276,7 +298,7 @@ impl SettingsService {
         let mut requests = Vec::new();
         for upstream in &self.upstreams {
             requests.push(timeout(
-                UPSTREAM_TIMEOUT,
+                UPSTREAM_SETTINGS_TIMEOUT,
                 upstream.request::<Value>("blockraft_settings", json!([])),
             ));
         }
@@ -289,36 +311,36 @@ impl SettingsService {
 
     /// Validates a request against the current settings and proposes it. It tries again if another
     /// entry changes them first.
-    async fn commit(
+    async fn validate_and_propose(
         &self,
         request: &SettingsChange,
         members: &[ProbedMember],
-    ) -> Result<Reply, ProposeError> {
-        let _changing = self.changing.lock().await;
+    ) -> Result<SettingsCommandResponse, ProposeError> {
+        let _changing = self.change_lock.lock().await;
         let store = &self.chain.store;
         loop {
             let settings = store.settings();
             let head = store.head();
             // An allowlist is changed relative to that of the agreed genesis options.
-            let needs_genesis = request.has_allowlists() && settings.record().genesis.is_none();
-            let content = match settings.prepare(request, &head) {
-                _ if needs_genesis => SettingsContent::Genesis(self.genesis_options()),
-                Ok(change) => SettingsContent::Change(self.with_time(change, &head)),
+            let needs_genesis = request.changes_allowlists() && settings.record().genesis.is_none();
+            let content = match settings.prepare_change(request, &head) {
+                _ if needs_genesis => SettingsEntryContent::Genesis(self.genesis_options()),
+                Ok(change) => SettingsEntryContent::Change(self.with_hardfork_time(change, &head)),
                 Err(SettingsError::Allowlist { list, error }) => {
-                    return Ok(Reply::Allowlist { list: list.to_owned(), error });
+                    return Ok(SettingsCommandResponse::Allowlist { list: list.to_owned(), error });
                 }
-                Err(reason) => return Ok(Reply::Refused(reason.to_string())),
+                Err(reason) => return Ok(SettingsCommandResponse::Refused(reason.to_string())),
             };
-            if let Err(reason) = self.check_programs(members, &content) {
-                return Ok(Reply::Refused(reason.to_string()));
+            if let Err(reason) = self.check_member_releases(members, &content) {
+                return Ok(SettingsCommandResponse::Refused(reason.to_string()));
             }
             let after = settings.record().index;
             if self.propose_after(after, content).await? && !needs_genesis {
-                return Ok(Reply::Done(Box::new(self.settings(members))));
+                return Ok(SettingsCommandResponse::Done(Box::new(self.settings_report(members))));
             }
             if store.settings().record().index == after {
                 let reason = "the change was not applied because the chain advanced meanwhile; check the settings and retry";
-                return Ok(Reply::Refused(reason.to_owned()));
+                return Ok(SettingsCommandResponse::Refused(reason.to_owned()));
             }
         }
     }
@@ -327,19 +349,22 @@ impl SettingsService {
     fn genesis_options(&self) -> ClusterOptions {
         let store = &self.chain.store;
         let agreed = store.settings().record().genesis.clone();
-        let mut options = agreed.unwrap_or_else(|| store.genesis().agreed_options());
-        options.development |= self.development;
+        let mut options = agreed.unwrap_or_else(|| store.genesis().replicated_options());
+        options.development |= self.enables_development;
         options
     }
 
     /// Sets the activation time of a change's hardfork to the timestamp of the next block.
-    fn with_time(&self, mut change: SettingsChange, head: &Header) -> SettingsChange {
+    fn with_hardfork_time(&self, mut change: SettingsChange, head: &Header) -> SettingsChange {
         if let Some(upgrade) = &mut change.hardfork {
-            let now_ms = 1000 * clock::unix_seconds();
-            upgrade.time = self.chain.store.development().controls.timestamp(now_ms, head, 0);
+            let now_ms = 1000 * clock::unix_now_seconds();
+            upgrade.time =
+                self.chain.store.development_state().controls.next_block_timestamp(now_ms, head, 0);
             // Payloads install no contracts, so the record must name only the hardforks.
             if self.monitor.mode == ChainMode::ConsensusClient {
-                change.forks.extend(upgrade.activations(self.chain.store.settings().spec(), head));
+                change
+                    .forks
+                    .extend(upgrade.missing_activations(self.chain.store.settings().spec(), head));
                 change.hardfork = None;
             }
         }
@@ -348,20 +373,21 @@ impl SettingsService {
 
     /// Refuses an upgrade that introduces a base fee on a chain with free transactions, unless the
     /// operator has passed `--free-gas` with either value.
-    async fn check_free_gas(&self, request: &SettingsChange) -> Result<(), WriteError> {
+    async fn check_free_gas(&self, request: &SettingsChange) -> Result<(), SettingsWriteError> {
         let settings = self.chain.store.settings();
         let head = self.chain.store.head();
-        let forks = request.hardfork.as_ref().map(|fork| fork.activations(settings.spec(), &head));
+        let forks =
+            request.hardfork.as_ref().map(|fork| fork.missing_activations(settings.spec(), &head));
         if forks.is_none_or(|forks| !forks.contains_key("londonBlock"))
             || request.free_gas.is_some()
-            || settings.at(head.number + 1).gasless
+            || settings.options_at(head.number + 1).gasless
         {
             return Ok(());
         }
         let chain = self.chain.clone();
         match tokio::task::spawn_blocking(move || has_free_transactions(&chain)).await {
             Ok(false) => Ok(()),
-            Ok(true) => Err(WriteError::FreeGasUndecided),
+            Ok(true) => Err(SettingsWriteError::FreeGasUndecided),
             Err(error) => Err(error.into()),
         }
     }
@@ -370,49 +396,63 @@ impl SettingsService {
     /// able to apply.
     pub(crate) async fn check_source_change(
         &self,
-        change: &SourceChange,
-    ) -> Result<(), WriteError> {
-        self.check_programs(&self.probe_members().await, &SettingsContent::Source(change.clone()))
+        change: &BlockSourceChange,
+    ) -> Result<(), SettingsWriteError> {
+        self.check_member_releases(
+            &self.probe_members().await,
+            &SettingsEntryContent::Source(change.clone()),
+        )
     }
 
     /// Proposes a change of the source of blocks, and waits until it is applied or this member has
     /// lost the lead.
-    pub(crate) async fn change_source(&self, change: SourceChange) -> Result<(), WriteError> {
-        self.write(SettingsContent::Source(change)).await
+    pub(crate) async fn change_block_source(
+        &self,
+        change: BlockSourceChange,
+    ) -> Result<(), SettingsWriteError> {
+        self.write_entry(SettingsEntryContent::Source(change)).await
     }
 
     /// Proposes an entry that every member can apply, and waits until it is applied or this member
     /// has lost the lead.
-    pub(crate) async fn write(&self, content: SettingsContent) -> Result<(), WriteError> {
+    pub(crate) async fn write_entry(
+        &self,
+        content: SettingsEntryContent,
+    ) -> Result<(), SettingsWriteError> {
         match self.propose(content).await {
             Ok(true) => Ok(()),
-            Ok(false) => Err(WriteError::Superseded),
-            Err(_) => Err(WriteError::OutcomeUnknown),
+            Ok(false) => Err(SettingsWriteError::Superseded),
+            Err(_) => Err(SettingsWriteError::OutcomeUnknown),
         }
     }
 
     /// Refuses an entry that a member's release may not be able to run. An unresponsive member is
     /// assumed to support the features that the log already requires, since it would otherwise be
     /// excluded, and after the first settings entry also every feature of the previous release.
-    fn check_programs(
+    fn check_member_releases(
         &self,
         members: &[ProbedMember],
-        content: &SettingsContent,
-    ) -> Result<(), WriteError> {
-        let needed = Capabilities::needed_for(content);
-        let required = Capabilities::needed_by(self.chain.store.settings().record());
+        content: &SettingsEntryContent,
+    ) -> Result<(), SettingsWriteError> {
+        let needed = ReleaseCapabilities::required_for_entry(content);
+        let required =
+            ReleaseCapabilities::required_by_settings(self.chain.store.settings().record());
         for (id, reported) in members {
             let number = node_number(*id);
             match reported {
-                Err(ProbeError::Unsupported) => return Err(WriteError::UnsupportedRelease(*id)),
+                Err(HealthProbeError::UnsupportedRelease) => {
+                    return Err(SettingsWriteError::UnsupportedRelease(*id));
+                }
                 Ok(reported) => {
-                    if let Some(missing) = reported.lacks(&needed) {
-                        return Err(WriteError::OldRelease { number, missing });
+                    if let Some(missing) = reported.missing_features(&needed) {
+                        return Err(SettingsWriteError::OldRelease { number, missing });
                     }
                 }
-                Err(ProbeError::Silent) => {
-                    if let Some(missing) = required.implied().lacks(&needed) {
-                        return Err(WriteError::Unresponsive { number, missing });
+                Err(HealthProbeError::NoResponse) => {
+                    if let Some(missing) =
+                        required.with_implied_features().missing_features(&needed)
+                    {
+                        return Err(SettingsWriteError::Unresponsive { number, missing });
                     }
                 }
             }
@@ -421,7 +461,7 @@ impl SettingsService {
     }
 
     /// Proposes a settings entry and returns whether it was accepted.
-    async fn propose(&self, content: SettingsContent) -> Result<bool, ProposeError> {
+    async fn propose(&self, content: SettingsEntryContent) -> Result<bool, ProposeError> {
         self.propose_after(self.chain.store.settings().record().index, content).await
     }
 
@@ -430,22 +470,22 @@ impl SettingsService {
     async fn propose_after(
         &self,
         after: u64,
-        content: SettingsContent,
+        content: SettingsEntryContent,
     ) -> Result<bool, ProposeError> {
         let entry = LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode();
         let applied = self.chain.pending_writes.propose(&self.peers.raft, entry.into()).await?;
-        Ok(applied.downcast().is_some_and(|result: EntryResult| result.is_accepted()))
+        Ok(applied.downcast().is_some_and(|result: AppliedEntryResult| result.is_accepted()))
     }
 
-    async fn show(&self) -> ClusterSettings {
-        self.settings(&self.probe_members().await)
+    async fn current_settings(&self) -> ClusterSettings {
+        self.settings_report(&self.probe_members().await)
     }
 
-    fn settings(&self, members: &[ProbedMember]) -> ClusterSettings {
+    fn settings_report(&self, members: &[ProbedMember]) -> ClusterSettings {
         let settings = self.chain.store.settings();
         let next_block = self.chain.store.head().number + 1;
-        let options = settings.at(next_block);
-        let forks = settings.forks_after(&self.chain.store.head());
+        let options = settings.options_at(next_block);
+        let forks = settings.pending_hardforks(&self.chain.store.head());
         let is_scheduled = |change: &&SettingsChange| change.from_block > Some(next_block);
         ClusterSettings {
             next_block,
@@ -458,14 +498,14 @@ impl SettingsService {
             free_gas: options.gasless,
             allowlists: Allowlists::default(),
             awaits_take_over: !matches!(
-                self.block_maker(),
-                BlockMaker::Own | BlockMaker::ConsensusClient
+                self.block_producer(),
+                BlockProducerKind::LocalCluster | BlockProducerKind::ConsensusClient
             ),
-            forks: settings.forks(),
-            set: settings.set_at(next_block),
+            forks: settings.hardfork_activations(),
+            set: settings.merged_changes_at(next_block),
             waiting: settings.record().changes.iter().filter(is_scheduled).cloned().collect(),
-            members: members.iter().map(|member| release(member, &forks)).collect(),
-            missing_contracts: missing_contracts(&self.chain.store).unwrap_or_else(|error| {
+            members: members.iter().map(|member| member_release_report(member, &forks)).collect(),
+            missing_contracts: missing_system_contracts(&self.chain.store).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot check whether the system contracts are installed");
                 Vec::new()
             }),
@@ -477,9 +517,9 @@ impl SettingsService {
         let status = self.peers.raft.status().borrow().clone();
         let probe = async |id: NodeId| {
             if id == status.id {
-                return (id, Ok(Capabilities::own().clone()));
+                return (id, Ok(ReleaseCapabilities::local().clone()));
             }
-            let response = self.monitor.probe(id, Probe::default()).await;
+            let response = self.monitor.probe(id, HealthProbe::default()).await;
             (id, response.map(|(_, details)| details.capabilities))
         };
         futures::future::join_all(status.members.iter().map(|member| probe(member.id))).await
@@ -488,19 +528,24 @@ impl SettingsService {
 
 #[async_trait]
 impl AllowlistBackend for SettingsService {
-    async fn change_senders(&self, change: AllowlistChange) -> Result<(), AllowlistChangeError> {
+    async fn change_sender_allowlist(
+        &self,
+        change: AllowlistChange,
+    ) -> Result<(), AllowlistChangeError> {
         let change = SettingsChange { senders: Some(change), ..SettingsChange::default() };
-        match self.change(&change).await {
-            Reply::Done(_) => Ok(()),
-            Reply::Allowlist { error, .. } => Err(AllowlistChangeError::Invalid(error)),
-            Reply::Refused(reason) => Err(AllowlistChangeError::Refused(reason)),
-            Reply::NotLeader => Err(AllowlistChangeError::NoLeader),
+        match self.change_and_wait(&change).await {
+            SettingsCommandResponse::Done(_) => Ok(()),
+            SettingsCommandResponse::Allowlist { error, .. } => {
+                Err(AllowlistChangeError::Invalid(error))
+            }
+            SettingsCommandResponse::Refused(reason) => Err(AllowlistChangeError::Refused(reason)),
+            SettingsCommandResponse::NotLeader => Err(AllowlistChangeError::NoLeader),
         }
     }
 }
 
 /// Explains to an operator why a change of the allowlist `list` was refused.
-pub(crate) fn allowlist_refusal(list: &str, error: AllowlistError) -> String {
+pub(crate) fn allowlist_refusal_message(list: &str, error: AllowlistError) -> String {
     match error {
         AllowlistError::NotEnabled => format!(
             "{error}: there is no list of {list}, so every account is allowed; create one with `--{list} ADDRESSES` or `--{list}-file FILE`"
@@ -513,24 +558,25 @@ pub(crate) fn allowlist_refusal(list: &str, error: AllowlistError) -> String {
 }
 
 /// A member's id, and the features of its release or the reason why they are unknown.
-type ProbedMember = (NodeId, Result<Capabilities, ProbeError>);
+type ProbedMember = (NodeId, Result<ReleaseCapabilities, HealthProbeError>);
 
 /// Reports whether a member's release is supported, and which scheduled hardforks it lacks.
-fn release(member: &ProbedMember, forks: &[String]) -> MemberRelease {
+fn member_release_report(member: &ProbedMember, forks: &[String]) -> MemberReleaseReport {
     let (id, reported) = member;
     let release = match reported {
-        Ok(_) => Release::Current,
-        Err(ProbeError::Unsupported) => Release::Older,
-        Err(ProbeError::Silent) => Release::Unknown,
+        Ok(_) => ReleaseCompatibility::Current,
+        Err(HealthProbeError::UnsupportedRelease) => ReleaseCompatibility::Older,
+        Err(HealthProbeError::NoResponse) => ReleaseCompatibility::Unknown,
     };
-    let is_missing = |key: &&String| reported.as_ref().is_ok_and(|reported| !reported.has(key));
+    let is_missing =
+        |key: &&String| reported.as_ref().is_ok_and(|reported| !reported.has_feature(key));
     let missing_forks = forks.iter().filter(is_missing).cloned().collect();
-    MemberRelease { id: node_number(*id), release, missing_forks }
+    MemberReleaseReport { id: node_number(*id), release, missing_forks }
 }
 
 /// The reason why a settings entry was not written to the log.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum WriteError {
+pub(crate) enum SettingsWriteError {
     #[error(
         "this chain has transactions with a gas price of 0, which London's base fee would refuse: add \
          `--free-gas` to keep gas free, or `--free-gas=false` to introduce the base fee"
@@ -546,7 +592,7 @@ pub(crate) enum WriteError {
     Unresponsive { number: u64, missing: String },
     #[error("{}", old_release_reason(*.number, .missing))]
     OldRelease { number: u64, missing: String },
-    #[error("{}", unsupported::refusal(*.0))]
+    #[error("{}", unsupported::unsupported_release_message(*.0))]
     UnsupportedRelease(NodeId),
     #[error("they need a newer release of this program")]
     UnknownSettings(#[source] serde_json::Error),
@@ -567,7 +613,11 @@ mod tests {
     fn settings_wire_format_is_stable() {
         let forks = [("amsterdamTime".to_owned(), Some(1_800_000_000))].into();
         let change = SettingsChange { gas_limit: Some(60_000_000), forks, ..Default::default() };
-        wire::golden(Kind::Settings, "set_request", &change.encode());
-        wire::golden(Kind::Settings, "set_response", &wire::to_json(&Reply::NotLeader));
+        wire::assert_golden_bytes(PeerMessageKind::Settings, "set_request", &change.encode());
+        wire::assert_golden_bytes(
+            PeerMessageKind::Settings,
+            "set_response",
+            &wire::to_json(&SettingsCommandResponse::NotLeader),
+        );
     }
 }

@@ -78,7 +78,7 @@ impl Allowlist {
     /// [`AllowlistError::TooLong`] if there are too many.
     pub fn new(accounts: impl IntoIterator<Item = Address>) -> Result<Self, AllowlistError> {
         let accounts = AddressSet::from_iter(accounts);
-        check_len(accounts.len())?;
+        validate_allowlist_len(accounts.len())?;
         Ok(Self(Arc::new(accounts)))
     }
 
@@ -98,14 +98,14 @@ impl Allowlist {
     }
 
     /// Returns the accounts in ascending order.
-    pub fn sorted(&self) -> Vec<Address> {
-        sorted(self.0.iter())
+    pub fn to_sorted_vec(&self) -> Vec<Address> {
+        sorted_addresses(self.0.iter())
     }
 }
 
 impl Allowlists {
     /// Returns whether neither allowlist is set, so that every account may send and deploy.
-    pub fn is_open(&self) -> bool {
+    pub fn allows_all_accounts(&self) -> bool {
         self.senders.is_none() && self.deployers.is_none()
     }
 }
@@ -116,17 +116,17 @@ impl AllowlistChange {
     ///
     /// # Errors
     /// An edit needs a list, and each of its accounts must change that list.
-    pub fn resolve(&self, list: Option<&Allowlist>) -> Result<Self, AllowlistError> {
+    pub fn resolve_against(&self, list: Option<&Allowlist>) -> Result<Self, AllowlistError> {
         match self {
             Self::Any => Ok(Self::Any),
             Self::Replace(new) => {
                 let old = list.cloned().unwrap_or_default();
                 let add = new.0.difference(&old.0);
                 let remove = old.0.difference(&new.0);
-                Ok(Self::Edit { add: sorted(add), remove: sorted(remove) })
+                Ok(Self::Edit { add: sorted_addresses(add), remove: sorted_addresses(remove) })
             }
             Self::Edit { add, remove } => {
-                check_edit(list.ok_or(AllowlistError::NotEnabled)?, add, remove)?;
+                validate_allowlist_edit(list.ok_or(AllowlistError::NotEnabled)?, add, remove)?;
                 Ok(self.clone())
             }
         }
@@ -151,7 +151,11 @@ impl AllowlistChange {
 }
 
 /// Validates an allowlist edit, with the checks in the same order as Besu's.
-fn check_edit(list: &Allowlist, add: &[Address], remove: &[Address]) -> Result<(), AllowlistError> {
+fn validate_allowlist_edit(
+    list: &Allowlist,
+    add: &[Address],
+    remove: &[Address],
+) -> Result<(), AllowlistError> {
     if add.is_empty() && remove.is_empty() {
         return Err(AllowlistError::Empty);
     }
@@ -165,10 +169,10 @@ fn check_edit(list: &Allowlist, add: &[Address], remove: &[Address]) -> Result<(
     if let Some(account) = remove.iter().find(|account| !list.contains(account)) {
         return Err(AllowlistError::Absent(*account));
     }
-    check_len(list.len() + add.len() - remove.len())
+    validate_allowlist_len(list.len() + add.len() - remove.len())
 }
 
-fn check_len(len: usize) -> Result<(), AllowlistError> {
+fn validate_allowlist_len(len: usize) -> Result<(), AllowlistError> {
     if len > ALLOWLIST_ADDRESS_COUNT_MAX {
         Err(AllowlistError::TooLong { got: len })
     } else {
@@ -176,7 +180,7 @@ fn check_len(len: usize) -> Result<(), AllowlistError> {
     }
 }
 
-fn sorted<'a>(accounts: impl Iterator<Item = &'a Address>) -> Vec<Address> {
+fn sorted_addresses<'a>(accounts: impl Iterator<Item = &'a Address>) -> Vec<Address> {
     let mut accounts: Vec<Address> = accounts.copied().collect();
     accounts.sort_unstable();
     accounts
@@ -190,7 +194,7 @@ impl fmt::Debug for Allowlist {
 
 impl Serialize for Allowlist {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.sorted().serialize(serializer)
+        self.to_sorted_vec().serialize(serializer)
     }
 }
 

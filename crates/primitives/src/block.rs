@@ -12,14 +12,14 @@ use alloy_rlp::{Encodable, length_of_length};
 use std::sync::Arc;
 
 /// Gas used by a value transfer that runs no code.
-const TRANSFER_GAS: u64 = 21_000;
+const VALUE_TRANSFER_GAS: u64 = 21_000;
 
 /// A decoded transaction with its recovered sender. Sender recovery happens once, at the gateway.
 pub type Transaction = Arc<Recovered<TxEnvelope>>;
 
 /// Returns the transaction without its blob sidecar (EIP-4844), as blocks store it. The hash is
 /// unchanged.
-pub fn without_sidecar(tx: &Transaction) -> Transaction {
+pub fn without_blob_sidecar(tx: &Transaction) -> Transaction {
     match tx.inner() {
         TxEnvelope::Eip4844(signed) if signed.tx().sidecar().is_some() => {
             let stripped = TxEip4844Variant::TxEip4844(signed.tx().tx().clone());
@@ -71,7 +71,7 @@ impl SealedBlock {
     }
 
     /// Returns the gas used by the transaction at `index`, not the cumulative gas.
-    pub fn gas_used_by(&self, index: usize) -> u64 {
+    pub fn transaction_gas_used(&self, index: usize) -> u64 {
         let cumulative_before =
             index.checked_sub(1).map_or(0, |i| self.receipts[i].cumulative_gas_used);
         self.receipts[index].cumulative_gas_used - cumulative_before
@@ -79,11 +79,11 @@ impl SealedBlock {
 
     /// Returns whether the transaction at `index` is a plain value transfer: it ran no code, so it
     /// reached no account but its recipient.
-    pub fn is_plain_transfer(&self, index: usize) -> bool {
+    pub fn is_plain_value_transfer(&self, index: usize) -> bool {
         let cumulative_before =
             index.checked_sub(1).map_or(0, |i| self.receipts[i].cumulative_gas_used);
         self.receipts[index].cumulative_gas_used.checked_sub(cumulative_before)
-            == Some(TRANSFER_GAS)
+            == Some(VALUE_TRANSFER_GAS)
             && self.transactions[index].input().is_empty()
     }
 
@@ -95,15 +95,15 @@ impl SealedBlock {
 
     /// Encodes the block as RLP, in the format of the network and of chain files: header,
     /// transactions without blobs, ommers and, from Shanghai on, withdrawals.
-    pub fn rlp(&self) -> Vec<u8> {
-        let transactions_length = self.transactions_length();
-        let payload_length = self.payload_length(transactions_length);
+    pub fn to_rlp(&self) -> Vec<u8> {
+        let transactions_length = self.transactions_rlp_length();
+        let payload_length = self.rlp_payload_length(transactions_length);
         let mut out = Vec::with_capacity(payload_length + length_of_length(payload_length));
-        list_header(payload_length).encode(&mut out);
+        rlp_list_header(payload_length).encode(&mut out);
         self.header.inner().encode(&mut out);
-        list_header(transactions_length).encode(&mut out);
+        rlp_list_header(transactions_length).encode(&mut out);
         for tx in &self.transactions {
-            without_sidecar(tx).network_encode(&mut out);
+            without_blob_sidecar(tx).network_encode(&mut out);
         }
         self.ommers.encode(&mut out);
         if let Some(withdrawals) = &self.withdrawals {
@@ -112,17 +112,17 @@ impl SealedBlock {
         out
     }
 
-    /// Returns the length of [`Self::rlp`] in bytes.
+    /// Returns the length of [`Self::to_rlp`] in bytes.
     pub fn rlp_length(&self) -> usize {
-        let payload_length = self.payload_length(self.transactions_length());
+        let payload_length = self.rlp_payload_length(self.transactions_rlp_length());
         payload_length + length_of_length(payload_length)
     }
 
-    fn transactions_length(&self) -> usize {
-        self.transactions.iter().map(|tx| without_sidecar(tx).network_len()).sum()
+    fn transactions_rlp_length(&self) -> usize {
+        self.transactions.iter().map(|tx| without_blob_sidecar(tx).network_len()).sum()
     }
 
-    fn payload_length(&self, transactions_length: usize) -> usize {
+    fn rlp_payload_length(&self, transactions_length: usize) -> usize {
         self.header.inner().length()
             + transactions_length
             + length_of_length(transactions_length)
@@ -136,12 +136,12 @@ impl SealedBlock {
     }
 }
 
-fn list_header(payload_length: usize) -> alloy_rlp::Header {
+fn rlp_list_header(payload_length: usize) -> alloy_rlp::Header {
     alloy_rlp::Header { list: true, payload_length }
 }
 
 /// Computes the logs bloom of a block from its receipts.
-pub fn bloom_of(receipts: &[Receipt]) -> Bloom {
+pub fn receipts_logs_bloom(receipts: &[Receipt]) -> Bloom {
     let mut bloom = Bloom::ZERO;
     for log in receipts.iter().flat_map(|r| &r.logs) {
         bloom.accrue(BloomInput::Raw(log.address.as_slice()));

@@ -13,13 +13,13 @@ pub struct BlockTiming {
 
 impl BlockTiming {
     /// Returns whether every transaction triggers a block.
-    pub fn is_instant(self) -> bool {
+    pub fn is_instant_mining(self) -> bool {
         self.block_time_ms == 0 && !self.on_demand
     }
 
     /// Returns the milliseconds from a block until the next empty block; `None` if no empty blocks
     /// are built.
-    pub fn empty_interval_ms(self) -> Option<u64> {
+    pub fn empty_block_interval_ms(self) -> Option<u64> {
         let interval_ms = self.block_time_ms.max(self.empty_block_time_ms);
         (interval_ms > 0).then_some(interval_ms)
     }

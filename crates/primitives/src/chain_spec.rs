@@ -1,8 +1,8 @@
 //! Derives the rules in force at a block from a genesis file's `config`.
 
 use crate::{
-    BlobLimits, ChainRules, ClusterOptions, Deviation, ForeignRules, GenesisError, Hardfork,
-    HardforkKind, SettingsChange, SignerEngine, SignerRules, Signers,
+    BlobLimits, ChainRules, ClusterOptions, GenesisError, Hardfork, HardforkKind, PoaBlockRules,
+    PoaClientDeviation, PoaEngine, PoaSchedule, RecordedPoaRules, SettingsChange,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::{eip1559::BaseFeeParams, eip7840::BlobParams, eip7892::BlobScheduleBlobParams};
@@ -14,35 +14,35 @@ use std::sync::LazyLock;
 
 /// The genesis keys of the hardforks that can be scheduled on a running chain. A key's suffix,
 /// `Block` or `Time`, says whether its value is a height or a timestamp.
-pub(crate) static FORK_KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
+pub(crate) static SCHEDULABLE_HARDFORK_KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
     let forks = Hardfork::all().filter(|fork| fork.is_schedulable());
-    forks.flat_map(Hardfork::keys).map(|key| key.name).collect()
+    forks.flat_map(Hardfork::activation_keys).map(|key| key.name).collect()
 });
 
 /// Returns the genesis keys of the hardforks that can be scheduled on a running chain.
-pub fn fork_keys() -> impl Iterator<Item = &'static str> {
-    FORK_KEYS.iter().copied()
+pub fn schedulable_hardfork_keys() -> impl Iterator<Item = &'static str> {
+    SCHEDULABLE_HARDFORK_KEYS.iter().copied()
 }
 
 /// Returns whether this release supports scheduling and running the hardfork with this genesis key.
-pub fn runs_fork(key: &str) -> bool {
-    FORK_KEYS.contains(&key)
+pub fn is_supported_hardfork_key(key: &str) -> bool {
+    SCHEDULABLE_HARDFORK_KEYS.contains(&key)
 }
 
 /// Returns the names of the hardforks that can change blob limits, as in a genesis file's
 /// `blobSchedule`.
-pub(crate) fn blob_forks() -> impl Iterator<Item = &'static str> {
+pub(crate) fn blob_hardfork_names() -> impl Iterator<Item = &'static str> {
     Hardfork::all().filter(|hardfork| *hardfork >= Hardfork::Cancun).map(Hardfork::name)
 }
 
 /// Returns the block's timestamp if the hardfork's key is time-based, otherwise its number.
-pub(crate) fn place_of(key: &str, number: u64, timestamp: u64) -> u64 {
+pub(crate) fn number_or_timestamp_for_key(key: &str, number: u64, timestamp: u64) -> u64 {
     if key.ends_with("Time") { timestamp } else { number }
 }
 
 /// Returns the config in a form that any JSON reader accepts: a terminal total difficulty beyond 64
 /// bits, such as mainnet's, becomes a string.
-pub(crate) fn portable_config(config: &ChainConfig) -> ChainConfig {
+pub(crate) fn json_safe_config(config: &ChainConfig) -> ChainConfig {
     let mut config = config.clone();
     if let Some(terminal_difficulty) =
         config.terminal_total_difficulty.take_if(|ttd| *ttd > U256::from(u64::MAX))
@@ -60,19 +60,19 @@ pub struct ChainSpec {
     /// EIP-155 chain id.
     pub chain_id: u64,
     config: ChainConfig,
-    forks: Vec<(Hardfork, ForkCondition)>,
-    blobs: BlobScheduleBlobParams,
+    hardforks: Vec<(Hardfork, ForkCondition)>,
+    blob_schedule: BlobScheduleBlobParams,
     rules: ChainRules,
     /// Contract code size limits as pairs of first block and limit, in ascending block order.
     code_size_limits: Vec<(u64, u64)>,
     /// The numbers of the blocks that install missing system contracts.
-    contract_installs: Vec<u64>,
+    contract_install_blocks: Vec<u64>,
     /// The number of the chain's first block; 0 on a fork, whose first block is the other chain's.
     first_block: u64,
     /// The rules of proof-of-authority (PoA) blocks, on a chain that began under Clique, IBFT or
     /// QBFT.
-    signers: Option<Signers>,
-    foreign: ForeignRules,
+    poa_schedule: Option<PoaSchedule>,
+    recorded_poa_rules: RecordedPoaRules,
     /// The height of the last block before the cluster took the chain over, if a take-over is
     /// recorded.
     taken_over_at: Option<u64>,
@@ -86,20 +86,20 @@ impl ChainSpec {
     }
 
     fn build(config: &ChainConfig, taken_over_at: Option<u64>) -> Result<Self, GenesisError> {
-        let hardforks = fork_conditions(config);
-        let poa_schedule = Signers::read(config);
-        check_order(&hardforks, poa_schedule.is_some() || taken_over_at.is_some())?;
+        let hardforks = hardfork_conditions(config);
+        let poa_schedule = PoaSchedule::from_config(config);
+        validate_hardfork_order(&hardforks, poa_schedule.is_some() || taken_over_at.is_some())?;
         Ok(Self {
             chain_id: config.chain_id,
             config: config.clone(),
-            forks: hardforks,
-            blobs: blob_schedule(config),
+            hardforks,
+            blob_schedule: read_blob_schedule(config),
             rules: ChainRules::default(),
             code_size_limits: Vec::new(),
-            contract_installs: Vec::new(),
+            contract_install_blocks: Vec::new(),
             first_block: 0,
-            signers: poa_schedule,
-            foreign: ForeignRules::default(),
+            poa_schedule,
+            recorded_poa_rules: RecordedPoaRules::default(),
             taken_over_at,
         })
     }
@@ -110,46 +110,50 @@ impl ChainSpec {
     }
 
     /// Returns this specification with the recorded client variants and transitions of PoA blocks.
-    pub(crate) fn with_foreign(self, recorded_poa_rules: ForeignRules) -> Self {
+    pub(crate) fn with_recorded_poa_rules(self, recorded_poa_rules: RecordedPoaRules) -> Self {
         Self {
-            signers: Signers::read_with(&self.config, &recorded_poa_rules.transitions),
-            foreign: recorded_poa_rules,
+            poa_schedule: PoaSchedule::from_config_and_transitions(
+                &self.config,
+                &recorded_poa_rules.transitions,
+            ),
+            recorded_poa_rules,
             ..self
         }
     }
 
-    pub(crate) fn foreign(&self) -> &ForeignRules {
-        &self.foreign
+    pub(crate) fn recorded_poa_rules(&self) -> &RecordedPoaRules {
+        &self.recorded_poa_rules
     }
 
     /// Returns the schedule of PoA rules, if the chain began under Clique, IBFT or QBFT.
-    pub fn signers(&self) -> Option<&Signers> {
-        self.signers.as_ref()
+    pub fn poa_schedule(&self) -> Option<&PoaSchedule> {
+        self.poa_schedule.as_ref()
     }
 
     /// Returns the PoA rules that apply to a header, or `None` if it is not a PoA block's.
-    pub fn signer_rules(&self, header: &Header) -> Option<SignerRules> {
-        let poa_schedule = self.signers.as_ref()?;
-        let mut rules = *poa_schedule.of(header)?;
-        if self.deviates(header, Deviation::TimedTransitions) {
-            rules = poa_schedule.at_time(header.number, header.timestamp);
+    pub fn poa_rules(&self, header: &Header) -> Option<PoaBlockRules> {
+        let poa_schedule = self.poa_schedule.as_ref()?;
+        let mut rules = *poa_schedule.rules_for_header(header)?;
+        if self.has_poa_deviation(header, PoaClientDeviation::TimedTransitions) {
+            rules = poa_schedule.rules_at_timestamp(header.number, header.timestamp);
         }
-        if rules.engine == SignerEngine::Ibft1 && self.deviates(header, Deviation::NoIbftReward) {
+        if rules.engine == PoaEngine::Ibft1
+            && self.has_poa_deviation(header, PoaClientDeviation::NoIbftReward)
+        {
             rules.reward = 0;
         }
         Some(rules)
     }
 
     /// Returns the PoA engine that produced a header, or `None` if it is not a PoA block's.
-    pub fn foreign_engine(&self, header: &Header) -> Option<SignerEngine> {
-        Some(self.signers.as_ref()?.of(header)?.engine)
+    pub fn poa_engine(&self, header: &Header) -> Option<PoaEngine> {
+        Some(self.poa_schedule.as_ref()?.rules_for_header(header)?.engine)
     }
 
     /// Returns a block's hash. Under IBFT and QBFT it is not the hash of the header's bytes.
     pub fn hash_header(&self, header: &Header) -> B256 {
         // Validation rejects malformed extra data, so any hash will do for it.
-        let poa_hash =
-            self.foreign_engine(header).and_then(|engine| engine.block_hash(header).ok());
+        let poa_hash = self.poa_engine(header).and_then(|engine| engine.block_hash(header).ok());
         poa_hash.unwrap_or_else(|| header.hash_slow())
     }
 
@@ -161,10 +165,10 @@ impl ChainSpec {
 
     /// Returns the value of `COINBASE` in a block where it may differ from the fee recipient, and
     /// otherwise `None`.
-    pub fn separate_coinbase(&self, header: &Header) -> Option<Address> {
+    pub fn coinbase_override(&self, header: &Header) -> Option<Address> {
         let engine = self
-            .foreign_engine(header)
-            .filter(|_| self.deviates(header, Deviation::ProposerCoinbase))?;
+            .poa_engine(header)
+            .filter(|_| self.has_poa_deviation(header, PoaClientDeviation::ProposerCoinbase))?;
         engine.proposer(header).ok()
     }
 
@@ -172,56 +176,58 @@ impl ChainSpec {
     pub fn fee_recipient(&self, header: &Header) -> Address {
         // Validation rejects a header whose signer cannot be recovered.
         let poa_recipient =
-            self.signer_rules(header).and_then(|rules| rules.fee_recipient(header).ok());
+            self.poa_rules(header).and_then(|rules| rules.fee_recipient(header).ok());
         poa_recipient.unwrap_or(header.beneficiary)
     }
 
     /// Returns the reward in wei that the fee recipient of a block gets, or `None` if the block has
     /// proof-of-work rewards.
-    pub fn fixed_reward(&self, header: &Header) -> Option<u128> {
-        if self.is_merged(header) {
+    pub fn fixed_block_reward(&self, header: &Header) -> Option<u128> {
+        if self.is_post_merge(header) {
             Some(0)
         } else {
-            self.signer_rules(header).map(|rules| rules.reward)
+            self.poa_rules(header).map(|rules| rules.reward)
         }
     }
 
     /// Returns whether a block follows post-merge rules: no difficulty, no reward, and short extra
     /// data. On a PoA chain and after a take-over, the blocks that the cluster builds do so under
     /// every hardfork.
-    pub fn is_merged(&self, header: &Header) -> bool {
-        self.is_merged_at(header.number) || (self.signers.is_some() && header.difficulty.is_zero())
+    pub fn is_post_merge(&self, header: &Header) -> bool {
+        self.is_post_merge_height(header.number)
+            || (self.poa_schedule.is_some() && header.difficulty.is_zero())
     }
 
     /// Returns whether a block that the cluster builds on `parent` follows post-merge rules. A
     /// chain keeps the rules of the cluster's first block, so one that an earlier release began
     /// keeps its proof-of-work rewards, whichever member leads.
-    pub fn is_merged_after(&self, parent: &Header) -> bool {
+    pub fn is_next_block_post_merge(&self, parent: &Header) -> bool {
         let is_post_merge_after_poa = || {
             if parent.number <= self.first_block {
-                self.rules.merges_signers_chain
+                self.rules.builds_post_merge_blocks_after_poa
             } else {
-                parent.difficulty.is_zero() || self.signer_rules(parent).is_some()
+                parent.difficulty.is_zero() || self.poa_rules(parent).is_some()
             }
         };
-        self.is_merged_at(parent.number + 1)
-            || (self.signers.is_some() && is_post_merge_after_poa())
+        self.is_post_merge_height(parent.number + 1)
+            || (self.poa_schedule.is_some() && is_post_merge_after_poa())
     }
 
     /// Returns whether `header` must follow post-merge rules as the child of `parent`. A PoA block
     /// never follows one that the cluster built.
-    pub fn requires_merge(&self, parent: &Header, header: &Header) -> bool {
-        self.is_merged(header) || (parent.number > self.first_block && self.is_merged(parent))
+    pub fn must_be_post_merge(&self, parent: &Header, header: &Header) -> bool {
+        self.is_post_merge(header)
+            || (parent.number > self.first_block && self.is_post_merge(parent))
     }
 
-    fn is_merged_at(&self, number: u64) -> bool {
+    fn is_post_merge_height(&self, number: u64) -> bool {
         self.is_paris_active_at_block(number)
             || self.taken_over_at.is_some_and(|last| number > last)
     }
 
     /// Fails if a hardfork after Paris is scheduled without Paris.
-    pub(crate) fn check_paris(&self) -> Result<(), GenesisError> {
-        check_order(&self.forks, false)
+    pub(crate) fn validate_paris_scheduled(&self) -> Result<(), GenesisError> {
+        validate_hardfork_order(&self.hardforks, false)
     }
 
     /// Returns this specification for a chain that starts at the given block.
@@ -230,13 +236,13 @@ impl ChainSpec {
     }
 
     /// Returns this specification with the rules that follow from the chain's options.
-    pub(crate) fn with_rules(self, options: &ClusterOptions) -> Self {
-        Self { rules: ChainRules::of(options), ..self }
+    pub(crate) fn with_rules_from_options(self, options: &ClusterOptions) -> Self {
+        Self { rules: ChainRules::from_options(options), ..self }
     }
 
     /// Returns this specification with the settings that change how blocks execute: the genesis'
     /// code size limit, and operators' changes in the order of their first blocks.
-    pub(crate) fn with_settings(
+    pub(crate) fn with_execution_settings(
         &self,
         options: &ClusterOptions,
         changes: &[SettingsChange],
@@ -250,7 +256,7 @@ impl ChainSpec {
         let installs = changes.iter().filter(|change| change.install_contracts);
         Self {
             code_size_limits,
-            contract_installs: installs.map(first_block).collect(),
+            contract_install_blocks: installs.map(first_block).collect(),
             ..self.clone()
         }
     }
@@ -263,13 +269,13 @@ impl ChainSpec {
     }
 
     /// Returns whether a block begins by installing the system contracts that the state lacks.
-    pub fn installs_contracts_at(&self, block: u64) -> bool {
-        self.contract_installs.contains(&block)
+    pub fn installs_system_contracts_at(&self, block: u64) -> bool {
+        self.contract_install_blocks.contains(&block)
     }
 
     /// Returns the chain rules that do not depend on the hardfork. Only the specification from
-    /// [`Settings::spec`](crate::Settings::spec) has the chain's actual rules; any other has those
-    /// of a production chain.
+    /// [`Settings::spec`](crate::ReplicatedSettings::spec) has the chain's actual rules; any other
+    /// has those of a production chain.
     pub fn rules(&self) -> ChainRules {
         self.rules
     }
@@ -299,28 +305,31 @@ impl ChainSpec {
     /// `mergeNetsplitBlock` does not give that height: it may come later, as on Sepolia.
     pub fn terminal_total_difficulty(&self) -> Option<U256> {
         let terminal_difficulty = self.config.terminal_total_difficulty?;
-        (!merged_from_genesis(&self.config, terminal_difficulty)).then_some(terminal_difficulty)
+        (!is_merged_from_genesis(&self.config, terminal_difficulty)).then_some(terminal_difficulty)
     }
 
     /// Returns this specification with the first proof-of-stake block set to `block`, or unknown if
     /// `None`.
-    pub fn merged_at(&self, block: Option<u64>) -> Result<Self, GenesisError> {
+    pub fn with_merge_block(&self, block: Option<u64>) -> Result<Self, GenesisError> {
         let mut config = self.config.clone();
         config.merge_netsplit_block = block;
         config.terminal_total_difficulty_passed = false;
-        let hardforks = fork_conditions(&config);
-        check_order(&hardforks, self.signers.is_some() || self.taken_over_at.is_some())?;
-        Ok(Self { config, forks: hardforks, ..self.clone() })
+        let hardforks = hardfork_conditions(&config);
+        validate_hardfork_order(
+            &hardforks,
+            self.poa_schedule.is_some() || self.taken_over_at.is_some(),
+        )?;
+        Ok(Self { config, hardforks, ..self.clone() })
     }
 
     /// Returns this specification with changed hardfork activations, keyed as in a genesis file,
     /// and changed blob limits.
-    pub(crate) fn with_forks<'a>(
+    pub(crate) fn with_hardfork_changes<'a>(
         &self,
         hardforks: impl Iterator<Item = (&'a String, &'a Option<u64>)>,
         blobs: impl Iterator<Item = (&'a String, &'a BlobLimits)>,
     ) -> Result<Self, GenesisError> {
-        let mut config = serde_json::to_value(portable_config(&self.config))?;
+        let mut config = serde_json::to_value(json_safe_config(&self.config))?;
         for (key, activation) in hardforks {
             config[key] = (*activation).into();
         }
@@ -332,22 +341,22 @@ impl ChainSpec {
     }
 
     /// Returns the activation height or timestamp of the hardfork with this genesis key.
-    pub(crate) fn fork_start(&self, key: &str) -> Option<u64> {
-        serde_json::to_value(portable_config(&self.config)).ok()?.get(key)?.as_u64()
+    pub(crate) fn hardfork_activation_by_key(&self, key: &str) -> Option<u64> {
+        serde_json::to_value(json_safe_config(&self.config)).ok()?.get(key)?.as_u64()
     }
 
     /// Returns the condition under which a hardfork is active.
-    pub fn activation(&self, hardfork: Hardfork) -> ForkCondition {
-        self.forks[hardfork as usize].1
+    pub fn hardfork_condition(&self, hardfork: Hardfork) -> ForkCondition {
+        self.hardforks[hardfork as usize].1
     }
 
     /// Returns the latest hardfork that is active at a block.
-    pub fn fork_of(&self, header: &Header) -> Hardfork {
+    pub fn active_hardfork(&self, header: &Header) -> Hardfork {
         let is_active = |condition: &ForkCondition| match condition {
             ForkCondition::Timestamp(time) => header.timestamp >= *time,
             condition => condition.active_at_block(header.number),
         };
-        let active = self.forks.iter().rfind(|(_, condition)| is_active(condition));
+        let active = self.hardforks.iter().rfind(|(_, condition)| is_active(condition));
         active.map_or(Hardfork::Frontier, |(hardfork, _)| *hardfork)
     }
 
@@ -357,16 +366,16 @@ impl ChainSpec {
         if !self.is_cancun_active_at_timestamp(timestamp) {
             return None;
         }
-        if let Some(params) = self.blobs.active_scheduled_params_at_timestamp(timestamp) {
+        if let Some(params) = self.blob_schedule.active_scheduled_params_at_timestamp(timestamp) {
             return Some(*params);
         }
         if self.is_osaka_active_at_timestamp(timestamp) {
-            return Some(self.blobs.osaka);
+            return Some(self.blob_schedule.osaka);
         }
         if self.is_prague_active_at_timestamp(timestamp) {
-            return Some(self.blobs.prague);
+            return Some(self.blob_schedule.prague);
         }
-        Some(self.blobs.cancun)
+        Some(self.blob_schedule.cancun)
     }
 }
 
@@ -374,7 +383,9 @@ impl EthereumHardforks for ChainSpec {
     fn ethereum_fork_activation(&self, hardfork: EthereumHardfork) -> ForkCondition {
         // The table lists alloy's hardforks in alloy's order, up to the newest that this release
         // runs.
-        self.forks.get(hardfork as usize).map_or(ForkCondition::Never, |(_, condition)| *condition)
+        self.hardforks
+            .get(hardfork as usize)
+            .map_or(ForkCondition::Never, |(_, condition)| *condition)
     }
 }
 
@@ -386,7 +397,7 @@ impl EthExecutorSpec for ChainSpec {
 
 /// Returns the blob schedule, working around alloy's lookup of Amsterdam's parameters under a name
 /// that no genesis file uses.
-fn blob_schedule(config: &ChainConfig) -> BlobScheduleBlobParams {
+fn read_blob_schedule(config: &ChainConfig) -> BlobScheduleBlobParams {
     let mut config = config.clone();
     if let Some(params) = config.blob_schedule.remove("amsterdam") {
         config.blob_schedule.insert("Amsterdam".to_owned(), params);
@@ -395,21 +406,23 @@ fn blob_schedule(config: &ChainConfig) -> BlobScheduleBlobParams {
 }
 
 /// Returns the condition of every hardfork, in the order of [`Hardfork::ALL`].
-fn fork_conditions(config: &ChainConfig) -> Vec<(Hardfork, ForkCondition)> {
-    Hardfork::all().map(|hardfork| (hardfork, fork_condition(config, hardfork))).collect()
+fn hardfork_conditions(config: &ChainConfig) -> Vec<(Hardfork, ForkCondition)> {
+    Hardfork::all().map(|hardfork| (hardfork, read_hardfork_condition(config, hardfork))).collect()
 }
 
-fn fork_condition(config: &ChainConfig, hardfork: Hardfork) -> ForkCondition {
+fn read_hardfork_condition(config: &ChainConfig, hardfork: Hardfork) -> ForkCondition {
     let activation = match hardfork {
         Hardfork::Frontier => Some(0),
-        Hardfork::Dao => hardfork.start(config).filter(|_| config.dao_fork_support),
+        Hardfork::Dao => hardfork.activation_in_config(config).filter(|_| config.dao_fork_support),
         // geth: a missing petersburgBlock means it came with Constantinople.
-        Hardfork::Petersburg => hardfork.start(config).or(config.constantinople_block),
-        Hardfork::Paris => return paris(config),
-        _ => hardfork.start(config),
+        Hardfork::Petersburg => {
+            hardfork.activation_in_config(config).or(config.constantinople_block)
+        }
+        Hardfork::Paris => return paris_condition(config),
+        _ => hardfork.activation_in_config(config),
     };
     match activation {
-        Some(time) if hardfork.begins_at_time() => ForkCondition::Timestamp(time),
+        Some(time) if hardfork.activates_by_timestamp() => ForkCondition::Timestamp(time),
         Some(block) => ForkCondition::Block(block),
         None => ForkCondition::Never,
     }
@@ -417,11 +430,11 @@ fn fork_condition(config: &ChainConfig, hardfork: Hardfork) -> ForkCondition {
 
 /// Returns the activation condition of Paris. A chain merges at block 0 if its terminal total
 /// difficulty is zero or known to be passed, and otherwise at `mergeNetsplitBlock`.
-fn paris(config: &ChainConfig) -> ForkCondition {
+fn paris_condition(config: &ChainConfig) -> ForkCondition {
     let Some(total_difficulty) = config.terminal_total_difficulty else {
         return ForkCondition::Never;
     };
-    let fork_block = if merged_from_genesis(config, total_difficulty) {
+    let fork_block = if is_merged_from_genesis(config, total_difficulty) {
         Some(0)
     } else {
         config.merge_netsplit_block
@@ -433,7 +446,7 @@ fn paris(config: &ChainConfig) -> ForkCondition {
     }
 }
 
-fn merged_from_genesis(config: &ChainConfig, terminal_difficulty: U256) -> bool {
+fn is_merged_from_genesis(config: &ChainConfig, terminal_difficulty: U256) -> bool {
     terminal_difficulty.is_zero()
         || (config.terminal_total_difficulty_passed && config.merge_netsplit_block.is_none())
 }
@@ -441,7 +454,7 @@ fn merged_from_genesis(config: &ChainConfig, terminal_difficulty: U256) -> bool 
 /// Checks that no hardfork is scheduled without, or before, those that it builds on. Difficulty
 /// bomb delays, the DAO fork and blob-parameter hardforks are optional. So is Paris on a chain
 /// where the cluster's blocks follow post-merge rules anyway.
-fn check_order(
+fn validate_hardfork_order(
     hardforks: &[(Hardfork, ForkCondition)],
     is_paris_optional: bool,
 ) -> Result<(), GenesisError> {
@@ -458,7 +471,7 @@ fn check_order(
             _ => false,
         };
         if is_out_of_order {
-            return Err(GenesisError::ForkOrder { earlier: previous.0, later: hardfork });
+            return Err(GenesisError::HardforkOrder { earlier: previous.0, later: hardfork });
         }
         previous = (hardfork, condition);
     }

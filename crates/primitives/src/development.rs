@@ -11,17 +11,21 @@
 mod controls;
 mod edits;
 
-pub use controls::{Control, ControlError, Controls, NextBlock, RequestedBlocks};
-pub use edits::{StateEdits, keep_empty_accounts};
+pub use controls::{
+    DevelopmentControlChange, DevelopmentControlError, DevelopmentControls, NextBlockOverrides,
+    PendingMiningRequest,
+};
+pub use edits::{DevelopmentStateEdits, undo_empty_account_clearing};
 
 use crate::{
-    Account, AccountChange, AccountDiff, ChainRules, ClusterGenesis, EntryError, SlotChange,
-    StateDiff, StateError, StateReader, Transaction, decode_diff, decode_transactions, encode_diff,
-    encode_transactions, limits::DEVELOPMENT_SNAPSHOT_COUNT_MAX,
+    Account, AccountChange, AccountDiff, ChainRules, ClusterGenesis, LogEntryDecodeError,
+    SlotChange, StateDiff, StateReadError, StateReader, Transaction, decode_state_diff,
+    decode_stored_transactions, encode_state_diff, encode_stored_transactions,
+    limits::DEVELOPMENT_SNAPSHOT_COUNT_MAX,
 };
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
-use edits::EditedBlocks;
+use edits::StateEditsByBlock;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -45,7 +49,7 @@ pub enum DevelopmentCommand {
     /// Changes accounts without building a block.
     Edit(Vec<AccountEdit>),
     /// Changes how blocks are built, or which accounts are impersonated.
-    Set(Control),
+    Set(DevelopmentControlChange),
     /// Mines blocks immediately.
     Mine {
         /// The number of blocks to mine.
@@ -86,7 +90,7 @@ pub enum DevelopmentCommand {
     /// Changes the chain id. Only `blockraft anvil` proposes it.
     SetChainId(u64),
     /// Appends blocks from a saved state without executing them.
-    Restore(Vec<RestoredBlock>),
+    Restore(Vec<SavedStateBlock>),
     /// Replaces a temporary chain or a persistent fork with the chain of this genesis file.
     Restart(String),
 }
@@ -94,13 +98,13 @@ pub enum DevelopmentCommand {
 /// A block loaded from a development chain's saved state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct RestoredBlock {
+pub struct SavedStateBlock {
     /// The block header. Its parent hash and state root are replaced to match the chain that it is
     /// appended to.
     pub header: Header,
-    /// The transactions, encoded by [`encode_transactions`].
+    /// The transactions, encoded by [`encode_stored_transactions`].
     pub transactions: Bytes,
-    /// The receipts, encoded by [`crate::encode_receipts`].
+    /// The receipts, encoded by [`crate::encode_stored_receipts`].
     pub receipts: Bytes,
     /// The block's account changes, if the saved state has them.
     pub edits: Vec<AccountEdit>,
@@ -108,7 +112,7 @@ pub struct RestoredBlock {
 
 impl DevelopmentCommand {
     /// Returns the account edits that the command contains.
-    pub fn edits(&self) -> impl Iterator<Item = &AccountEdit> {
+    pub fn account_edits(&self) -> impl Iterator<Item = &AccountEdit> {
         let (edits, blocks): (&[_], &[_]) = match self {
             Self::Edit(edits) => (edits, &[]),
             Self::Restore(blocks) => (&[], blocks),
@@ -118,14 +122,14 @@ impl DevelopmentCommand {
     }
 
     /// Returns whether the command unwinds blocks.
-    pub fn goes_back(&self) -> bool {
+    pub fn unwinds_blocks(&self) -> bool {
         matches!(self, Self::Revert(_) | Self::Rollback { .. } | Self::Reset | Self::ResetChain)
     }
 
     /// Returns the command that [`Self::WithHistory`] wraps, or else this one.
-    pub fn without_history(&self) -> &Self {
+    pub fn without_history_window(&self) -> &Self {
         match self {
-            Self::WithHistory { command, .. } => command.without_history(),
+            Self::WithHistory { command, .. } => command.without_history_window(),
             command => command,
         }
     }
@@ -161,7 +165,7 @@ pub struct AccountEdit {
 /// The outcome of a command to a development chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum DevelopmentOutcome {
+pub enum DevelopmentCommandOutcome {
     /// The command succeeded and has no other result.
     Done,
     /// A snapshot was taken with this id.
@@ -181,22 +185,22 @@ pub enum DevelopmentOutcome {
 
 /// The response that the proposer of a development command receives once the command is applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DevelopmentReply {
+pub struct DevelopmentCommandResponse {
     /// The Raft log index of the command's entry.
     pub index: u64,
     /// The outcome of the command.
-    pub outcome: DevelopmentOutcome,
+    pub outcome: DevelopmentCommandOutcome,
 }
 
 /// A snapshot of a development chain, to which a client can revert.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ChainMoment {
+pub struct DevelopmentSnapshot {
     /// The number and hash of the head block when the snapshot was taken.
-    pub block: (u64, B256),
+    pub head_block: (u64, B256),
     /// The transactions that were in the pool when the snapshot was taken.
-    pub transactions: Vec<Transaction>,
-    edits: Option<StateEdits>,
-    controls: Controls,
+    pub pool_transactions: Vec<Transaction>,
+    edits: Option<DevelopmentStateEdits>,
+    controls: DevelopmentControls,
     /// The chain's clock when the snapshot was taken, as Unix time in milliseconds.
     time_ms: i64,
 }
@@ -204,8 +208,8 @@ pub struct ChainMoment {
 /// The controls and the clock that a reset restores.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct StartControls {
-    controls: Controls,
+struct InitialDevelopmentControls {
+    controls: DevelopmentControls,
     /// The chain's clock when the controls were recorded, as Unix time in milliseconds.
     time_ms: i64,
 }
@@ -213,28 +217,28 @@ struct StartControls {
 /// The replicated state that test methods control: mining controls, account edits and snapshots. It
 /// is empty on a production chain.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Development {
+pub struct DevelopmentChainState {
     /// The Raft log index of the last entry that changed this state; 0 if none did. A block that
     /// was built before it is rejected.
-    pub index: u64,
+    pub log_index: u64,
     /// The controls for mining, time and impersonation.
-    pub controls: Controls,
+    pub controls: DevelopmentControls,
     /// The oldest block that the chain can be unwound to, as of the last unwind. Lowering the head
     /// does not restore pruned state.
-    pub oldest_block: u64,
+    pub oldest_unwindable_block: u64,
     /// The Raft log index of the last reset; 0 if there was none.
-    pub reset_index: u64,
-    start: Option<StartControls>,
-    edits: EditedBlocks,
+    pub reset_log_index: u64,
+    initial_controls: Option<InitialDevelopmentControls>,
+    edits: StateEditsByBlock,
     /// The snapshots by id. The map is shared, so that only a snapshot or an unwind copies it.
-    moments: Arc<BTreeMap<u64, Arc<ChainMoment>>>,
-    next_moment: u64,
+    snapshots: Arc<BTreeMap<u64, Arc<DevelopmentSnapshot>>>,
+    next_snapshot_id: u64,
 }
 
-impl Development {
+impl DevelopmentChainState {
     /// Returns the state before the first command. The clock of a fork continues from the forked
     /// block's time.
-    pub fn of_genesis(genesis: &ClusterGenesis) -> Self {
+    pub fn from_genesis(genesis: &ClusterGenesis) -> Self {
         let forked_at_ms = genesis.options.fork.as_ref().and_then(|forked| forked.forked_at_ms);
         forked_at_ms.map_or_else(Self::default, |now_ms| {
             Self::default().after_restart(0, now_ms, &genesis.header)
@@ -242,12 +246,12 @@ impl Development {
     }
 
     /// Returns whether a block built at log index `pool_index` is still valid for this state.
-    pub fn holds_for(&self, pool_index: u64) -> bool {
-        pool_index >= self.index
+    pub fn accepts_block_built_at(&self, pool_index: u64) -> bool {
+        pool_index >= self.log_index
     }
 
     /// Returns the account edits that apply on top of `block`, if there are any.
-    pub fn edits_on(&self, block: u64) -> Option<&StateEdits> {
+    pub fn edits_on_block(&self, block: u64) -> Option<&DevelopmentStateEdits> {
         self.edits.get(block)
     }
 
@@ -259,40 +263,40 @@ impl Development {
 
     /// Returns the state after the entry at `log_index` has edited accounts on top of block `head`.
     pub fn with_edits(&self, log_index: u64, head: u64, diff: &StateDiff) -> Self {
-        Self { index: log_index, edits: self.edits.with(head, diff), ..self.clone() }
+        Self { log_index, edits: self.edits.with_diff(head, diff), ..self.clone() }
     }
 
     /// Returns the state after the entry at `log_index` has changed the controls.
-    pub fn with_controls(&self, log_index: u64, controls: Controls) -> Self {
-        Self { index: log_index, controls, ..self.clone() }
+    pub fn with_controls(&self, log_index: u64, controls: DevelopmentControls) -> Self {
+        Self { log_index, controls, ..self.clone() }
     }
 
     /// Takes a snapshot at `head_block`, and returns the new state and the snapshot's id.
-    pub fn remember(
+    pub fn take_snapshot(
         &self,
         log_index: u64,
         now_ms: u64,
         head_block: (u64, B256),
         pool_transactions: Vec<Transaction>,
     ) -> (Self, u64) {
-        let snapshot = ChainMoment {
-            block: head_block,
-            transactions: pool_transactions,
-            edits: self.edits_on(head_block.0).cloned(),
+        let snapshot = DevelopmentSnapshot {
+            head_block,
+            pool_transactions,
+            edits: self.edits_on_block(head_block.0).cloned(),
             controls: self.controls.clone(),
-            time_ms: self.controls.time_ms(now_ms),
+            time_ms: self.controls.chain_time_ms(now_ms),
         };
-        let id = self.next_moment;
-        let mut snapshots = BTreeMap::clone(&self.moments);
+        let id = self.next_snapshot_id;
+        let mut snapshots = BTreeMap::clone(&self.snapshots);
         snapshots.insert(id, Arc::new(snapshot));
         while snapshots.len() > DEVELOPMENT_SNAPSHOT_COUNT_MAX {
             snapshots.pop_first();
         }
         (
             Self {
-                index: log_index,
-                moments: Arc::new(snapshots),
-                next_moment: id + 1,
+                log_index,
+                snapshots: Arc::new(snapshots),
+                next_snapshot_id: id + 1,
                 ..self.clone()
             },
             id,
@@ -300,13 +304,13 @@ impl Development {
     }
 
     /// Returns the snapshot with this id.
-    pub fn moment(&self, id: u64) -> Option<&Arc<ChainMoment>> {
-        self.moments.get(&id)
+    pub fn snapshot(&self, id: u64) -> Option<&Arc<DevelopmentSnapshot>> {
+        self.snapshots.get(&id)
     }
 
     /// Returns all snapshots, ordered by id.
-    pub fn moments(&self) -> impl Iterator<Item = (u64, &ChainMoment)> {
-        self.moments.iter().map(|(id, snapshot)| (*id, &**snapshot))
+    pub fn snapshots(&self) -> impl Iterator<Item = (u64, &DevelopmentSnapshot)> {
+        self.snapshots.iter().map(|(id, snapshot)| (*id, &**snapshot))
     }
 
     /// Returns the state after a revert to a snapshot, which is deleted with all later ones.
@@ -316,15 +320,15 @@ impl Development {
         log_index: u64,
         now_ms: u64,
         id: u64,
-        snapshot: &ChainMoment,
+        snapshot: &DevelopmentSnapshot,
         rules: ChainRules,
     ) -> Self {
-        let mut development = self.after_unwind(log_index, snapshot.block.0);
-        let earlier = self.edits.iter().filter(|(number, _)| *number < snapshot.block.0);
-        let snapshot_edits = snapshot.edits.clone().map(|edits| (snapshot.block.0, edits));
+        let mut development = self.after_unwind(log_index, snapshot.head_block.0);
+        let earlier = self.edits.iter().filter(|(number, _)| *number < snapshot.head_block.0);
+        let snapshot_edits = snapshot.edits.clone().map(|edits| (snapshot.head_block.0, edits));
         development.edits = earlier.chain(snapshot_edits).collect();
-        development.moments = Arc::new(
-            self.moments.range(..id).map(|(id, snapshot)| (*id, snapshot.clone())).collect(),
+        development.snapshots = Arc::new(
+            self.snapshots.range(..id).map(|(id, snapshot)| (*id, snapshot.clone())).collect(),
         );
         development.controls =
             self.controls.after_revert(&snapshot.controls, snapshot.time_ms, now_ms);
@@ -336,11 +340,15 @@ impl Development {
 
     /// Returns the state after the entry at `log_index` has recorded the current controls and clock
     /// for later resets.
-    pub fn with_start(&self, log_index: u64, now_ms: u64) -> Self {
-        let controls =
-            Controls { next: NextBlock::default(), requested: None, ..self.controls.clone() };
-        let initial = StartControls { controls, time_ms: self.controls.time_ms(now_ms) };
-        Self { index: log_index, start: Some(initial), ..self.clone() }
+    pub fn with_initial_controls_recorded(&self, log_index: u64, now_ms: u64) -> Self {
+        let controls = DevelopmentControls {
+            next: NextBlockOverrides::default(),
+            requested: None,
+            ..self.controls.clone()
+        };
+        let initial =
+            InitialDevelopmentControls { controls, time_ms: self.controls.chain_time_ms(now_ms) };
+        Self { log_index, initial_controls: Some(initial), ..self.clone() }
     }
 
     /// Returns the entry for a command of a leader whose clock reads `now_ms`.
@@ -348,11 +356,13 @@ impl Development {
     /// A command that restores a recorded time is never dated before the record. A leader whose
     /// clock is behind would otherwise store the difference as the chain's offset, and the next
     /// leader's blocks would run ahead by that much.
-    pub fn entry(&self, command: DevelopmentCommand, now_ms: u64) -> DevelopmentEntry {
-        let recorded = match command.without_history() {
-            DevelopmentCommand::Revert(id) => self.moment(*id).map(|it| (&it.controls, it.time_ms)),
+    pub fn entry_for_command(&self, command: DevelopmentCommand, now_ms: u64) -> DevelopmentEntry {
+        let recorded = match command.without_history_window() {
+            DevelopmentCommand::Revert(id) => {
+                self.snapshot(*id).map(|it| (&it.controls, it.time_ms))
+            }
             DevelopmentCommand::Reset | DevelopmentCommand::ResetChain => {
-                self.start.as_ref().map(|initial| (&initial.controls, initial.time_ms))
+                self.initial_controls.as_ref().map(|initial| (&initial.controls, initial.time_ms))
             }
             _ => None,
         };
@@ -365,14 +375,15 @@ impl Development {
     /// Returns the state after a reset. If no initial controls were recorded, it has the default
     /// controls and the leader's clock.
     pub fn after_reset(&self, log_index: u64, now_ms: u64) -> Self {
-        let controls = self.start.as_ref().map_or_else(Controls::default, |initial| {
-            initial.controls.after_revert(&initial.controls, initial.time_ms, now_ms)
-        });
+        let controls =
+            self.initial_controls.as_ref().map_or_else(DevelopmentControls::default, |initial| {
+                initial.controls.after_revert(&initial.controls, initial.time_ms, now_ms)
+            });
         Self {
-            index: log_index,
-            reset_index: log_index,
+            log_index,
+            reset_log_index: log_index,
             controls,
-            start: self.start.clone(),
+            initial_controls: self.initial_controls.clone(),
             ..Self::default()
         }
     }
@@ -381,10 +392,10 @@ impl Development {
     /// overrides for the next blocks.
     pub fn after_chain_reset(&self, log_index: u64, now_ms: u64) -> Self {
         let reset = self.after_reset(log_index, now_ms);
-        let Controls { time_offset_ms, next, requested, .. } = reset.controls;
+        let DevelopmentControls { time_offset_ms, next, requested, .. } = reset.controls;
         reset.with_controls(
             log_index,
-            Controls { time_offset_ms, next, requested, ..self.controls.clone() },
+            DevelopmentControls { time_offset_ms, next, requested, ..self.controls.clone() },
         )
     }
 
@@ -394,26 +405,27 @@ impl Development {
         let mut controls = self.after_reset(log_index, now_ms).controls;
         let behind_ms = (genesis.timestamp as i64)
             .saturating_mul(1000)
-            .saturating_sub(controls.time_ms(now_ms));
+            .saturating_sub(controls.chain_time_ms(now_ms));
         controls.time_offset_ms = controls.time_offset_ms.saturating_add(behind_ms);
-        controls.next = NextBlock::default();
-        Self { reset_index: log_index, controls, ..Self::default() }.with_start(log_index, now_ms)
+        controls.next = NextBlockOverrides::default();
+        Self { reset_log_index: log_index, controls, ..Self::default() }
+            .with_initial_controls_recorded(log_index, now_ms)
     }
 
     /// Returns the state after the blocks above `head` were unwound.
     pub fn after_unwind(&self, log_index: u64, head: u64) -> Self {
         let edits = self.edits.iter().filter(|(number, _)| *number <= head).collect();
-        let is_at_or_below_head = |snapshot: &ChainMoment| snapshot.block.0 <= head;
-        let snapshots = self.moments.iter().filter(|(_, snapshot)| is_at_or_below_head(snapshot));
+        let is_at_or_below_head = |snapshot: &DevelopmentSnapshot| snapshot.head_block.0 <= head;
+        let snapshots = self.snapshots.iter().filter(|(_, snapshot)| is_at_or_below_head(snapshot));
         let snapshots = Arc::new(snapshots.map(|(id, snapshot)| (*id, snapshot.clone())).collect());
-        Self { index: log_index, edits, moments: snapshots, ..self.clone() }
+        Self { log_index, edits, snapshots, ..self.clone() }
     }
 
     /// Encodes the state for storage.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let edits = |edits: &StateEdits| encode_diff(&edits.diff());
-        let stored = StoredDevelopment {
-            index: self.index,
+        let edits = |edits: &DevelopmentStateEdits| encode_state_diff(&edits.merged_diff());
+        let stored = StoredDevelopmentChainState {
+            index: self.log_index,
             controls: self.controls.clone(),
             edits: self
                 .edits
@@ -421,84 +433,94 @@ impl Development {
                 .map(|(number, block_edits)| (number, edits(&block_edits)))
                 .collect(),
             moments: self
-                .moments
+                .snapshots
                 .iter()
-                .map(|(id, snapshot)| StoredMoment {
+                .map(|(id, snapshot)| StoredDevelopmentSnapshot {
                     id: *id,
-                    block: snapshot.block,
-                    transactions: encode_transactions(&snapshot.transactions).into(),
+                    block: snapshot.head_block,
+                    transactions: encode_stored_transactions(&snapshot.pool_transactions).into(),
                     edits: snapshot.edits.as_ref().map(edits),
                     controls: snapshot.controls.clone(),
                     time_ms: snapshot.time_ms,
                 })
                 .collect(),
-            next_moment: self.next_moment,
-            oldest_block: Some(self.oldest_block).filter(|block| *block > 0),
-            start: self.start.clone(),
-            reset_index: Some(self.reset_index).filter(|index| *index > 0),
+            next_moment: self.next_snapshot_id,
+            oldest_block: Some(self.oldest_unwindable_block).filter(|block| *block > 0),
+            start: self.initial_controls.clone(),
+            reset_index: Some(self.reset_log_index).filter(|index| *index > 0),
         };
         serde_json::to_vec(&stored).expect("numbers and bytes always serialise")
     }
 
     /// Decodes the output of [`Self::to_bytes`].
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, EntryError> {
-        let stored: StoredDevelopment = serde_json::from_slice(bytes)
-            .map_err(|error| EntryError::Development(error.to_string()))?;
-        let edits = |bytes: &Bytes| decode_diff(bytes).map(StateEdits::new);
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
+        let stored: StoredDevelopmentChainState = serde_json::from_slice(bytes)
+            .map_err(|error| LogEntryDecodeError::MalformedDevelopmentCommand(error.to_string()))?;
+        let edits = |bytes: &Bytes| decode_state_diff(bytes).map(DevelopmentStateEdits::new);
         let edited = stored.edits.iter().map(|(number, bytes)| Ok((*number, edits(bytes)?)));
-        let snapshot = |snapshot: StoredMoment| {
-            let StoredMoment { id, block, transactions, controls, time_ms, .. } = snapshot;
-            let transactions = decode_transactions(&mut transactions.as_ref())?;
+        let snapshot = |snapshot: StoredDevelopmentSnapshot| {
+            let StoredDevelopmentSnapshot {
+                id,
+                block: head_block,
+                transactions: pool_transactions,
+                controls,
+                time_ms,
+                ..
+            } = snapshot;
+            let pool_transactions = decode_stored_transactions(&mut pool_transactions.as_ref())?;
             let edits = snapshot.edits.as_ref().map(edits).transpose()?;
-            let snapshot = ChainMoment { block, transactions, edits, controls, time_ms };
-            Ok::<_, EntryError>((id, Arc::new(snapshot)))
+            let snapshot =
+                DevelopmentSnapshot { head_block, pool_transactions, edits, controls, time_ms };
+            Ok::<_, LogEntryDecodeError>((id, Arc::new(snapshot)))
         };
         Ok(Self {
-            index: stored.index,
+            log_index: stored.index,
             controls: stored.controls,
-            edits: edited.collect::<Result<_, EntryError>>()?,
-            moments: Arc::new(stored.moments.into_iter().map(snapshot).collect::<Result<_, _>>()?),
-            next_moment: stored.next_moment,
-            oldest_block: stored.oldest_block.unwrap_or(0),
-            start: stored.start,
-            reset_index: stored.reset_index.unwrap_or(0),
+            edits: edited.collect::<Result<_, LogEntryDecodeError>>()?,
+            snapshots: Arc::new(
+                stored.moments.into_iter().map(snapshot).collect::<Result<_, _>>()?,
+            ),
+            next_snapshot_id: stored.next_moment,
+            oldest_unwindable_block: stored.oldest_block.unwrap_or(0),
+            initial_controls: stored.start,
+            reset_log_index: stored.reset_index.unwrap_or(0),
         })
     }
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct StoredDevelopment {
+struct StoredDevelopmentChainState {
     index: u64,
-    controls: Controls,
+    controls: DevelopmentControls,
     edits: BTreeMap<u64, Bytes>,
-    moments: Vec<StoredMoment>,
+    moments: Vec<StoredDevelopmentSnapshot>,
     next_moment: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     oldest_block: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    start: Option<StartControls>,
+    start: Option<InitialDevelopmentControls>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     reset_index: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct StoredMoment {
+struct StoredDevelopmentSnapshot {
     id: u64,
     block: (u64, B256),
     transactions: Bytes,
     edits: Option<Bytes>,
-    controls: Controls,
+    controls: DevelopmentControls,
     time_ms: i64,
 }
 
 /// Converts edits into a state diff on `state`. An account that becomes empty is treated as
 /// nonexistent.
-pub fn changes_of(
+pub fn account_edits_to_diff(
     state: &impl StateReader,
     edits: &[AccountEdit],
-) -> Result<StateDiff, StateError> {
+) -> Result<StateDiff, StateReadError> {
     let mut accounts = BTreeMap::<Address, (Account, BTreeMap<U256, U256>)>::new();
     let mut codes = BTreeMap::<B256, Bytes>::new();
     for edit in edits {
@@ -534,7 +556,7 @@ pub fn changes_of(
             storage: if is_deleted { Vec::new() } else { storage.collect() },
         })
     };
-    let accounts = accounts.into_iter().map(change).collect::<Result<_, StateError>>()?;
+    let accounts = accounts.into_iter().map(change).collect::<Result<_, StateReadError>>()?;
     Ok(StateDiff { accounts, codes: codes.into_values().collect() })
 }
 

@@ -191,7 +191,7 @@ mod tests {
     use super::*;
     use crate::MemoryState;
 
-    fn change(
+    fn account_diff(
         address: u8,
         change: AccountChange,
         wiped: bool,
@@ -206,7 +206,7 @@ mod tests {
         }
     }
 
-    fn set(nonce: u64) -> AccountChange {
+    fn set_nonce(nonce: u64) -> AccountChange {
         AccountChange::Set(Account { nonce, ..Account::default() })
     }
 
@@ -216,11 +216,17 @@ mod tests {
         let deleted = AccountChange::Deleted;
         let options = [
             vec![],
-            vec![change(1, set(1), false, &[(1, 1), (2, 2)])],
-            vec![change(1, set(2), false, &[(2, 0), (3, 3)]), change(2, set(1), false, &[])],
-            vec![change(1, set(3), true, &[(4, 4)])],
-            vec![change(1, deleted, false, &[])],
-            vec![change(0, set(4), false, &[(1, 9)]), change(1, unchanged, false, &[(1, 7)])],
+            vec![account_diff(1, set_nonce(1), false, &[(1, 1), (2, 2)])],
+            vec![
+                account_diff(1, set_nonce(2), false, &[(2, 0), (3, 3)]),
+                account_diff(2, set_nonce(1), false, &[]),
+            ],
+            vec![account_diff(1, set_nonce(3), true, &[(4, 4)])],
+            vec![account_diff(1, deleted, false, &[])],
+            vec![
+                account_diff(0, set_nonce(4), false, &[(1, 9)]),
+                account_diff(1, unchanged, false, &[(1, 7)]),
+            ],
         ];
         let codes = |code: &[u8]| vec![Bytes::copy_from_slice(code)];
         for first in &options {

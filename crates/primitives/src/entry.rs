@@ -9,10 +9,11 @@ mod at_rest;
 mod bytes;
 
 use crate::{
-    AdmissionId, BaseValue, DevelopmentEntry, Receipt, SettingsEntry, StateDiff, Transaction,
-    compact::{Reader, Writer},
+    AdmissionId, DevelopmentEntry, ForkBaseValue, Receipt, SettingsEntry, StateDiff, Transaction,
+    compact::{CompactReader, CompactWriter},
     payload_entry::{
-        ForkchoiceEntry, NamedPayload, NewHeadEntry, PayloadEntry, WireNewHead, WirePayload,
+        ForkchoiceEntry, NewHeadEntry, PayloadEntry, RlpNewHeadEntry, RlpPayloadEntry,
+        SubmittedPayload,
     },
 };
 use alloy_consensus::{Eip658Value, Header, Transaction as _, TxEnvelope, transaction::Recovered};
@@ -22,41 +23,41 @@ use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
 use std::sync::Arc;
 
 /// The oldest log entry version that this release can decode.
-pub const FIRST_VERSION: u8 = 3;
+pub const LOG_ENTRY_VERSION_MIN: u8 = 3;
 /// The newest log entry version that this release can decode. Members of an earlier release refuse
 /// a newer entry by its first byte.
-pub const ENTRY_VERSION: u8 = 4;
+pub const LOG_ENTRY_VERSION_MAX: u8 = 4;
 
 /// The first two bytes of an entry: version and kind. Each kind has its own version. A change of
 /// its bytes adds a tag and a golden file, and the old tag stays readable.
-type Tag = [u8; 2];
+type LogEntryTag = [u8; 2];
 
-const ADMIT: Tag = [3, 1];
-const BLOCK: Tag = [3, 2];
-const BLOCK_WITH_ACCESS_LIST: Tag = [4, 2];
-const PAYLOAD: Tag = [3, 3];
-const PAYLOAD_WITH_ACCESS_LIST: Tag = [4, 3];
-const FORKCHOICE: Tag = [3, 4];
-const SETTINGS: Tag = [4, 5];
-const MAKE_ROOM: Tag = [4, 6];
-const DEVELOPMENT: Tag = [4, 7];
-const EXPIRE: Tag = [4, 8];
-const BASE_VALUES: Tag = [4, 9];
-const INSTANT_BLOCK: Tag = [4, 10];
-const LEADERSHIP: Tag = [4, 11];
-const NAMED_PAYLOAD: Tag = [4, 16];
-const NEW_HEAD: Tag = [4, 17];
+const ADMIT_TAG: LogEntryTag = [3, 1];
+const BLOCK_TAG: LogEntryTag = [3, 2];
+const BLOCK_WITH_BAL_TAG: LogEntryTag = [4, 2];
+const PAYLOAD_TAG: LogEntryTag = [3, 3];
+const PAYLOAD_WITH_BAL_TAG: LogEntryTag = [4, 3];
+const FORKCHOICE_TAG: LogEntryTag = [3, 4];
+const SETTINGS_TAG: LogEntryTag = [4, 5];
+const EVICT_TRANSACTIONS_TAG: LogEntryTag = [4, 6];
+const DEVELOPMENT_TAG: LogEntryTag = [4, 7];
+const EXPIRE_TRANSACTIONS_TAG: LogEntryTag = [4, 8];
+const BASE_VALUES_TAG: LogEntryTag = [4, 9];
+const INSTANT_BLOCK_TAG: LogEntryTag = [4, 10];
+const LEADERSHIP_TAG: LogEntryTag = [4, 11];
+const SUBMITTED_PAYLOAD_TAG: LogEntryTag = [4, 16];
+const NEW_HEAD_TAG: LogEntryTag = [4, 17];
 
 /// Initial buffer capacity per transaction in a batch, besides its input, and in a block entry. The
 /// buffer grows if needed.
-const TX_BYTES_EXPECTED: usize = 160;
-const BLOCK_TX_BYTES_EXPECTED: usize = 64;
+const BATCH_CAPACITY_PER_TX_BYTES: usize = 160;
+const BLOCK_CAPACITY_PER_TX_BYTES: usize = 64;
 
 /// One application entry of the Raft log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogEntry {
     /// Admits a batch of transactions to the replicated pool.
-    Admit(AdmitBatch),
+    Admit(AdmissionBatch),
     /// Appends a block that the leader built from pool transactions.
     Block(Box<BlockEntry>),
     /// Appends a block together with its transactions, which were not admitted before. Written from
@@ -69,24 +70,24 @@ pub enum LogEntry {
     /// Changes the cluster's settings from this entry on.
     Settings(Box<SettingsEntry>),
     /// Evicts transactions from the pool to make room for others.
-    MakeRoom {
+    EvictTransactions {
         /// A lower bound on the `pool_index` of all blocks that are applied later.
         pool_index: u64,
     },
     /// Removes old transactions behind nonce gaps from the pool. Written from cluster version 2 on.
-    Expire {
+    ExpireTransactions {
         /// The expiry bound: only transactions with a lower admission id have expired.
         below: AdmissionId,
     },
     /// Stores a payload that a consensus client submitted, which may later become the head.
-    NamedPayload(Box<NamedPayload>),
+    SubmittedPayload(Box<SubmittedPayload>),
     /// Sets the head as a consensus client requested, possibly on another branch.
     NewHead(Box<NewHeadEntry>),
     /// A test method's command to a development chain.
     Development(Box<DevelopmentEntry>),
     /// Records values that a fork has fetched from its upstream. If a key appears twice, the first
     /// value in the log wins.
-    BaseValues(Vec<BaseValue>),
+    BaseValues(Vec<ForkBaseValue>),
     /// Identifies the entries of this term's leader. From cluster version 5 on, it is a leader's
     /// first entry.
     Leadership {
@@ -98,7 +99,7 @@ pub enum LogEntry {
 /// A batch of transactions for the pool, in admission order. Every member accepts or rejects each
 /// one deterministically when it applies the entry.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct AdmitBatch {
+pub struct AdmissionBatch {
     /// The transactions with their recovered senders.
     pub transactions: Vec<Transaction>,
 }
@@ -122,7 +123,7 @@ pub struct BlockEntry {
     pub pool_index: u64,
     /// Always empty in new entries, and ignored. Earlier releases wrote the roots of all subtries
     /// here with `--root-sharing`.
-    pub subtrie_roots: Bytes,
+    pub legacy_subtrie_roots: Bytes,
     /// The block access list, RLP (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
 }
@@ -132,7 +133,7 @@ pub struct BlockEntry {
 #[derive(Clone, Debug, PartialEq)]
 pub struct InstantBlockEntry {
     /// The block's transactions, in order. The header's transactions root binds the block to them.
-    pub batch: AdmitBatch,
+    pub batch: AdmissionBatch,
     /// The block built from the batch. Its list of admission ids is empty.
     pub block: BlockEntry,
 }
@@ -143,13 +144,13 @@ pub struct DroppedTransaction {
     /// The transaction's admission id.
     pub id: AdmissionId,
     /// The reason why the transaction is dropped.
-    pub reason: DropReason,
+    pub reason: TransactionDropReason,
 }
 
 /// The reason why a block drops a transaction from the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum DropReason {
+pub enum TransactionDropReason {
     /// The transaction is invalid on any state under the active hardfork (intrinsic gas, gas limit,
     /// type).
     Invalid = 1,
@@ -159,19 +160,19 @@ pub enum DropReason {
 
 /// An error while decoding a log entry.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum EntryError {
+pub enum LogEntryDecodeError {
     /// The entry has no bytes.
     #[error("log entry is empty")]
     Empty,
     /// The entry has an unsupported version.
-    #[error("log entry version {got} is not supported, the newest is {ENTRY_VERSION}")]
-    Version {
+    #[error("log entry version {got} is not supported, the newest is {LOG_ENTRY_VERSION_MAX}")]
+    UnsupportedVersion {
         /// The entry's version byte.
         got: u8,
     },
     /// The entry's kind is unknown for its version.
     #[error("unknown log entry kind {got}")]
-    Kind {
+    UnknownKind {
         /// The entry's kind byte.
         got: u8,
     },
@@ -183,13 +184,13 @@ pub enum EntryError {
     Rlp(#[from] alloy_rlp::Error),
     /// The settings do not decode.
     #[error("malformed settings in log entry: {0}")]
-    Settings(String),
+    MalformedSettings(String),
     /// A development command does not decode.
     #[error("malformed development command in log entry: {0}")]
-    Development(String),
+    MalformedDevelopmentCommand(String),
     /// A transaction does not decode.
     #[error("malformed transaction in log entry: {0}")]
-    Transaction(String),
+    MalformedTransaction(String),
 }
 
 impl LogEntry {
@@ -201,23 +202,25 @@ impl LogEntry {
             Self::InstantBlock(entry) => entry.encode_entry(),
             Self::Payload(payload) => {
                 let tag =
-                    if payload.access_list.is_some() { PAYLOAD_WITH_ACCESS_LIST } else { PAYLOAD };
-                frame(tag, &WirePayload::from(&**payload))
+                    if payload.access_list.is_some() { PAYLOAD_WITH_BAL_TAG } else { PAYLOAD_TAG };
+                encode_rlp_entry(tag, &RlpPayloadEntry::from(&**payload))
             }
-            Self::Forkchoice(forkchoice) => frame(FORKCHOICE, forkchoice),
+            Self::Forkchoice(forkchoice) => encode_rlp_entry(FORKCHOICE_TAG, forkchoice),
             Self::Settings(settings) => {
                 let json = serde_json::to_vec(settings).expect("settings are plain data");
-                [&SETTINGS[..], &json[..]].concat().into()
+                [&SETTINGS_TAG[..], &json[..]].concat().into()
             }
-            Self::MakeRoom { pool_index } => frame(MAKE_ROOM, pool_index),
-            Self::Expire { below } => frame(EXPIRE, below),
-            Self::BaseValues(values) => frame(BASE_VALUES, values),
-            Self::Leadership { id } => frame(LEADERSHIP, id),
-            Self::NamedPayload(payload) => frame(NAMED_PAYLOAD, &**payload),
-            Self::NewHead(head) => frame(NEW_HEAD, &WireNewHead::from(&**head)),
+            Self::EvictTransactions { pool_index } => {
+                encode_rlp_entry(EVICT_TRANSACTIONS_TAG, pool_index)
+            }
+            Self::ExpireTransactions { below } => encode_rlp_entry(EXPIRE_TRANSACTIONS_TAG, below),
+            Self::BaseValues(values) => encode_rlp_entry(BASE_VALUES_TAG, values),
+            Self::Leadership { id } => encode_rlp_entry(LEADERSHIP_TAG, id),
+            Self::SubmittedPayload(payload) => encode_rlp_entry(SUBMITTED_PAYLOAD_TAG, &**payload),
+            Self::NewHead(head) => encode_rlp_entry(NEW_HEAD_TAG, &RlpNewHeadEntry::from(&**head)),
             Self::Development(entry) => {
                 let json = serde_json::to_vec(entry).expect("commands are plain data");
-                [&DEVELOPMENT[..], &json[..]].concat().into()
+                [&DEVELOPMENT_TAG[..], &json[..]].concat().into()
             }
         }
     }
@@ -234,9 +237,9 @@ impl LogEntry {
             Self::Block(_)
             | Self::Forkchoice(_)
             | Self::Settings(_)
-            | Self::MakeRoom { .. }
-            | Self::Expire { .. }
-            | Self::NamedPayload(_)
+            | Self::EvictTransactions { .. }
+            | Self::ExpireTransactions { .. }
+            | Self::SubmittedPayload(_)
             | Self::Development(_)
             | Self::BaseValues(_)
             | Self::Leadership { .. } => Vec::new(),
@@ -244,114 +247,127 @@ impl LogEntry {
     }
 
     /// Decodes an entry.
-    pub fn decode(bytes: &[u8]) -> Result<Self, EntryError> {
-        let (&version, rest) = bytes.split_first().ok_or(EntryError::Empty)?;
-        if !(FIRST_VERSION..=ENTRY_VERSION).contains(&version) {
-            return Err(EntryError::Version { got: version });
+    pub fn decode(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
+        let (&version, rest) = bytes.split_first().ok_or(LogEntryDecodeError::Empty)?;
+        if !(LOG_ENTRY_VERSION_MIN..=LOG_ENTRY_VERSION_MAX).contains(&version) {
+            return Err(LogEntryDecodeError::UnsupportedVersion { got: version });
         }
-        let (&kind, mut payload) = rest.split_first().ok_or(EntryError::Empty)?;
+        let (&kind, mut payload) = rest.split_first().ok_or(LogEntryDecodeError::Empty)?;
         let entry = match [version, kind] {
-            ADMIT => return AdmitBatch::decode(payload).map(Self::Admit),
-            tag @ (BLOCK | BLOCK_WITH_ACCESS_LIST) => {
+            ADMIT_TAG => return AdmissionBatch::decode(payload).map(Self::Admit),
+            tag @ (BLOCK_TAG | BLOCK_WITH_BAL_TAG) => {
                 return BlockEntry::decode(tag, payload).map(|b| Self::Block(Box::new(b)));
             }
-            INSTANT_BLOCK => {
+            INSTANT_BLOCK_TAG => {
                 return InstantBlockEntry::decode(payload).map(|e| Self::InstantBlock(Box::new(e)));
             }
             // The block access list comes last.
-            PAYLOAD | PAYLOAD_WITH_ACCESS_LIST => {
-                Self::Payload(Box::new(WirePayload::decode(&mut payload)?.try_into()?))
+            PAYLOAD_TAG | PAYLOAD_WITH_BAL_TAG => {
+                Self::Payload(Box::new(RlpPayloadEntry::decode(&mut payload)?.try_into()?))
             }
-            FORKCHOICE => Self::Forkchoice(ForkchoiceEntry::decode(&mut payload)?),
-            SETTINGS => {
+            FORKCHOICE_TAG => Self::Forkchoice(ForkchoiceEntry::decode(&mut payload)?),
+            SETTINGS_TAG => {
                 let settings = serde_json::from_slice(payload);
-                let settings = settings.map_err(|error| EntryError::Settings(error.to_string()))?;
+                let settings = settings
+                    .map_err(|error| LogEntryDecodeError::MalformedSettings(error.to_string()))?;
                 return Ok(Self::Settings(Box::new(settings)));
             }
-            MAKE_ROOM => Self::MakeRoom { pool_index: u64::decode(&mut payload)? },
-            EXPIRE => Self::Expire { below: AdmissionId::decode(&mut payload)? },
-            BASE_VALUES => Self::BaseValues(Vec::decode(&mut payload)?),
-            LEADERSHIP => Self::Leadership { id: u64::decode(&mut payload)? },
-            NAMED_PAYLOAD => Self::NamedPayload(Box::new(NamedPayload::decode(&mut payload)?)),
-            NEW_HEAD => Self::NewHead(Box::new(WireNewHead::decode(&mut payload)?.try_into()?)),
-            DEVELOPMENT => {
+            EVICT_TRANSACTIONS_TAG => {
+                Self::EvictTransactions { pool_index: u64::decode(&mut payload)? }
+            }
+            EXPIRE_TRANSACTIONS_TAG => {
+                Self::ExpireTransactions { below: AdmissionId::decode(&mut payload)? }
+            }
+            BASE_VALUES_TAG => Self::BaseValues(Vec::decode(&mut payload)?),
+            LEADERSHIP_TAG => Self::Leadership { id: u64::decode(&mut payload)? },
+            SUBMITTED_PAYLOAD_TAG => {
+                Self::SubmittedPayload(Box::new(SubmittedPayload::decode(&mut payload)?))
+            }
+            NEW_HEAD_TAG => {
+                Self::NewHead(Box::new(RlpNewHeadEntry::decode(&mut payload)?.try_into()?))
+            }
+            DEVELOPMENT_TAG => {
                 let entry = serde_json::from_slice(payload);
-                let entry = entry.map_err(|error| EntryError::Development(error.to_string()))?;
+                let entry = entry.map_err(|error| {
+                    LogEntryDecodeError::MalformedDevelopmentCommand(error.to_string())
+                })?;
                 return Ok(Self::Development(Box::new(entry)));
             }
-            [_, got] => return Err(EntryError::Kind { got }),
+            [_, got] => return Err(LogEntryDecodeError::UnknownKind { got }),
         };
         if payload.is_empty() { Ok(entry) } else { Err(alloy_rlp::Error::UnexpectedLength.into()) }
     }
 }
 
 /// Returns whether an encoded log entry is a [`LogEntry::Admit`], judging by its tag.
-pub fn is_admit(bytes: &[u8]) -> bool {
-    bytes.starts_with(&ADMIT)
+pub fn is_admit_entry(bytes: &[u8]) -> bool {
+    bytes.starts_with(&ADMIT_TAG)
 }
 
 /// Returns whether an encoded log entry is a [`LogEntry::Development`], judging by its tag.
-pub fn is_development(bytes: &[u8]) -> bool {
-    bytes.starts_with(&DEVELOPMENT)
+pub fn is_development_entry(bytes: &[u8]) -> bool {
+    bytes.starts_with(&DEVELOPMENT_TAG)
 }
 
-/// Returns whether an encoded log entry is a [`LogEntry::NamedPayload`], judging by its tag.
-pub fn is_named_payload(bytes: &[u8]) -> bool {
-    bytes.starts_with(&NAMED_PAYLOAD)
+/// Returns whether an encoded log entry is a [`LogEntry::SubmittedPayload`], judging by its tag.
+pub fn is_submitted_payload_entry(bytes: &[u8]) -> bool {
+    bytes.starts_with(&SUBMITTED_PAYLOAD_TAG)
 }
 
 /// Returns whether an encoded log entry is a [`LogEntry::NewHead`], judging by its tag.
-pub fn is_new_head(bytes: &[u8]) -> bool {
-    bytes.starts_with(&NEW_HEAD)
+pub fn is_new_head_entry(bytes: &[u8]) -> bool {
+    bytes.starts_with(&NEW_HEAD_TAG)
 }
 
-impl AdmitBatch {
+impl AdmissionBatch {
     /// Encodes the batch as a `LogEntry::Admit`.
     pub fn encode_entry(&self) -> Bytes {
-        let mut out = self.writer();
-        out.raw(&ADMIT);
-        bytes::put_batch(self, &mut out);
+        let mut out = self.new_writer();
+        out.write_raw(&ADMIT_TAG);
+        bytes::write_batch(self, &mut out);
         out.finish().into()
     }
 
     /// Encodes the batch without an entry tag, as a gateway sends it to the leader.
     pub fn encode(&self) -> Bytes {
-        let mut out = self.writer();
-        bytes::put_batch(self, &mut out);
+        let mut out = self.new_writer();
+        bytes::write_batch(self, &mut out);
         out.finish().into()
     }
 
     /// Decodes the output of [`Self::encode`].
-    pub fn decode(bytes: &[u8]) -> Result<Self, EntryError> {
-        let mut input = Reader::new(bytes);
-        let batch = bytes::take_batch(&mut input)?;
+    pub fn decode(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
+        let mut input = CompactReader::new(bytes);
+        let batch = bytes::read_batch(&mut input)?;
         input.finish()?;
         Ok(batch)
     }
 
-    fn writer(&self) -> Writer {
-        let sizes = self.transactions.iter().map(|tx| TX_BYTES_EXPECTED + tx.input().len());
-        Writer::with_capacity(sizes.sum())
+    fn new_writer(&self) -> CompactWriter {
+        let sizes =
+            self.transactions.iter().map(|tx| BATCH_CAPACITY_PER_TX_BYTES + tx.input().len());
+        CompactWriter::with_capacity(sizes.sum())
     }
 }
 
 impl BlockEntry {
     /// Encodes the block as a `LogEntry::Block`.
     pub fn encode_entry(&self) -> Bytes {
-        let mut out = Writer::with_capacity(BLOCK_TX_BYTES_EXPECTED * self.transactions.len());
-        out.raw(if self.access_list.is_some() { &BLOCK_WITH_ACCESS_LIST } else { &BLOCK });
-        bytes::put_block(self, &mut out);
+        let mut out =
+            CompactWriter::with_capacity(BLOCK_CAPACITY_PER_TX_BYTES * self.transactions.len());
+        out.write_raw(if self.access_list.is_some() { &BLOCK_WITH_BAL_TAG } else { &BLOCK_TAG });
+        bytes::write_block(self, &mut out);
         if let Some(access_list) = &self.access_list {
-            out.bytes(access_list);
+            out.write_length_prefixed(access_list);
         }
         out.finish().into()
     }
 
-    fn decode(tag: Tag, bytes: &[u8]) -> Result<Self, EntryError> {
-        let mut input = Reader::new(bytes);
-        let mut block = bytes::take_block(&mut input)?;
-        if tag == BLOCK_WITH_ACCESS_LIST {
-            block.access_list = Some(Bytes::copy_from_slice(input.bytes()?));
+    fn decode(tag: LogEntryTag, bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
+        let mut input = CompactReader::new(bytes);
+        let mut block = bytes::read_block(&mut input)?;
+        if tag == BLOCK_WITH_BAL_TAG {
+            block.access_list = Some(Bytes::copy_from_slice(input.read_length_prefixed()?));
         }
         input.finish()?;
         Ok(block)
@@ -361,104 +377,108 @@ impl BlockEntry {
 impl InstantBlockEntry {
     /// Encodes the tag, the batch, and then the block as a whole `Block` entry.
     fn encode_entry(&self) -> Bytes {
-        let mut out = self.batch.writer();
-        out.raw(&INSTANT_BLOCK);
-        bytes::put_batch(&self.batch, &mut out);
-        out.raw(&self.block.encode_entry());
+        let mut out = self.batch.new_writer();
+        out.write_raw(&INSTANT_BLOCK_TAG);
+        bytes::write_batch(&self.batch, &mut out);
+        out.write_raw(&self.block.encode_entry());
         out.finish().into()
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, EntryError> {
-        let mut input = Reader::new(bytes);
-        let batch = bytes::take_batch(&mut input)?;
-        match [input.byte()?, input.byte()?] {
-            tag @ (BLOCK | BLOCK_WITH_ACCESS_LIST) => {
-                Ok(Self { batch, block: BlockEntry::decode(tag, input.buffer())? })
+    fn decode(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
+        let mut input = CompactReader::new(bytes);
+        let batch = bytes::read_batch(&mut input)?;
+        match [input.read_byte()?, input.read_byte()?] {
+            tag @ (BLOCK_TAG | BLOCK_WITH_BAL_TAG) => {
+                Ok(Self { batch, block: BlockEntry::decode(tag, input.remaining_mut())? })
             }
-            [_, got] => Err(EntryError::Kind { got }),
+            [_, got] => Err(LogEntryDecodeError::UnknownKind { got }),
         }
     }
 }
 
 /// Encodes a state diff as in a block entry.
-pub fn encode_diff(diff: &StateDiff) -> Bytes {
-    let mut out = Writer::with_capacity(BLOCK_TX_BYTES_EXPECTED * diff.accounts.len());
-    bytes::put_diff(diff, &mut out);
+pub fn encode_state_diff(diff: &StateDiff) -> Bytes {
+    let mut out = CompactWriter::with_capacity(BLOCK_CAPACITY_PER_TX_BYTES * diff.accounts.len());
+    bytes::write_state_diff(diff, &mut out);
     out.finish().into()
 }
 
-/// Decodes the output of [`encode_diff`].
-pub fn decode_diff(bytes: &[u8]) -> Result<StateDiff, EntryError> {
-    let mut input = Reader::new(bytes);
-    let diff = bytes::take_diff(&mut input)?;
+/// Decodes the output of [`encode_state_diff`].
+pub fn decode_state_diff(bytes: &[u8]) -> Result<StateDiff, LogEntryDecodeError> {
+    let mut input = CompactReader::new(bytes);
+    let diff = bytes::read_state_diff(&mut input)?;
     input.finish()?;
     Ok(diff)
 }
 
 /// Encodes a block's transactions and their senders as RLP, for storage.
-pub fn encode_transactions(transactions: &[Transaction]) -> Vec<u8> {
-    at_rest::transactions(transactions)
+pub fn encode_stored_transactions(transactions: &[Transaction]) -> Vec<u8> {
+    at_rest::encode_transaction_list(transactions)
 }
 
-/// Decodes the output of [`encode_transactions`] from the front of `bytes`.
-pub fn decode_transactions(bytes: &mut &[u8]) -> Result<Vec<Transaction>, EntryError> {
-    let rlp = WireTransactions::decode(bytes)?;
+/// Decodes the output of [`encode_stored_transactions`] from the front of `bytes`.
+pub fn decode_stored_transactions(
+    bytes: &mut &[u8],
+) -> Result<Vec<Transaction>, LogEntryDecodeError> {
+    let rlp = RlpTransactionList::decode(bytes)?;
     rlp.transactions.into_iter().map(decode_transaction).collect()
 }
 
 /// Encodes a block's receipts as RLP without blooms, for storage.
-pub fn encode_receipts(receipts: &[Receipt]) -> Vec<u8> {
-    at_rest::receipts(receipts)
+pub fn encode_stored_receipts(receipts: &[Receipt]) -> Vec<u8> {
+    at_rest::encode_receipt_list(receipts)
 }
 
-/// Decodes the output of [`encode_receipts`].
-pub fn decode_receipts(mut bytes: &[u8]) -> Result<Vec<Receipt>, EntryError> {
-    let rlp = Vec::<WireReceipt>::decode(&mut bytes)?;
+/// Decodes the output of [`encode_stored_receipts`].
+pub fn decode_stored_receipts(mut bytes: &[u8]) -> Result<Vec<Receipt>, LogEntryDecodeError> {
+    let rlp = Vec::<RlpReceipt>::decode(&mut bytes)?;
     Ok(rlp.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?)
 }
 
-/// Decodes one item of the list that [`encode_transactions`] writes.
-pub fn decode_stored_transaction(item: &[u8]) -> Result<Transaction, EntryError> {
+/// Decodes one item of the list that [`encode_stored_transactions`] writes.
+pub fn decode_stored_transaction(item: &[u8]) -> Result<Transaction, LogEntryDecodeError> {
     decode_transaction(alloy_rlp::decode_exact(item)?)
 }
 
-/// Decodes one item of the list that [`encode_receipts`] writes.
-pub fn decode_stored_receipt(item: &[u8]) -> Result<Receipt, EntryError> {
-    Ok(alloy_rlp::decode_exact::<WireReceipt>(item)?.try_into()?)
+/// Decodes one item of the list that [`encode_stored_receipts`] writes.
+pub fn decode_stored_receipt(item: &[u8]) -> Result<Receipt, LogEntryDecodeError> {
+    Ok(alloy_rlp::decode_exact::<RlpReceipt>(item)?.try_into()?)
 }
 
-fn frame(tag: Tag, payload: &impl Encodable) -> Bytes {
+fn encode_rlp_entry(tag: LogEntryTag, payload: &impl Encodable) -> Bytes {
     let mut out = Vec::with_capacity(2 + payload.length());
     out.extend(tag);
     payload.encode(&mut out);
     out.into()
 }
 
-pub(crate) fn decode_transaction(rlp: WireTransaction) -> Result<Transaction, EntryError> {
+pub(crate) fn decode_transaction(
+    rlp: RlpTransactionWithSender,
+) -> Result<Transaction, LogEntryDecodeError> {
     Ok(Arc::new(Recovered::new_unchecked(decode_envelope(&rlp.raw)?, rlp.sender)))
 }
 
-fn decode_envelope(mut raw: &[u8]) -> Result<TxEnvelope, EntryError> {
+fn decode_envelope(mut raw: &[u8]) -> Result<TxEnvelope, LogEntryDecodeError> {
     let tx = TxEnvelope::decode_2718(&mut raw)
-        .map_err(|error| EntryError::Transaction(error.to_string()))?;
+        .map_err(|error| LogEntryDecodeError::MalformedTransaction(error.to_string()))?;
     if !raw.is_empty() {
-        return Err(EntryError::Transaction("bytes left over".to_owned()));
+        return Err(LogEntryDecodeError::MalformedTransaction("bytes left over".to_owned()));
     }
     Ok(tx)
 }
 
 #[derive(RlpEncodable, RlpDecodable)]
-struct WireTransactions {
-    transactions: Vec<WireTransaction>,
+struct RlpTransactionList {
+    transactions: Vec<RlpTransactionWithSender>,
 }
 
 #[derive(RlpEncodable, RlpDecodable)]
-pub(crate) struct WireTransaction {
+pub(crate) struct RlpTransactionWithSender {
     pub(crate) sender: Address,
     pub(crate) raw: Bytes,
 }
 
-impl From<&Transaction> for WireTransaction {
+impl From<&Transaction> for RlpTransactionWithSender {
     fn from(tx: &Transaction) -> Self {
         Self { sender: tx.signer(), raw: tx.encoded_2718().into() }
     }
@@ -467,13 +487,13 @@ impl From<&Transaction> for WireTransaction {
 /// The RLP form of a receipt. `status` is one byte (0 or 1, EIP-658) or, before Byzantium, a state
 /// root.
 #[derive(RlpEncodable, RlpDecodable)]
-pub(crate) struct WireReceipt {
+pub(crate) struct RlpReceipt {
     status: Bytes,
     cumulative_gas_used: u64,
     logs: Vec<Log>,
 }
 
-impl From<&Receipt> for WireReceipt {
+impl From<&Receipt> for RlpReceipt {
     fn from(receipt: &Receipt) -> Self {
         let status = match receipt.status {
             Eip658Value::Eip658(ok) => Bytes::copy_from_slice(&[u8::from(ok)]),
@@ -487,10 +507,10 @@ impl From<&Receipt> for WireReceipt {
     }
 }
 
-impl TryFrom<WireReceipt> for Receipt {
+impl TryFrom<RlpReceipt> for Receipt {
     type Error = alloy_rlp::Error;
 
-    fn try_from(rlp: WireReceipt) -> alloy_rlp::Result<Self> {
+    fn try_from(rlp: RlpReceipt) -> alloy_rlp::Result<Self> {
         let status = match rlp.status.as_ref() {
             [0] => Eip658Value::Eip658(false),
             [1] => Eip658Value::Eip658(true),
@@ -522,29 +542,29 @@ mod tests {
 
     #[test]
     fn raft_entry_whose_format_version_does_not_match_its_type_is_rejected() {
-        let admit = LogEntry::Admit(AdmitBatch::default());
+        let admit = LogEntry::Admit(AdmissionBatch::default());
         assert_eq!(admit.encode(), [3, 1, 0][..]);
         assert_eq!(LogEntry::decode(&[3, 1, 0]), Ok(admit));
-        let evict = LogEntry::MakeRoom { pool_index: 0x102 };
+        let evict = LogEntry::EvictTransactions { pool_index: 0x102 };
         assert_eq!(evict.encode(), [4, 6, 0x82, 1, 2][..]);
         assert_eq!(LogEntry::decode(&evict.encode()), Ok(evict));
-        let expire = LogEntry::Expire { below: AdmissionId(0x102) };
+        let expire = LogEntry::ExpireTransactions { below: AdmissionId(0x102) };
         assert_eq!(expire.encode(), [4, 8, 0x82, 1, 2][..]);
         assert_eq!(LogEntry::decode(&expire.encode()), Ok(expire));
         let leadership = LogEntry::Leadership { id: 0x102 };
         assert_eq!(leadership.encode(), [4, 11, 0x82, 1, 2][..]);
         assert_eq!(LogEntry::decode(&leadership.encode()), Ok(leadership));
         let values =
-            LogEntry::BaseValues(vec![BaseValue { key: B256::ZERO, bytes: vec![7].into() }]);
+            LogEntry::BaseValues(vec![ForkBaseValue { key: B256::ZERO, bytes: vec![7].into() }]);
         assert_eq!(values.encode(), [&[4, 9, 0xe3, 0xe2, 0xa0][..], &[0; 32], &[7]].concat());
         assert_eq!(LogEntry::decode(&values.encode()), Ok(values));
         for (bytes, error) in [
-            (&[][..], EntryError::Empty),
-            (&[4], EntryError::Empty),
-            (&[2, 1, 0], EntryError::Version { got: 2 }),
-            (&[5, 1, 0], EntryError::Version { got: 5 }),
-            (&[4, 1, 0], EntryError::Kind { got: 1 }),
-            (&[4, 0xff, 0], EntryError::Kind { got: 0xff }),
+            (&[][..], LogEntryDecodeError::Empty),
+            (&[4], LogEntryDecodeError::Empty),
+            (&[2, 1, 0], LogEntryDecodeError::UnsupportedVersion { got: 2 }),
+            (&[5, 1, 0], LogEntryDecodeError::UnsupportedVersion { got: 5 }),
+            (&[4, 1, 0], LogEntryDecodeError::UnknownKind { got: 1 }),
+            (&[4, 0xff, 0], LogEntryDecodeError::UnknownKind { got: 0xff }),
         ] {
             assert_eq!(LogEntry::decode(bytes), Err(error), "{bytes:?}");
         }

@@ -5,7 +5,9 @@
 //! one reserved account, which hides the base value. Trie, history and scrub are unaware of forks,
 //! and the state root does not depend on which base values were fetched.
 
-use crate::{Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader};
+use crate::{
+    Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateReadError, StateReader,
+};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, address, keccak256};
 use alloy_rlp::{RlpDecodable, RlpEncodable};
 use serde::{Deserialize, Serialize};
@@ -13,7 +15,7 @@ use std::collections::BTreeSet;
 
 /// The reserved account whose storage holds a fork's tombstones, which hide upstream values that
 /// were deleted locally. Slot 0 holds the state root of the forked block.
-pub const FORK_MARKS: Address = address!("0xffffffffffffffffffffffffffffff666f726b73");
+pub const FORK_TOMBSTONE_ADDRESS: Address = address!("0xffffffffffffffffffffffffffffff666f726b73");
 
 /// The block of another chain at which a fork begins. Its number, time and fees are in the genesis
 /// file's own fields.
@@ -45,7 +47,7 @@ pub struct ForkedBlock {
 /// A value fetched from a fork's upstream, as the log and the store hold it. The upstream crate
 /// defines the encoding of key and bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, RlpEncodable, RlpDecodable)]
-pub struct BaseValue {
+pub struct ForkBaseValue {
     /// The key that identifies the value.
     pub key: B256,
     /// The encoded value.
@@ -61,42 +63,42 @@ pub struct ForkedState<L, B> {
     /// The upstream chain's state after the forked block.
     pub base: B,
     /// The number of the forked block.
-    pub number: u64,
+    pub forked_block_number: u64,
 }
 
 impl<L: StateReader, B: StateReader> ForkedState<L, B> {
-    fn is_marked(&self, tombstone: U256) -> Result<bool, StateError> {
-        Ok(!self.local.storage(FORK_MARKS, tombstone)?.is_zero())
+    fn has_tombstone(&self, tombstone: U256) -> Result<bool, StateReadError> {
+        Ok(!self.local.storage(FORK_TOMBSTONE_ADDRESS, tombstone)?.is_zero())
     }
 }
 
 impl<L: StateReader, B: StateReader> StateReader for ForkedState<L, B> {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         match self.local.account(address)? {
-            None if !self.is_marked(account_mark(address))? => self.base.account(address),
+            None if !self.has_tombstone(account_tombstone(address))? => self.base.account(address),
             local => Ok(local),
         }
     }
 
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         let local = self.local.storage(address, slot)?;
         let is_local = !local.is_zero()
-            || self.is_marked(account_mark(address))?
-            || self.is_marked(slot_mark(address, slot))?;
+            || self.has_tombstone(account_tombstone(address))?
+            || self.has_tombstone(slot_tombstone(address, slot))?;
         if is_local { Ok(local) } else { self.base.storage(address, slot) }
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.local.has_storage(address)
     }
 
     /// Reads the base first, because the local state reports unknown code as corruption.
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.base.code(code_hash).or_else(|_| self.local.code(code_hash))
     }
 
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
-        if number < self.number {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
+        if number < self.forked_block_number {
             self.base.block_hash(number)
         } else {
             self.local.block_hash(number)
@@ -107,19 +109,19 @@ impl<L: StateReader, B: StateReader> StateReader for ForkedState<L, B> {
 /// Converts a block's diff to the form that a fork stores: with tombstones, and with the whole
 /// account and code wherever the storage or the account changes. `parent_state` is the fork's state
 /// before the block.
-pub fn localize(
+pub fn to_fork_local_diff(
     mut diff: StateDiff,
     parent_state: &impl StateReader,
-) -> Result<StateDiff, StateError> {
+) -> Result<StateDiff, StateReadError> {
     let mut tombstones = BTreeSet::new();
     let mut codes: BTreeSet<B256> = diff.codes.iter().map(keccak256).collect();
     for change in &mut diff.accounts {
         let address = change.address;
         if change.storage_wiped || change.change == AccountChange::Deleted {
-            tombstones.insert(account_mark(address));
+            tombstones.insert(account_tombstone(address));
         }
         let cleared = change.storage.iter().filter(|slot| slot.value.is_zero());
-        tombstones.extend(cleared.map(|slot| slot_mark(address, slot.slot)));
+        tombstones.extend(cleared.map(|slot| slot_tombstone(address, slot.slot)));
         if change.change == AccountChange::Unchanged {
             change.change = AccountChange::Set(parent_state.account(address)?.unwrap_or_default());
         }
@@ -136,7 +138,7 @@ pub fn localize(
     }
     let tombstone_account = Account { nonce: 1, balance: U256::ZERO, code_hash: KECCAK256_EMPTY };
     let tombstones = AccountDiff {
-        address: FORK_MARKS,
+        address: FORK_TOMBSTONE_ADDRESS,
         change: AccountChange::Set(tombstone_account),
         storage_wiped: false,
         storage: tombstones.into_iter().map(|slot| SlotChange { slot, value: U256::ONE }).collect(),
@@ -145,11 +147,11 @@ pub fn localize(
 }
 
 /// Returns the slot of the tombstone that hides a base account and all its storage.
-fn account_mark(address: Address) -> U256 {
+fn account_tombstone(address: Address) -> U256 {
     keccak256(address).into()
 }
 
-fn slot_mark(address: Address, slot: U256) -> U256 {
+fn slot_tombstone(address: Address, slot: U256) -> U256 {
     keccak256([address.as_slice(), &slot.to_be_bytes::<32>()].concat()).into()
 }
 
@@ -209,12 +211,15 @@ mod tests {
             for _ in 0..8 {
                 full_state.apply(&random_diff(&full_state, &mut next));
             }
-            let mut fork =
-                ForkedState { local: MemoryState::default(), base: full_state.clone(), number: 0 };
+            let mut fork = ForkedState {
+                local: MemoryState::default(),
+                base: full_state.clone(),
+                forked_block_number: 0,
+            };
             for _ in 0..12 {
                 let diff = random_diff(&full_state, &mut next);
                 full_state.apply(&diff);
-                let local = localize(diff, &fork).unwrap();
+                let local = to_fork_local_diff(diff, &fork).unwrap();
                 local.assert_sorted();
                 fork.local.apply(&local);
                 for address in (1..=4).map(Address::repeat_byte) {

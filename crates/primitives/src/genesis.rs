@@ -10,13 +10,13 @@ mod foreign;
 mod forks;
 pub(crate) mod values;
 
-pub use allocation::Allocation;
-pub use diagnostic::{KeyEffect, KeyFinding};
-pub use difference::Difference;
+pub use allocation::GenesisAllocation;
+pub use diagnostic::{GenesisDiagnostic, GenesisDiagnosticSeverity};
+pub use difference::GenesisDifference;
 
 use crate::{
-    Allowlist, ChainSpec, Dialect, ForkedBlock, Hardfork, StateDiff, TextError,
-    chain_spec::portable_config,
+    Allowlist, ChainSpec, ClientDialect, ForkedBlock, Hardfork, StateDiff, TextDecodeError,
+    chain_spec::json_safe_config,
 };
 use alloy_consensus::{
     EMPTY_OMMER_ROOT_HASH, Header, Sealable, Sealed,
@@ -28,7 +28,7 @@ use alloy_eips::{
 use alloy_genesis::Genesis;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use file::Accounts;
+use file::AllocParseMode;
 use serde::{Deserialize, Serialize};
 use std::{
     io::{self, Read, Write},
@@ -37,12 +37,12 @@ use std::{
 };
 
 /// Mainnet's terminal total difficulty: the only number beyond 64 bits that alloy reads.
-const MAINNET_DIFFICULTY: u128 = 58_750_000_000_000_000_000_000;
+const MAINNET_TERMINAL_TOTAL_DIFFICULTY: u128 = 58_750_000_000_000_000_000_000;
 
-/// The top-level key of a stored genesis that records [`ClusterGenesis::has_signers_rules`]. It is
+/// The top-level key of a stored genesis that records [`ClusterGenesis::has_poa_rules`]. It is
 /// outside `config`, which the cluster id covers, so that a new member can join a cluster of an
 /// earlier release with the original file.
-const SIGNERS_RULES_KEY: &str = "signersRules";
+const POA_RULES_KEY: &str = "signersRules";
 
 /// A parsed and validated genesis file, with its chain specification, cluster options and block 0.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ pub struct ClusterGenesis {
     /// The genesis file's content, with an empty `alloc`.
     pub genesis: Genesis,
     /// The initial accounts, from the file's `alloc`.
-    pub accounts: Arc<Allocation>,
+    pub accounts: Arc<GenesisAllocation>,
     /// The chain specification derived from the file's `config`.
     pub spec: ChainSpec,
     /// The cluster options, from the file's `config.blockraft`.
@@ -60,9 +60,9 @@ pub struct ClusterGenesis {
     /// Whether this is a proof-of-authority (PoA) chain on which the cluster's blocks pay no
     /// reward. It is false in a data directory of an earlier release. The first leader writes it to
     /// the log as [`ClusterOptions::signers`], and from then on that value holds for all members.
-    pub has_signers_rules: bool,
+    pub has_poa_rules: bool,
     /// Messages about the hardforks that were added or removed when the file was read.
-    pub notes: Vec<String>,
+    pub hardfork_notes: Vec<String>,
 }
 
 /// The cluster options of a genesis file's `config.blockraft` section, which supplement Ethereum's
@@ -98,8 +98,8 @@ pub struct ClusterOptions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tx_gas_cap: bool,
     /// The client whose behaviour a development chain imitates where geth and anvil differ.
-    #[serde(skip_serializing_if = "Dialect::is_default")]
-    pub dialect: Dialect,
+    #[serde(skip_serializing_if = "ClientDialect::is_default")]
+    pub dialect: ClientDialect,
     /// The maximum code size of a new contract, in bytes. If absent, the hardfork's limit applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code_size_limit: Option<u64>,
@@ -129,7 +129,7 @@ pub struct ClusterOptions {
 }
 
 /// The keys of [`ClusterOptions`] that do not have numeric values.
-const OPTION_KEYS: &[&str] = &[
+const NON_NUMERIC_OPTION_KEYS: &[&str] = &[
     "feeRecipient",
     "gasless",
     "engine",
@@ -144,7 +144,7 @@ const OPTION_KEYS: &[&str] = &[
     "ignoredKeys",
 ];
 /// The keys of [`ClusterOptions`] that have numeric values.
-const OPTION_NUMBERS: &[&str] =
+const NUMERIC_OPTION_KEYS: &[&str] =
     &["blockTimeMs", "emptyBlockTimeMs", "shards", "gasLimit", "minPriorityFee", "codeSizeLimit"];
 
 impl Default for ClusterOptions {
@@ -160,7 +160,7 @@ impl Default for ClusterOptions {
             min_priority_fee: 0,
             development: false,
             tx_gas_cap: false,
-            dialect: Dialect::Geth,
+            dialect: ClientDialect::Geth,
             code_size_limit: None,
             senders: None,
             deployers: None,
@@ -177,7 +177,7 @@ impl ClusterOptions {
     /// Returns these options with the values that a following cluster adopts from a BlockRaFT
     /// upstream. The rules of development chains, the allowlists and the options of the data
     /// directory are unchanged.
-    pub fn adopting(self, upstream: &Self) -> Self {
+    pub fn with_upstream_values(self, upstream: &Self) -> Self {
         // There is no `..`, so that a new option must be classified here.
         Self {
             block_time_ms: upstream.block_time_ms,
@@ -203,7 +203,7 @@ impl ClusterOptions {
     }
 
     /// Returns the name and value of each option that members must agree on, for messages.
-    pub fn describe(&self) -> [(&'static str, String); 9] {
+    pub fn describe_replicated_values(&self) -> [(&'static str, String); 9] {
         // There is no `..`, so that a new option must be classified here.
         let Self {
             gas_limit,
@@ -253,7 +253,7 @@ fn is_zero(value: &u64) -> bool {
 /// The keys that a genesis file must have. alloy's type would give them unwanted defaults.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct RequiredKeys {
+struct RequiredGenesisKeys {
     #[serde(rename = "config")]
     _config: serde::de::IgnoredAny,
     #[serde(rename = "gasLimit")]
@@ -270,10 +270,10 @@ pub enum GenesisError {
     #[error(
         "unsupported fork ordering: {later} is scheduled although {earlier} is not, or before it: \
          set {} first, or remove {}",
-        activating_keys(*.earlier),
-        activating_keys(*.later)
+        describe_activation_keys(*.earlier),
+        describe_activation_keys(*.later)
     )]
-    ForkOrder {
+    HardforkOrder {
         /// The hardfork that must activate first.
         earlier: Hardfork,
         /// The hardfork that builds on the earlier one.
@@ -281,25 +281,25 @@ pub enum GenesisError {
     },
     /// `config.blockraft.shards` is invalid.
     #[error("config.blockraft.shards must be 1, 2, 4, 8 or 16, got {got}")]
-    Shards {
+    InvalidShardCount {
         /// The shard count in the file.
         got: u8,
     },
     /// The file is not valid text.
     #[error("invalid genesis file: {0}")]
-    Text(#[from] TextError),
+    Text(#[from] TextDecodeError),
     /// The file cannot be read to its end.
     #[error("cannot read the genesis file: {0}")]
     Io(#[source] io::Error),
     /// A required key is missing.
     #[error("invalid genesis file: `{key}` is missing")]
-    Missing {
+    MissingKey {
         /// The missing key.
         key: &'static str,
     },
     /// A key appears twice, in different spellings.
     #[error("invalid genesis file: `{first}` and `{second}` are the same key: keep one of them")]
-    Twice {
+    DuplicateKey {
         /// The first spelling.
         first: String,
         /// The second spelling.
@@ -307,7 +307,7 @@ pub enum GenesisError {
     },
     /// A value has the wrong type for its key.
     #[error("invalid genesis file: `{key}` cannot be {got}")]
-    Value {
+    InvalidValue {
         /// The path of the key that has the invalid value.
         key: String,
         /// The invalid value, as the file has it.
@@ -315,24 +315,24 @@ pub enum GenesisError {
     },
     /// A key of `alloc` is not an address.
     #[error("invalid genesis file: `alloc` key {got} is not an address")]
-    Address {
+    InvalidAddress {
         /// The `alloc` key, as the file has it.
         got: String,
     },
     /// The state dump cannot be parsed.
     #[error("invalid state dump: {0}")]
-    Dump(serde_json::Error),
+    InvalidStateDump(serde_json::Error),
     /// `config.blockraft.firstHeader` does not decode.
     #[error(
         "invalid genesis file: `config.blockraft.firstHeader` is not a valid block header: {0}"
     )]
-    Header(alloy_rlp::Error),
+    InvalidFirstHeader(alloy_rlp::Error),
     /// The accounts do not match the state root in the first block's header.
     #[error(
         "the accounts have the state root {got}, but block {number} has {expected}: supply the complete state after \
          that block, with every address and slot (geth records them only with --cache.preimages)"
     )]
-    StateRoot {
+    StateRootMismatch {
         /// The number of the first block.
         number: u64,
         /// The state root computed from the accounts.
@@ -343,89 +343,92 @@ pub enum GenesisError {
     /// The genesis block number is not 0. Only a development chain, or one with a first header, can
     /// start above block 0.
     #[error("genesis number must be 0, got {got}")]
-    Number {
+    NonZeroBlockNumber {
         /// The genesis block number in the file.
         got: u64,
     },
 }
 
 /// Returns the genesis keys that activate a hardfork, formatted for an error message.
-fn activating_keys(fork: Hardfork) -> String {
+fn describe_activation_keys(fork: Hardfork) -> String {
     if fork == Hardfork::Paris {
         return "`terminalTotalDifficulty`".to_owned();
     }
-    let keys: Vec<_> = fork.keys().iter().map(|key| format!("`{}`", key.name)).collect();
+    let keys: Vec<_> = fork.activation_keys().iter().map(|key| format!("`{}`", key.name)).collect();
     keys.join(" and ")
 }
 
 impl ClusterGenesis {
     /// Reads a user-supplied genesis file, tolerating common variations.
     pub fn from_file(mut bytes: impl Read) -> Result<Self, GenesisError> {
-        let (mut genesis, accounts, clique) = file::read(&mut bytes)?;
-        let hardfork_notes = forks::complete(&mut genesis);
-        foreign::translate(&mut genesis.config, clique.as_ref());
-        Ok(Self {
-            notes: hardfork_notes,
-            ..Self::with_state_root(genesis, accounts.state_root(), accounts)?
-        })
+        let (mut genesis, accounts, clique) = file::parse_user_genesis(&mut bytes)?;
+        let hardfork_notes = forks::add_implied_hardforks(&mut genesis);
+        foreign::translate_other_client_keys(&mut genesis.config, clique.as_ref());
+        Ok(Self { hardfork_notes, ..Self::from_parts(genesis, accounts.state_root(), accounts)? })
     }
 
     /// Parses a genesis in the form that this program writes. Keys in another letter case, which a
     /// data directory of an earlier release may have, are ignored.
     pub fn from_json(text: &str) -> Result<Self, GenesisError> {
-        let _: RequiredKeys = serde_json::from_str(text)?;
+        let _: RequiredGenesisKeys = serde_json::from_str(text)?;
         Self::new(serde_json::from_str(text)?)
     }
 
     /// Reads the genesis of a data directory.
     pub fn from_stored_json(mut text: impl Read) -> Result<Self, GenesisError> {
-        let (genesis, accounts, has_poa_rules) = file::read_stored(&mut text, Accounts::Read)?;
-        Self::from_stored(genesis, accounts.state_root(), accounts, has_poa_rules)
+        let (genesis, accounts, has_poa_rules) =
+            file::parse_stored_genesis(&mut text, AllocParseMode::Read)?;
+        Self::from_stored_parts(genesis, accounts.state_root(), accounts, has_poa_rules)
     }
 
     /// Reads the genesis of a data directory without its accounts, which a node has in its state.
     /// `state_root` is that of block 0.
-    pub fn without_accounts(mut text: impl Read, state_root: B256) -> Result<Self, GenesisError> {
-        let (genesis, no_accounts, has_poa_rules) = file::read_stored(&mut text, Accounts::Skip)?;
-        Self::from_stored(genesis, state_root, no_accounts, has_poa_rules)
+    pub fn from_stored_json_without_accounts(
+        mut text: impl Read,
+        state_root: B256,
+    ) -> Result<Self, GenesisError> {
+        let (genesis, no_accounts, has_poa_rules) =
+            file::parse_stored_genesis(&mut text, AllocParseMode::Skip)?;
+        Self::from_stored_parts(genesis, state_root, no_accounts, has_poa_rules)
     }
 
     /// Builds a genesis from its stored form. Block 0 has a slot number only if one is stored;
     /// release 850412d stored none.
-    fn from_stored(
+    fn from_stored_parts(
         genesis: Genesis,
         state_root: B256,
-        accounts: Allocation,
+        accounts: GenesisAllocation,
         has_poa_rules: bool,
     ) -> Result<Self, GenesisError> {
         let is_of_first_release = genesis.slot_number.is_none();
-        let mut genesis = Self::with_state_root(genesis, state_root, accounts)?;
-        if genesis.has_signers_rules && !has_poa_rules {
-            genesis.has_signers_rules = false;
+        let mut genesis = Self::from_parts(genesis, state_root, accounts)?;
+        if genesis.has_poa_rules && !has_poa_rules {
+            genesis.has_poa_rules = false;
             // Earlier releases hashed the header of a state dump as it is.
             if genesis.options.first_header.is_some() {
                 genesis.header = genesis.header.into_inner().seal_slow();
             }
         }
-        Ok(genesis.of_first_release().filter(|_| is_of_first_release).unwrap_or(genesis))
+        Ok(genesis.as_built_by_first_release().filter(|_| is_of_first_release).unwrap_or(genesis))
     }
 
     /// Validates a genesis and derives its block 0.
     pub fn new(mut genesis: Genesis) -> Result<Self, GenesisError> {
-        let mut accounts = Allocation::default();
+        let mut accounts = GenesisAllocation::default();
         for (address, account) in take(&mut genesis.alloc) {
             accounts.insert(address, account);
         }
-        Self::with_state_root(genesis, accounts.state_root(), accounts)
+        Self::from_parts(genesis, accounts.state_root(), accounts)
     }
 
-    fn with_state_root(
+    fn from_parts(
         mut genesis: Genesis,
         state_root: B256,
-        accounts: Allocation,
+        accounts: GenesisAllocation,
     ) -> Result<Self, GenesisError> {
-        let spec = ChainSpec::new(&allowlists::without_lists(&genesis.config))?;
-        let has_poa_rules = spec.signers().is_some() && !forks::ignores_engine(&genesis.config);
+        let spec = ChainSpec::new(&allowlists::config_without_allowlists(&genesis.config))?;
+        let has_poa_rules =
+            spec.poa_schedule().is_some() && !forks::ignores_poa_engine(&genesis.config);
         let options = match genesis.config.extra_fields.get("blockraft") {
             Some(value) => {
                 ClusterOptions { signers: false, ..serde_json::from_value(value.clone())? }
@@ -433,17 +436,17 @@ impl ClusterGenesis {
             None => ClusterOptions::default(),
         };
         if !options.shards.is_power_of_two() || options.shards > 16 {
-            return Err(GenesisError::Shards { got: options.shards });
+            return Err(GenesisError::InvalidShardCount { got: options.shards });
         }
         let may_start_above_zero = options.development || options.first_header.is_some();
         if let Some(got) = genesis.number.filter(|number| *number != 0 && !may_start_above_zero) {
-            return Err(GenesisError::Number { got });
+            return Err(GenesisError::NonZeroBlockNumber { got });
         }
         let first_block = genesis.number.filter(|_| options.fork.is_none()).unwrap_or(0);
-        let spec = spec.with_settings(&options, &[]).with_first_block(first_block);
+        let spec = spec.with_execution_settings(&options, &[]).with_first_block(first_block);
         let header = match &options.first_header {
-            Some(rlp) => dump::first_header(rlp, state_root)?,
-            None => genesis_header(&genesis, state_root, &spec, &options),
+            Some(rlp) => dump::decode_first_header(rlp, state_root)?,
+            None => build_genesis_header(&genesis, state_root, &spec, &options),
         };
         let header = match &options.fork {
             Some(forked) => Sealed::new_unchecked(header, forked.hash),
@@ -458,23 +461,23 @@ impl ClusterGenesis {
             spec,
             options,
             header,
-            has_signers_rules: has_poa_rules,
-            notes: Vec::new(),
+            has_poa_rules,
+            hardfork_notes: Vec::new(),
         })
     }
 
     /// Returns this stored genesis as the current release would read its file, without the
     /// accounts. Earlier releases did not add the implied hardforks of a PoA chain, so block 0 and
     /// the config may differ.
-    pub fn as_read_today(&self) -> Result<Self, GenesisError> {
+    pub fn as_read_by_current_release(&self) -> Result<Self, GenesisError> {
         let mut genesis = self.genesis.clone();
-        forks::complete(&mut genesis);
-        Self::with_state_root(genesis, self.header.state_root, Allocation::default())
+        forks::add_implied_hardforks(&mut genesis);
+        Self::from_parts(genesis, self.header.state_root, GenesisAllocation::default())
     }
 
     /// Returns this genesis as release 850412d built it if Amsterdam is active from block 0: that
     /// header lacks Amsterdam's fields. Returns `None` if there is no difference.
-    pub fn of_first_release(&self) -> Option<Self> {
+    pub fn as_built_by_first_release(&self) -> Option<Self> {
         let header = self.header.inner();
         header.block_access_list_hash.filter(|_| {
             header.number == 0 && self.options.fork.is_none() && self.options.first_header.is_none()
@@ -496,7 +499,7 @@ impl ClusterGenesis {
 
     /// Returns the options with the effective gas limit filled in, as a leader writes them to the
     /// log.
-    pub fn agreed_options(&self) -> ClusterOptions {
+    pub fn replicated_options(&self) -> ClusterOptions {
         let local = &self.options;
         // There is no `..`, so that a new option must be classified as replicated or local.
         ClusterOptions {
@@ -514,7 +517,7 @@ impl ClusterGenesis {
             senders: local.senders.clone(),
             deployers: local.deployers.clone(),
             gas_limit: Some(self.block_gas_limit()),
-            signers: self.has_signers_rules,
+            signers: self.has_poa_rules,
             keep_genesis_base_fee: false,
             fork: None,
             first_header: None,
@@ -531,17 +534,18 @@ impl ClusterGenesis {
     /// the round trip.
     pub fn write_json(&self, mut out: impl Write) -> io::Result<()> {
         let mut genesis = self.genesis.clone();
-        let is_readable_by_alloy =
-            |ttd| ttd <= U256::from(u64::MAX) || ttd == U256::from(MAINNET_DIFFICULTY);
+        let is_readable_by_alloy = |ttd| {
+            ttd <= U256::from(u64::MAX) || ttd == U256::from(MAINNET_TERMINAL_TOTAL_DIFFICULTY)
+        };
         if !genesis.config.terminal_total_difficulty.is_none_or(is_readable_by_alloy) {
-            genesis.config = portable_config(&genesis.config);
+            genesis.config = json_safe_config(&genesis.config);
         }
         const ALLOC: &str = "\n  \"alloc\": {";
         let text = serde_json::to_string_pretty(&genesis)?;
         let (before, after) = text.split_once(ALLOC).expect("an empty `alloc` is written, too");
         write!(out, "{before}")?;
-        if self.has_signers_rules {
-            write!(out, "\n  \"{SIGNERS_RULES_KEY}\": true,")?;
+        if self.has_poa_rules {
+            write!(out, "\n  \"{POA_RULES_KEY}\": true,")?;
         }
         write!(out, "{ALLOC}")?;
         for (index, (address, account)) in self.accounts.iter().enumerate() {
@@ -552,8 +556,8 @@ impl ClusterGenesis {
     }
 
     /// Returns the genesis allocation as a diff on the empty state.
-    pub fn state(&self) -> StateDiff {
-        self.accounts.state(0..=u8::MAX)
+    pub fn to_state_diff(&self) -> StateDiff {
+        self.accounts.state_diff_of_partitions(0..=u8::MAX)
     }
 }
 
@@ -561,7 +565,7 @@ impl ClusterGenesis {
 const _: () = Hardfork::Amsterdam.assert_newest();
 
 /// Builds the header of block 0. Fields of inactive hardforks are absent, not zero.
-fn genesis_header(
+fn build_genesis_header(
     genesis: &Genesis,
     state_root: B256,
     spec: &ChainSpec,
@@ -613,7 +617,7 @@ mod tests {
         let fields = error.split('`').skip(3).step_by(2);
         // Only the log sets `signers`.
         let mut fields: Vec<_> = fields.filter(|field| *field != "signers").collect();
-        let mut known = [OPTION_KEYS, OPTION_NUMBERS].concat();
+        let mut known = [NON_NUMERIC_OPTION_KEYS, NUMERIC_OPTION_KEYS].concat();
         fields.sort_unstable();
         known.sort_unstable();
         assert_eq!(known, fields);

@@ -27,15 +27,15 @@ macro_rules! hardforks {
             pub const ALL: &[Self] = &[$(Self::$fork,)*];
 
             const DEFINITIONS: &[HardforkDefinition] = &[$(HardforkDefinition {
-                in_alloy: EthereumHardfork::$fork,
+                alloy_hardfork: EthereumHardfork::$fork,
                 kind: HardforkKind::$kind,
                 names: &$names,
-                keys: &[$(ActivationKey {
+                keys: &[$(HardforkActivationKey {
                     name: $key,
                     get: |config| config.$field,
                     set: |config, start| config.$field = start,
                 },)*],
-                blobs: $blobs,
+                blob_params: $blobs,
             },)*];
         }
     };
@@ -91,7 +91,7 @@ pub enum HardforkKind {
 
 /// A key of a genesis file's `config` that holds the height or time at which a hardfork begins.
 #[derive(Debug)]
-pub struct ActivationKey {
+pub struct HardforkActivationKey {
     /// The genesis key as geth spells it.
     pub name: &'static str,
     get: fn(&ChainConfig) -> Option<u64>,
@@ -100,14 +100,14 @@ pub struct ActivationKey {
 
 /// A row of the hardfork table.
 struct HardforkDefinition {
-    in_alloy: EthereumHardfork,
+    alloy_hardfork: EthereumHardfork,
     kind: HardforkKind,
     names: &'static [&'static str],
-    keys: &'static [ActivationKey],
-    blobs: Option<BlobParams>,
+    keys: &'static [HardforkActivationKey],
+    blob_params: Option<BlobParams>,
 }
 
-impl ActivationKey {
+impl HardforkActivationKey {
     /// Returns the key's value in a config.
     pub fn value(&self, config: &ChainConfig) -> Option<u64> {
         (self.get)(config)
@@ -118,7 +118,7 @@ impl Hardfork {
     /// The newest hardfork that this release runs.
     pub const NEWEST: Self = Self::ALL[Self::ALL.len() - 1];
     /// The newest hardfork that mainnet has scheduled.
-    pub const MAINNET: Self = Self::Bpo2;
+    pub const NEWEST_ON_MAINNET: Self = Self::Bpo2;
     /// The newest hardfork of a new chain, unless a flag names another.
     pub const DEFAULT: Self = Self::Osaka;
 
@@ -137,7 +137,7 @@ impl Hardfork {
     }
 
     /// Returns the hardforks that later ones require, oldest first.
-    pub fn required() -> impl DoubleEndedIterator<Item = Self> + Clone {
+    pub fn all_required() -> impl DoubleEndedIterator<Item = Self> + Clone {
         Self::all().filter(|hardfork| hardfork.kind() == HardforkKind::Rules)
     }
 
@@ -149,7 +149,7 @@ impl Hardfork {
 
     /// Returns the counterpart of one of alloy's hardforks, or the newest before it if this
     /// release does not run it.
-    pub fn at_or_before(alloy_hardfork: EthereumHardfork) -> Self {
+    pub fn from_alloy_or_earlier(alloy_hardfork: EthereumHardfork) -> Self {
         Self::all()
             .rfind(|hardfork| EthereumHardfork::from(*hardfork) <= alloy_hardfork)
             .unwrap_or(Self::Frontier)
@@ -173,12 +173,12 @@ impl Hardfork {
 
     /// Returns the keys of a genesis file that schedule the hardfork. Paris also needs
     /// `terminalTotalDifficulty`, and the DAO fork `daoForkSupport`.
-    pub fn keys(self) -> &'static [ActivationKey] {
+    pub fn activation_keys(self) -> &'static [HardforkActivationKey] {
         self.definition().keys
     }
 
     /// Returns whether the hardfork activates at a timestamp, rather than at a block height.
-    pub fn begins_at_time(self) -> bool {
+    pub fn activates_by_timestamp(self) -> bool {
         self >= Self::Shanghai
     }
 
@@ -189,18 +189,18 @@ impl Hardfork {
 
     /// Returns the blob limits that the public networks have under this hardfork, if any do.
     pub fn blob_params(self) -> Option<BlobParams> {
-        self.definition().blobs
+        self.definition().blob_params
     }
 
     /// Returns the hardfork's activation height or timestamp in a config. If two of its keys are
     /// set, the last one counts.
-    pub fn start(self, config: &ChainConfig) -> Option<u64> {
-        self.keys().iter().rev().find_map(|key| key.value(config))
+    pub fn activation_in_config(self, config: &ChainConfig) -> Option<u64> {
+        self.activation_keys().iter().rev().find_map(|key| key.value(config))
     }
 
     /// Sets all keys of the hardfork to a height or time, or removes them.
-    pub fn set_start(self, config: &mut ChainConfig, activation: Option<u64>) {
-        for key in self.keys() {
+    pub fn set_activation_in_config(self, config: &mut ChainConfig, activation: Option<u64>) {
+        for key in self.activation_keys() {
             (key.set)(config, activation);
         }
     }
@@ -212,7 +212,7 @@ impl Hardfork {
 
 impl From<Hardfork> for EthereumHardfork {
     fn from(hardfork: Hardfork) -> Self {
-        hardfork.definition().in_alloy
+        hardfork.definition().alloy_hardfork
     }
 }
 

@@ -4,27 +4,27 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The Raft id of a member. It belongs to one log and is never reused: a machine that lost its log
-/// gets a new one ([`raft_id`]). Users identify a member by its [`node_number`].
+/// gets a new one ([`generate_raft_id`]). Users identify a member by its [`node_number`].
 pub type NodeId = u64;
 
-/// The flag bit of every id that [`raft_id`] generates.
-const MADE: u64 = 1 << 63;
+/// The flag bit of every id that [`generate_raft_id`] generates.
+const GENERATED_ID_FLAG: u64 = 1 << 63;
 /// Number of low bits of a generated id that hold the node number.
-const NUMBER_BITS: u32 = 32;
+const NODE_NUMBER_BITS: u32 = 32;
 
 /// Returns the Raft id for a new log on the node with this number, or `None` if the number exceeds
 /// 32 bits. `random` distinguishes successive logs of one node.
-pub const fn raft_id(number: u64, random: u64) -> Option<NodeId> {
-    if number >> NUMBER_BITS != 0 {
+pub const fn generate_raft_id(number: u64, random: u64) -> Option<NodeId> {
+    if number >> NODE_NUMBER_BITS != 0 {
         return None;
     }
-    Some(MADE | (random << NUMBER_BITS) | number)
+    Some(GENERATED_ID_FLAG | (random << NODE_NUMBER_BITS) | number)
 }
 
 /// Returns the user-facing node number (`--node-id`) of a Raft id. In the first releases, the Raft
 /// id was the node number itself.
 pub const fn node_number(id: NodeId) -> u64 {
-    if id & MADE == 0 { id } else { id & ((1 << NUMBER_BITS) - 1) }
+    if id & GENERATED_ID_FLAG == 0 { id } else { id & ((1 << NODE_NUMBER_BITS) - 1) }
 }
 
 /// A transaction's cluster-wide admission sequence number, starting at 0. It is the same on every
@@ -42,11 +42,11 @@ impl fmt::Display for AdmissionId {
 
 /// A time on the local monotonic clock, in milliseconds since the node started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Tick(pub u64);
+pub struct MonotonicMillis(pub u64);
 
-impl Tick {
+impl MonotonicMillis {
     /// Returns the time that is `millis` milliseconds later.
-    pub const fn after(self, millis: u64) -> Self {
+    pub const fn plus_millis(self, millis: u64) -> Self {
         Self(self.0 + millis)
     }
 }
@@ -80,10 +80,10 @@ mod tests {
 
     #[test]
     fn raft_id_is_unique_per_log_and_embeds_the_node_id() {
-        let ids = [0, 1, u64::MAX].map(|random| raft_id(7, random).unwrap());
+        let ids = [0, 1, u64::MAX].map(|random| generate_raft_id(7, random).unwrap());
         assert_eq!(ids, [0x8000_0000_0000_0007, 0x8000_0001_0000_0007, 0xffff_ffff_0000_0007]);
         assert_eq!(ids.map(node_number), [7, 7, 7]);
-        assert_eq!(raft_id(1 << 32, 0), None);
+        assert_eq!(generate_raft_id(1 << 32, 0), None);
     }
 
     #[test]

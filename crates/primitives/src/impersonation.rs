@@ -7,23 +7,23 @@
 use alloy_primitives::{Address, B256, Signature, U256};
 
 /// The prefix of the `r` value of an impersonated signature. The sender's address follows it.
-const TAG: [u8; 12] = *b"impersonated";
+const IMPERSONATION_R_PREFIX: [u8; 12] = *b"impersonated";
 /// The `s` value of an impersonated signature. No valid signature has it, because it is above half
 /// of the curve's order (EIP-2). Client libraries still accept it, because it is below 2^255.
-const S: U256 = U256::MAX.wrapping_shr(1);
+const IMPERSONATION_S_VALUE: U256 = U256::MAX.wrapping_shr(1);
 
 /// Returns the placeholder signature that marks a transaction as impersonating `sender`.
 pub fn impersonated_signature(sender: Address) -> Signature {
     let mut r = B256::left_padding_from(sender.as_slice());
-    r[..TAG.len()].copy_from_slice(&TAG);
-    Signature::new(r.into(), S, false)
+    r[..IMPERSONATION_R_PREFIX.len()].copy_from_slice(&IMPERSONATION_R_PREFIX);
+    Signature::new(r.into(), IMPERSONATION_S_VALUE, false)
 }
 
 /// Returns the sender encoded in an impersonated signature, or `None` for any other signature.
 pub fn impersonated_sender(signature: &Signature) -> Option<Address> {
     let r = signature.r().to_be_bytes::<32>();
-    let sender = r.strip_prefix(&TAG)?;
-    (signature.s() == S).then(|| Address::from_slice(sender))
+    let sender = r.strip_prefix(&IMPERSONATION_R_PREFIX)?;
+    (signature.s() == IMPERSONATION_S_VALUE).then(|| Address::from_slice(sender))
 }
 
 #[cfg(test)]

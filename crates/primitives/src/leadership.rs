@@ -22,7 +22,7 @@ const WRONG_ROOT_COUNT_MAX: usize = 64;
 /// checksums.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Leadership {
+pub struct LeadershipRecord {
     /// The Raft term of the leadership.
     pub term: u64,
     /// The random id that the leader has written to the log.
@@ -47,10 +47,10 @@ pub struct Leadership {
     pub wrong_roots: Vec<u64>,
 }
 
-impl Leadership {
+impl LeadershipRecord {
     /// Returns whether two records have the same leadership id, and do not have conflicting state
     /// checksums.
-    pub fn matches(&self, other: &Self) -> bool {
+    pub fn is_consistent_with(&self, other: &Self) -> bool {
         self.id == other.id
             && self.checksum.zip(other.checksum).is_none_or(|(left, right)| left == right)
     }
@@ -64,12 +64,17 @@ impl Leadership {
 /// The most recent leaderships of a log, by ascending term. The table outlives log cuts and
 /// pruning.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leaderships(Vec<Leadership>);
+pub struct LeadershipTable(Vec<LeadershipRecord>);
 
-impl Leaderships {
+impl LeadershipTable {
     /// Records the leadership id from the entry at `position`, which follows the entry `previous`.
     /// Only the first id of a term is recorded.
-    pub fn record(&mut self, previous: Option<LogPosition>, position: LogPosition, id: u64) {
+    pub fn record_leadership(
+        &mut self,
+        previous: Option<LogPosition>,
+        position: LogPosition,
+        id: u64,
+    ) {
         if let Some(last) = self.0.last_mut() {
             if last.term >= position.term {
                 return;
@@ -80,7 +85,7 @@ impl Leaderships {
             self.0.remove(0);
         }
         let LogPosition { term, index, .. } = position;
-        self.0.push(Leadership {
+        self.0.push(LeadershipRecord {
             term,
             id,
             first_index: index,
@@ -92,24 +97,24 @@ impl Leaderships {
     }
 
     /// Sets the checksum of the leadership that started with the entry at `index`, if there is one.
-    /// `state_checksum` is the caller's checksum of its replicated state.
-    pub fn record_state(&mut self, index: u64, state_checksum: u64) {
+    /// `replicated_state_checksum` is the caller's checksum of its replicated state.
+    pub fn record_state_checksum(&mut self, index: u64, state_checksum: u64) {
         if let [.., previous, last] = self.0.as_mut_slice()
             && last.first_index == index
         {
             let settings = previous.settings_checksum.unwrap_or_default();
             let wrong_roots: Vec<u8> =
                 previous.wrong_roots.iter().flat_map(|it| it.to_be_bytes()).collect();
-            let earlier = combine(previous.checksum, settings, &wrong_roots);
-            last.checksum = Some(combine(Some(earlier), state_checksum, &[]));
+            let earlier = extend_checksum(previous.checksum, settings, &wrong_roots);
+            last.checksum = Some(extend_checksum(Some(earlier), state_checksum, &[]));
         }
     }
 
     /// Adds the encoded settings entry at `index` to the settings checksum of the most recent
     /// leadership.
-    pub fn record_settings(&mut self, index: u64, entry: &[u8]) {
+    pub fn record_settings_entry(&mut self, index: u64, entry: &[u8]) {
         if let Some(last) = self.0.last_mut() {
-            last.settings_checksum = Some(combine(last.settings_checksum, index, entry));
+            last.settings_checksum = Some(extend_checksum(last.settings_checksum, index, entry));
         }
     }
 
@@ -126,23 +131,23 @@ impl Leaderships {
     }
 
     /// Returns the oldest leadership.
-    pub fn first(&self) -> Option<&Leadership> {
+    pub fn first(&self) -> Option<&LeadershipRecord> {
         self.0.first()
     }
 
     /// Returns the most recent leadership.
-    pub fn last(&self) -> Option<&Leadership> {
+    pub fn last(&self) -> Option<&LeadershipRecord> {
         self.0.last()
     }
 
     /// Returns the leadership of a term, if it is recorded.
-    pub fn of_term(&self, term: u64) -> Option<&Leadership> {
+    pub fn get_by_term(&self, term: u64) -> Option<&LeadershipRecord> {
         self.0.binary_search_by_key(&term, |it| it.term).ok().map(|position| &self.0[position])
     }
 
     /// Returns whether the record of `term` may have been evicted: the table is full, and starts
     /// with a later term.
-    pub fn may_have_evicted(&self, term: u64) -> bool {
+    pub fn may_have_evicted_term(&self, term: u64) -> bool {
         self.0.len() >= LEADERSHIP_COUNT_MAX && self.0[0].term > term
     }
 
@@ -153,7 +158,7 @@ impl Leaderships {
 }
 
 /// Extends a checksum. Members compare the results, so the function must never change.
-fn combine(checksum: Option<u64>, number: u64, bytes: &[u8]) -> u64 {
+fn extend_checksum(checksum: Option<u64>, number: u64, bytes: &[u8]) -> u64 {
     let checksum = checksum.unwrap_or_default().to_be_bytes();
     let hash = keccak256([&checksum[..], &number.to_be_bytes(), bytes].concat());
     u64::from_be_bytes(std::array::from_fn(|position| hash[position]))
@@ -166,21 +171,21 @@ mod tests {
     #[test]
     fn stored_form_of_leaderships_is_stable() {
         let at = |term, index| LogPosition { term, leader: 0, index };
-        let mut table = Leaderships::default();
-        table.record(None, at(1, 3), 70);
-        table.record(Some(at(1, 3)), at(1, 4), 71);
-        table.record(Some(at(1, 8)), at(4, 9), 72);
+        let mut table = LeadershipTable::default();
+        table.record_leadership(None, at(1, 3), 70);
+        table.record_leadership(Some(at(1, 3)), at(1, 4), 71);
+        table.record_leadership(Some(at(1, 8)), at(4, 9), 72);
         table.record_wrong_root(11);
         let json = r#"[{"term":1,"id":70,"firstIndex":3,"lastIndex":8},{"term":4,"id":72,"firstIndex":9,"wrongRoots":[11]}]"#;
         assert_eq!(serde_json::to_string(&table).unwrap(), json);
-        assert_eq!(serde_json::from_str::<Leaderships>(json).unwrap(), table);
+        assert_eq!(serde_json::from_str::<LeadershipTable>(json).unwrap(), table);
     }
 
     #[test]
     fn wrong_roots_are_recorded_only_in_a_leadership_and_up_to_the_limit() {
-        let mut table = Leaderships::default();
+        let mut table = LeadershipTable::default();
         assert!(!table.record_wrong_root(1));
-        table.record(None, LogPosition { term: 1, leader: 0, index: 2 }, 70);
+        table.record_leadership(None, LogPosition { term: 1, leader: 0, index: 2 }, 70);
         let recorded = (3..1000).filter(|index| table.record_wrong_root(*index)).count();
         assert_eq!(recorded, WRONG_ROOT_COUNT_MAX);
         assert_eq!(table.last().unwrap().wrong_roots_up_to(4), [3, 4]);

@@ -44,52 +44,64 @@ mod version;
 pub use account::Account;
 pub use allowlist::{Allowlist, AllowlistChange, AllowlistError, Allowlists};
 pub use block::{
-    CommittedBlock, Receipt, SealedBlock, Transaction, bloom_of, receipts_root, transactions_root,
-    without_sidecar,
+    CommittedBlock, Receipt, SealedBlock, Transaction, receipts_logs_bloom, receipts_root,
+    transactions_root, without_blob_sidecar,
 };
 pub use block_timing::BlockTiming;
-pub use chain_spec::{ChainSpec, fork_keys, runs_fork};
+pub use chain_spec::{ChainSpec, is_supported_hardfork_key, schedulable_hardfork_keys};
 pub use development::{
-    AccountEdit, ChainMoment, Control, ControlError, Controls, Development, DevelopmentCommand,
-    DevelopmentEntry, DevelopmentOutcome, DevelopmentReply, NextBlock, RequestedBlocks,
-    RestoredBlock, StateEdits, changes_of, keep_empty_accounts,
+    AccountEdit, DevelopmentChainState, DevelopmentCommand, DevelopmentCommandOutcome,
+    DevelopmentCommandResponse, DevelopmentControlChange, DevelopmentControlError,
+    DevelopmentControls, DevelopmentEntry, DevelopmentSnapshot, DevelopmentStateEdits,
+    NextBlockOverrides, PendingMiningRequest, SavedStateBlock, account_edits_to_diff,
+    undo_empty_account_clearing,
 };
 pub use diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
 pub use entry::{
-    AdmitBatch, BlockEntry, DropReason, DroppedTransaction, ENTRY_VERSION, EntryError,
-    FIRST_VERSION, InstantBlockEntry, LogEntry, decode_diff, decode_receipts,
-    decode_stored_receipt, decode_stored_transaction, decode_transactions, encode_diff,
-    encode_receipts, encode_transactions, is_admit, is_development, is_named_payload, is_new_head,
+    AdmissionBatch, BlockEntry, DroppedTransaction, InstantBlockEntry, LOG_ENTRY_VERSION_MAX,
+    LOG_ENTRY_VERSION_MIN, LogEntry, LogEntryDecodeError, TransactionDropReason, decode_state_diff,
+    decode_stored_receipt, decode_stored_receipts, decode_stored_transaction,
+    decode_stored_transactions, encode_state_diff, encode_stored_receipts,
+    encode_stored_transactions, is_admit_entry, is_development_entry, is_new_head_entry,
+    is_submitted_payload_entry,
 };
-pub use fork::{BaseValue, FORK_MARKS, ForkedBlock, ForkedState, localize};
+pub use fork::{
+    FORK_TOMBSTONE_ADDRESS, ForkBaseValue, ForkedBlock, ForkedState, to_fork_local_diff,
+};
 pub use genesis::{
-    Allocation, ClusterGenesis, ClusterOptions, Difference, GenesisError, KeyEffect, KeyFinding,
+    ClusterGenesis, ClusterOptions, GenesisAllocation, GenesisDiagnostic,
+    GenesisDiagnosticSeverity, GenesisDifference, GenesisError,
 };
-pub use hardfork::{ActivationKey, Hardfork, HardforkKind, HardforkUpgrade};
-pub use id::{AdmissionId, AppliedPosition, LogPosition, NodeId, Tick, node_number, raft_id};
+pub use hardfork::{Hardfork, HardforkActivationKey, HardforkKind, HardforkUpgrade};
+pub use id::{
+    AdmissionId, AppliedPosition, LogPosition, MonotonicMillis, NodeId, generate_raft_id,
+    node_number,
+};
 pub use impersonation::{impersonated_sender, impersonated_signature};
-pub use leadership::{Leadership, Leaderships};
-pub use network::{UnknownNetwork, network};
+pub use leadership::{LeadershipRecord, LeadershipTable};
+pub use network::{UnknownNetworkError, fixture_network_config};
 pub use partition_set::PartitionSet;
 pub use payload_entry::{
-    Finality, ForkchoiceEntry, NamedPayload, NewHeadEntry, PayloadBuild, PayloadEntry,
-    PayloadRequest,
+    FinalityHashes, ForkchoiceEntry, NewHeadEntry, PayloadBuildAttributes, PayloadBuildRequest,
+    PayloadEntry, SubmittedPayload,
 };
-pub use pool_record::{PoolChange, PoolRecord};
+pub use pool_record::{PoolTransactionRecord, StoredPoolChange};
 pub use proof::{AccountProof, SlotProof};
-pub use rules::{AnvilOptions, ChainRules, Dialect, TxOrder};
+pub use rules::{AnvilOptions, ChainRules, ClientDialect, TxSelectionOrder};
 pub use settings::{
-    BlobLimits, Settings, SettingsChange, SettingsContent, SettingsEntry, SettingsError,
-    SettingsRecord,
+    BlobLimits, ReplicatedSettings, SettingsChange, SettingsEntry, SettingsEntryContent,
+    SettingsError, SettingsRecord,
 };
 pub use signers::{
-    Deviation, ForeignRules, SealError, SignerEngine, SignerRules, Signers, Transition, Variant,
+    PoaBlockRules, PoaClientDeviation, PoaClientVariant, PoaEngine, PoaExtraDataError,
+    PoaGenesisTransition, PoaSchedule, RecordedPoaRules,
 };
-pub use source::{BlockSource, ForeignBlock, SourceChange};
+pub use source::{BlockSourceChange, RecordedBlockSource, TakeOverBlock};
 pub use state::{
-    DiffIndex, DiffLayer, LayeredState, MemoryState, StateError, StateReader, complete_accounts,
+    BlockDiffLayer, LayeredState, MemoryState, StateDiffIndex, StateReadError, StateReader,
+    read_missing_accounts,
 };
-pub use step::AppliedStep;
-pub use text::{TextError, decode_text, printable, text_reader};
-pub use transaction::{body_memory_bytes, log_memory_bytes, with_raw_hash};
+pub use step::StateMachineStep;
+pub use text::{TextDecodeError, decode_text, decoding_text_reader, escape_for_terminal};
+pub use transaction::{block_body_memory_bytes, log_memory_bytes, with_cached_tx_hash};
 pub use version::ClusterVersion;

@@ -29,12 +29,12 @@ pub const POOL_BLOB_TX_PER_SENDER_MAX: usize = 16;
 pub const POOL_GAPPED_TX_COUNT_MAX: usize = POOL_TX_COUNT_MAX / 4;
 /// How long a transaction may wait behind a nonce gap, from its admission, in milliseconds (geth: 3
 /// hours). Evicts.
-pub const POOL_GAPPED_LIFETIME_MS: u64 = 3 * 60 * 60 * 1000;
+pub const POOL_GAPPED_TX_LIFETIME_MS: u64 = 3 * 60 * 60 * 1000;
 /// Maximum number of remembered reasons why transactions were removed from the pool without a
 /// receipt. Evicts.
-pub const POOL_DEPARTURE_COUNT_MAX: usize = 65_536;
+pub const POOL_REMOVAL_REASON_COUNT_MAX: usize = 65_536;
 /// Maximum time spent adding transactions to the `pending` block, in milliseconds. Clamps.
-pub const PENDING_RUN_MS_MAX: u64 = 500;
+pub const PENDING_BLOCK_BUILD_MS_MAX: u64 = 500;
 /// Minimum fee increase to replace a transaction, in percent (geth: 10). Refuses.
 pub const POOL_PRICE_BUMP_PERCENT: u128 = 10;
 /// Minimum fee increase to replace a blob transaction, in percent (geth: 100). Refuses.
@@ -43,36 +43,36 @@ pub const POOL_BLOB_PRICE_BUMP_PERCENT: u128 = 100;
 // Raft log.
 
 /// Maximum number of transactions in one `Admit` log entry.
-pub const ADMIT_TX_COUNT_MAX: usize = 2_000;
+pub const ADMIT_ENTRY_TX_COUNT_MAX: usize = 2_000;
 /// Maximum total size of the raw transactions in one `Admit` log entry, in bytes.
-pub const ADMIT_BYTES_MAX: usize = 1024 * 1024;
+pub const ADMIT_ENTRY_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of transactions in an instant block, which shares one log entry with its batch. A
 /// larger batch uses separate entries.
-pub const INSTANT_TX_COUNT_MAX: usize = 32;
+pub const INSTANT_BLOCK_TX_COUNT_MAX: usize = 32;
 /// Maximum sum of the transactions' gas limits in an instant block, unless it has a single
 /// transaction. A larger batch uses separate log entries.
-pub const INSTANT_BATCH_GAS_MAX: u64 = 4_000_000;
+pub const INSTANT_BLOCK_GAS_MAX: u64 = 4_000_000;
 /// Time that submissions wait for an instant block to be built, in milliseconds. After that,
 /// separate log entries are used.
-pub const INSTANT_BUILD_WAIT_MS: u64 = 20;
+pub const INSTANT_BLOCK_BUILD_TIMEOUT_MS: u64 = 20;
 /// Maximum number of blobs per block that a setting may allow.
 pub const BLOCK_BLOB_COUNT_MAX: u64 = 4096;
 /// Maximum number of transactions in one block.
 pub const BLOCK_TX_COUNT_MAX: usize = 65_536;
 /// Maximum size of the log entry of a block that a leader proposes, in bytes. It fits into a frame,
 /// and arrives before an election starts.
-pub const BLOCK_ENTRY_BYTES_MAX: usize = FRAME_BYTES_MAX / 2;
+pub const BLOCK_ENTRY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX / 2;
 /// Maximum size of the log entry of a consensus client's payload, in bytes: a frame, less room for
 /// its headers.
-pub const PAYLOAD_ENTRY_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024 * 1024;
+pub const PAYLOAD_ENTRY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX - 1024 * 1024;
 /// Maximum execution time of one transaction during block building, in seconds; up to one more
 /// second may pass. Gas limits it to far less, unless the executor is at fault.
-pub const TX_RUN_SECONDS_MAX: u32 = 20;
+pub const TX_EXECUTION_SECONDS_MAX: u32 = 20;
 /// Lower bound of the time in which a leader adds transactions to a block, in milliseconds. Within
 /// the bounds, that time is the block time.
-pub const BLOCK_RUN_MS_MIN: u64 = 500;
+pub const BLOCK_BUILD_BUDGET_MS_MIN: u64 = 500;
 /// Upper bound of the time in which a leader adds transactions to a block, in milliseconds.
-pub const BLOCK_RUN_MS_MAX: u64 = 2_000;
+pub const BLOCK_BUILD_BUDGET_MS_MAX: u64 = 2_000;
 /// Maximum total size of the topics and data of one block's logs, in bytes. A compressed entry
 /// cannot decode to more.
 pub const BLOCK_LOG_BYTES_MAX: usize = 512 * 1024 * 1024;
@@ -80,7 +80,7 @@ pub const BLOCK_LOG_BYTES_MAX: usize = 512 * 1024 * 1024;
 pub const PIPELINE_BLOCK_COUNT_MAX: usize = 2;
 /// Maximum number of proposed log entries that a leader caches in decoded form until it applies
 /// them. It exceeds the number in flight.
-pub const OWN_ENTRY_COUNT_MAX: usize = 8;
+pub const PROPOSED_ENTRY_CACHE_LEN_MAX: usize = 8;
 /// Maximum number of non-empty blocks whose stage timings are retained (`blockraft_txTimeline`),
 /// and of blocks in a cluster report.
 pub const TIMELINE_BLOCK_COUNT_MAX: usize = 256;
@@ -88,48 +88,48 @@ pub const TIMELINE_BLOCK_COUNT_MAX: usize = 256;
 /// same limit.
 pub const TIMELINE_TX_COUNT_MAX: usize = 200_000;
 /// Maximum number of leader changes that a node remembers.
-pub const ELECTION_COUNT_MAX: usize = 32;
+pub const ELECTION_HISTORY_LEN_MAX: usize = 32;
 /// Maximum number of transactions whose timings are sampled for a node's report.
-pub const REPORT_SAMPLE_COUNT_MAX: usize = 1_024;
+pub const REPORT_SAMPLED_TX_COUNT_MAX: usize = 1_024;
 /// Maximum offset of a leader's clock from those of the other voters, in milliseconds.
 pub const CLOCK_OFFSET_MS_MAX: u64 = 60_000;
 /// Maximum number of log entries in one Raft append request.
 pub const APPEND_ENTRY_COUNT_MAX: u64 = 256;
 /// Maximum size of one frame between nodes, in bytes. A longer frame closes the connection before
 /// any allocation.
-pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const PEER_FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Size of one range of state or blocks in a state transfer or a backup, in bytes, unless a single
 /// block is larger.
-pub const TRANSFER_PART_BYTES: usize = 4 * 1024 * 1024;
+pub const STATE_TRANSFER_PART_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum size of the data in one state transfer response, in bytes. A larger part takes several
 /// responses.
-pub const TRANSFER_CHUNK_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub const STATE_TRANSFER_CHUNK_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// How long log and history are retained for a member that has fallen silent, in milliseconds.
-pub const TRANSFER_HOLD_MS: u64 = 60_000;
+pub const STATE_TRANSFER_RETENTION_MS: u64 = 60_000;
 /// Size at which the Raft log is purged to half that size, in bytes; at most a twentieth of its
 /// disk.
-pub const LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+pub const RAFT_LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// Number of applied entries between two purges of the Raft log.
 pub const SNAPSHOT_ENTRY_INTERVAL: u64 = 20_000;
 /// Number of applied entries that a purge retains in the Raft log, for followers that lag a little.
-pub const LOG_ENTRIES_KEPT: u64 = 10_000;
+pub const RAFT_LOG_RETAINED_ENTRY_COUNT: u64 = 10_000;
 
 // Distributed execution.
 
 /// Maximum time to wait for an executor beyond the estimate for its work unit, in microseconds. The
 /// work unit then goes to another executor, which is given the same time.
-pub const HEDGE_US_MAX: u64 = 250_000;
+pub const WORK_UNIT_HEDGE_DELAY_US_MAX: u64 = 250_000;
 /// Maximum estimated execution time of a work unit that a leader waits for, in microseconds.
-pub const UNIT_RUN_US_MAX: u64 = 2_000_000;
+pub const WORK_UNIT_ESTIMATE_US_MAX: u64 = 2_000_000;
 /// Minimum time to wait for an executor beyond the estimate for its work unit, in microseconds.
-pub const HEDGE_US_MIN: u64 = 5_000;
+pub const WORK_UNIT_HEDGE_DELAY_US_MIN: u64 = 5_000;
 /// Timeout for an executor to apply the parent of a work unit's block, and for a leader to see the
 /// work unit start, in milliseconds.
-pub const UNIT_PARENT_WAIT_MS: u64 = 2_000;
+pub const WORK_UNIT_PARENT_TIMEOUT_MS: u64 = 2_000;
 /// Timeout for the result of a work unit, in milliseconds. Late results are compared, but not used.
-pub const UNIT_ANSWER_WAIT_MS: u64 = 10_000;
+pub const WORK_UNIT_TIMEOUT_MS: u64 = 10_000;
 /// Maximum number of work units queued at one executor, and assigned to it by a leader at a time.
-pub const UNIT_QUEUE_LEN_MAX: usize = 64;
+pub const WORK_UNIT_QUEUE_LEN_MAX: usize = 64;
 /// Maximum number of closed scheduler jobs whose late results are still compared.
 pub const CLOSED_JOB_COUNT_MAX: usize = 16;
 /// Maximum number of files that a node retains as evidence of errors in its local state.
@@ -144,47 +144,47 @@ pub const LEADERSHIP_COUNT_MAX: usize = 10_000;
 /// another one stays unready.
 pub const RETIRED_GENERATION_COUNT_MAX: usize = 3;
 /// Maximum number of retained records of disagreements between executors.
-pub const UNIT_EVIDENCE_COUNT_MAX: usize = 8;
+pub const WORK_UNIT_EVIDENCE_COUNT_MAX: usize = 8;
 /// Maximum number of transaction kinds (callee and selector) whose execution costs are remembered.
-pub const PREDICTED_KIND_COUNT_MAX: usize = 4_096;
+pub const COST_PREDICTION_COUNT_MAX: usize = 4_096;
 /// Maximum memory of the planner's table of the state locations that calls write, in bytes.
-pub const HINT_TABLE_BYTES_MAX: usize = 16 << 20;
+pub const WRITE_HINT_TABLE_BYTES_MAX: usize = 16 << 20;
 
 // Gateway.
 
 /// Maximum number of sender recovery batches that a gateway has in flight to one peer. Continues.
-pub const RECOVERY_IN_FLIGHT_MAX: usize = 2;
+pub const SENDER_RECOVERY_IN_FLIGHT_MAX: usize = 2;
 /// Timeout for a peer to return recovered senders, in milliseconds. The gateway then recovers them
 /// locally. Continues.
-pub const RECOVERY_WAIT_MS: u64 = 500;
+pub const SENDER_RECOVERY_TIMEOUT_MS: u64 = 500;
 /// Initial backoff from a peer that did not recover a batch's senders in time, in microseconds.
 /// Continues.
-pub const RECOVERY_PAUSE_US: u64 = 1_000_000;
+pub const SENDER_RECOVERY_BACKOFF_US: u64 = 1_000_000;
 
 /// Maximum number of submitted transactions that wait at one node for their admission result.
 /// Refuses.
 pub const SUBMISSION_QUEUE_LEN_MAX: usize = 32_768;
 /// How long a write waits for a leader before it fails, in milliseconds. Refuses.
-pub const LEADER_WAIT_MS: u64 = 10_000;
+pub const NO_LEADER_TIMEOUT_MS: u64 = 10_000;
 /// Timeout for a peer's response to a probe of its clock and chain, in milliseconds. Continues.
-pub const PEER_ANSWER_WAIT_MS: u64 = 500;
+pub const PEER_PROBE_TIMEOUT_MS: u64 = 500;
 /// Timeout for a peer's part of a cluster report, in milliseconds. Continues.
-pub const PEER_REPORT_WAIT_MS: u64 = 250;
+pub const PEER_REPORT_TIMEOUT_MS: u64 = 250;
 /// Maximum number of connections that a node accepts from other nodes. Refuses.
 pub const PEER_CONNECTION_COUNT_MAX: usize = 256;
 
 // Operators.
 
 /// Maximum number of operator commands that a running node executes at a time.
-pub const OPERATOR_COUNT_MAX: usize = 16;
+pub const OPERATOR_REQUEST_COUNT_MAX: usize = 16;
 /// Maximum number of nodes without a Raft log whose introductions a member remembers.
-pub const VISITOR_COUNT_MAX: usize = 64;
+pub const JOINING_NODE_COUNT_MAX: usize = 64;
 /// Maximum size of an operator's command to a running node, in bytes. Two full allowlists fit.
 /// Refuses.
 pub const OPERATOR_REQUEST_BYTES_MAX: u64 = 20 * 1024 * 1024;
 /// Maximum number of log entries that a member may lack when it is promoted to voter, because
 /// commits may have to wait for them.
-pub const PROMOTED_LAG_ENTRY_COUNT_MAX: u64 = 256;
+pub const PROMOTION_LAG_ENTRY_COUNT_MAX: u64 = 256;
 
 // Storage.
 
@@ -196,7 +196,7 @@ pub const OVERLAY_KEY_COUNT_MAX: usize = 2_000_000;
 /// Default number of recent blocks whose historical state can be read.
 pub const HISTORY_BLOCK_COUNT_DEFAULT: u64 = 100_000;
 /// Number of recent blocks whose block access lists are retained: 14,299 epochs (EIP-7928).
-pub const ACCESS_LIST_BLOCK_COUNT: u64 = 14_299 * 32;
+pub const BAL_RETENTION_BLOCK_COUNT: u64 = 14_299 * 32;
 /// Target size of a block segment before compression, in bytes. A segment ends with the first block
 /// that brings it to this size.
 pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
@@ -224,9 +224,9 @@ pub const MDBX_MAP_BYTES_MAX: usize = 8 * 1024 * 1024 * 1024 * 1024;
 /// Minimum address space of an MDBX environment, even on a smaller disk, in bytes.
 pub const MDBX_MAP_BYTES_MIN: usize = 256 * 1024 * 1024 * 1024;
 /// Minimum free disk space that a node needs to start, in bytes.
-pub const START_DISK_BYTES_MIN: u64 = 8 * 1024 * 1024;
+pub const STARTUP_FREE_DISK_BYTES_MIN: u64 = 8 * 1024 * 1024;
 /// Minimum free disk space that a leader needs to build blocks and admit transactions, in bytes.
-pub const LEADER_DISK_BYTES_MIN: u64 = 32 * 1024 * 1024;
+pub const LEADER_FREE_DISK_BYTES_MIN: u64 = 32 * 1024 * 1024;
 
 // Import.
 
@@ -260,7 +260,7 @@ pub const IMPORT_SIDE_KEY_COUNT_MAX: usize = 4_000_000;
 /// Continues.
 pub const SETTINGS_CHANGE_COUNT_MAX: usize = 128;
 /// Maximum number of settings changes that are scheduled for future blocks. Refuses.
-pub const SETTINGS_WAITING_COUNT_MAX: usize = 64;
+pub const SETTINGS_PENDING_CHANGE_COUNT_MAX: usize = 64;
 /// Maximum number of accounts in each allowlist (senders and deployers), in a change or a genesis
 /// file. Refuses.
 pub const ALLOWLIST_ADDRESS_COUNT_MAX: usize = 100_000;
@@ -309,7 +309,7 @@ pub const UPSTREAM_BATCH_LEN_MAX: usize = 100;
 pub const UPSTREAM_RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Maximum number of missing state keys that one trial run on a fork collects; the run restarts
 /// once they are fetched. Continues.
-pub const FORK_TRIAL_KEY_COUNT_MAX: usize = 4096;
+pub const FORK_TRIAL_RUN_KEY_COUNT_MAX: usize = 4096;
 /// Maximum total size of the upstream's blocks and receipts that a fork caches, in bytes; later
 /// ones are requested each time. Continues.
 pub const FORK_RESPONSE_CACHE_BYTES_MAX: usize = 128 * 1024 * 1024;
@@ -318,28 +318,28 @@ pub const FORK_RESPONSE_CACHE_BYTES_MAX: usize = 128 * 1024 * 1024;
 pub const FORK_FILTER_COUNT_MAX: usize = 1024;
 /// How long block building waits for a fork's upstream, in milliseconds; the transactions that need
 /// it are then deferred. Continues.
-pub const FORK_BUILD_WAIT_MS: u64 = 3_000;
+pub const FORK_BUILD_FETCH_TIMEOUT_MS: u64 = 3_000;
 /// Maximum number of a followed chain's blocks in one head update, unless a reorg replaces more.
 /// Continues.
 pub const FOLLOW_BATCH_BLOCK_COUNT_MAX: u64 = 64;
 /// Maximum number of recorded changes of the client variant with which a proof-of-authority chain
 /// is executed. Refuses.
-pub const FOREIGN_VARIANT_COUNT_MAX: usize = 1024;
+pub const POA_CLIENT_VARIANT_COUNT_MAX: usize = 1024;
 /// Size at which a batch of a followed chain's blocks is complete, in bytes. One batch is fetched
 /// while another is executed. Continues.
 pub const FOLLOW_BATCH_BYTES: usize = 1024 * 1024;
 /// Size of a fork's base values in one log entry, in bytes; further values go into further entries.
 /// Continues.
-pub const FORK_ENTRY_BYTES: usize = 1024 * 1024;
+pub const FORK_BASE_VALUES_ENTRY_BYTES: usize = 1024 * 1024;
 /// Average number of calls per second to a fork's upstream that all clients without the test key
 /// may cause together. Refuses.
-pub const FORK_GUEST_CALLS_PER_SECOND: u32 = 10;
+pub const FORK_UNAUTHENTICATED_CALLS_PER_SECOND: u32 = 10;
 /// Maximum burst of calls to a fork's upstream that all clients without the test key may cause
 /// together. Refuses.
-pub const FORK_GUEST_CALL_COUNT_MAX: u32 = 5_000;
+pub const FORK_UNAUTHENTICATED_CALL_BURST_MAX: u32 = 5_000;
 /// Maximum size of a block together with the state that it reads, for a replay on a cluster, in
 /// bytes. Refuses.
-pub const REPLAY_BLOCK_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024 * 1024;
+pub const REPLAY_BLOCK_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX - 1024 * 1024;
 /// Maximum size of the disk cache of all forks, in bytes; the least recently used fork is evicted
 /// first. Evicts.
 pub const FORK_CACHE_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
@@ -367,21 +367,21 @@ pub const RPC_BATCH_TIMEOUT_MS: u64 = 30_000;
 /// first. Evicts.
 pub const RPC_CONNECTION_COUNT_MAX: usize = 2_000;
 /// Idle timeout of an RPC connection, in milliseconds (geth: 120 s). Closes.
-pub const RPC_IDLE_MS: u64 = 120_000;
+pub const RPC_IDLE_TIMEOUT_MS: u64 = 120_000;
 /// Timeout for an RPC request's body to arrive, in milliseconds (geth: 30 s). Refuses.
-pub const RPC_REQUEST_READ_MS: u64 = 30_000;
+pub const RPC_REQUEST_READ_TIMEOUT_MS: u64 = 30_000;
 /// How long a client may leave its responses unread, in milliseconds. Closes.
-pub const RPC_STALL_MS: u64 = 30_000;
+pub const RPC_WRITE_STALL_TIMEOUT_MS: u64 = 30_000;
 /// Maximum total size of the buffered requests and responses of all clients of a port, in bytes;
 /// clients that do not read are evicted first. Evicts.
-pub const RPC_WAITING_BYTES_MAX: usize = 256 * 1024 * 1024;
+pub const RPC_BUFFERED_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Size of unread responses at which an RPC connection is paused, in bytes. Waits.
-pub const RPC_CONNECTION_BYTES_MAX: usize = 32 * 1024 * 1024;
+pub const RPC_CONNECTION_BUFFER_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum number of concurrent requests on one WebSocket, and also of its queued responses and
 /// notifications. Waits.
-pub const RPC_SOCKET_MESSAGE_COUNT_MAX: usize = 1024;
+pub const RPC_WEBSOCKET_MESSAGE_COUNT_MAX: usize = 1024;
 /// Maximum number of concurrent read calls on one WebSocket. Waits.
-pub const RPC_SOCKET_READ_COUNT_MAX: usize = 8;
+pub const RPC_WEBSOCKET_READ_COUNT_MAX: usize = 8;
 /// Maximum number of subscriptions on one connection. Refuses.
 pub const RPC_SUBSCRIPTION_COUNT_MAX: usize = 1024;
 /// Maximum number of blocks skipped by a state transfer that a subscription still reports one by
@@ -392,9 +392,9 @@ pub const RPC_MISSED_BLOCK_COUNT_MAX: u64 = 1024;
 pub const RPC_GAS_CAP: u64 = 50_000_000;
 /// Maximum number of started calls that take turns on the worker threads, of which half may be
 /// `debug_trace*`; reads have the same limit. Waits.
-pub const RPC_STARTED_COUNT_MAX: usize = 64;
+pub const RPC_CONCURRENT_CALL_COUNT_MAX: usize = 64;
 /// Total time that a call or read may wait for a worker thread, in milliseconds. Refuses.
-pub const RPC_THREAD_WAIT_MS: u64 = 30_000;
+pub const RPC_WORKER_QUEUE_TIMEOUT_MS: u64 = 30_000;
 /// Time that an `eth_call` may run, in milliseconds (geth: 5 s). Waiting for a thread does not
 /// count. Refuses.
 pub const RPC_EVM_TIMEOUT_MS: u64 = 5_000;
@@ -426,7 +426,7 @@ pub const RPC_TRACE_TIMEOUT_MS: u64 = 30_000;
 /// in milliseconds. Refuses.
 pub const RPC_DEVELOPMENT_TRACE_TIMEOUT_MS: u64 = 300_000;
 /// Maximum memory of a JavaScript tracer, in bytes. Refuses.
-pub const SCRIPT_MEMORY_BYTES_MAX: u64 = 512 * 1024 * 1024;
+pub const JS_TRACER_MEMORY_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// Maximum number of calls that one `trace_filter` over several blocks may return. Refuses.
 pub const RPC_TRACE_FILTER_COUNT_MAX: usize = 20_000;
 /// Maximum number of slots in one `debug_storageRangeAt` response. A `debug_accountRange` with more
@@ -452,26 +452,26 @@ pub const RPC_BAD_BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub const RPC_PROOF_KEY_COUNT_MAX: usize = 1024;
 /// Maximum number of changed keys that a proof for an older block unwinds in the head's trie. With
 /// more, it builds separate subtries. Continues.
-pub const RPC_PROOF_REWIND_KEY_COUNT_MAX: usize = 1_000;
+pub const RPC_PROOF_UNWIND_KEY_COUNT_MAX: usize = 1_000;
 /// Maximum memory of each cache of `eth_feeHistory` (the tips of blocks, and their percentiles), in
 /// bytes. Evicts.
 pub const RPC_FEE_CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum memory of the cached mid-block states from which traces resume, in bytes. Evicts.
-pub const RPC_REPLAY_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const RPC_TRACE_STATE_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum size of the analysed contract code that is cached between blocks, and separately between
 /// calls, in bytes. Evicts.
 pub const CODE_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Default timeout of `eth_sendRawTransactionSync` (EIP-7966), in milliseconds. Refuses.
-pub const RPC_SYNC_TIMEOUT_DEFAULT_MS: u64 = 2_000;
+pub const RPC_SEND_SYNC_TIMEOUT_MS_DEFAULT: u64 = 2_000;
 /// Maximum timeout of `eth_sendRawTransactionSync`, in milliseconds. Clamps.
-pub const RPC_SYNC_TIMEOUT_MAX_MS: u64 = 30_000;
+pub const RPC_SEND_SYNC_TIMEOUT_MS_MAX: u64 = 30_000;
 /// Maximum number of clients that receive the events of one node's live page. Refuses.
-pub const UI_WATCHER_COUNT_MAX: usize = 64;
+pub const LIVE_PAGE_CLIENT_COUNT_MAX: usize = 64;
 /// How long a request waits for the block that its `x-blockraft-min-block` header requires, in
 /// milliseconds. Refuses.
-pub const RPC_BLOCK_WAIT_MS: u64 = 5_000;
+pub const RPC_MIN_BLOCK_TIMEOUT_MS: u64 = 5_000;
 /// How long the cluster address retries a request that no member serves, in milliseconds. Refuses.
-pub const FORWARDER_RETRY_MS: u64 = 10_000;
+pub const FORWARDER_RETRY_TIMEOUT_MS: u64 = 10_000;
 /// How long a request can still enter the log after the cluster address has given up on it, in
 /// milliseconds. Refuses.
 pub const FORWARDER_DEADLINE_MS: u64 = 3_000;
@@ -486,12 +486,12 @@ pub const HEAD_HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub const RPC_FILTER_COUNT_MAX: usize = 1000;
 /// Maximum total size of the logs that a filter retains to report them as removed after a reorg, in
 /// bytes; the oldest blocks are evicted first. Evicts.
-pub const RPC_FILTER_REPORTED_BYTES_MAX: usize = 32 * 1024 * 1024;
+pub const RPC_FILTER_REPORTED_LOG_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Idle time after which a filter is removed, in milliseconds (geth: 5 min). Evicts.
-pub const RPC_FILTER_IDLE_MS: u64 = 300_000;
+pub const RPC_FILTER_IDLE_TIMEOUT_MS: u64 = 300_000;
 /// Maximum total size of the pending transactions that wait for a poll of any filter, in bytes; the
 /// oldest are evicted first. Evicts.
-pub const RPC_FILTER_PENDING_BYTES_MAX: usize = 128 * 1024 * 1024;
+pub const RPC_FILTER_PENDING_TX_BYTES_MAX: usize = 128 * 1024 * 1024;
 
 // Engine API.
 
@@ -518,18 +518,18 @@ pub const ENGINE_PAYLOAD_KEY_COUNT_MAX: usize = 4_000_000;
 pub const ENGINE_PAYLOAD_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// Maximum total size of the payloads submitted by consensus clients that every member retains,
 /// executed or not, in bytes. Evicts.
-pub const ENGINE_NAMED_BYTES_MAX: usize = 256 * 1024 * 1024;
+pub const ENGINE_SUBMITTED_PAYLOAD_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Timeout of an Engine API call, in milliseconds (specification: 8 s). Refuses.
-pub const ENGINE_ANSWER_WAIT_MS: u64 = 7_000;
+pub const ENGINE_RESPONSE_TIMEOUT_MS: u64 = 7_000;
 /// How long a member looks for an unknown payload id, in milliseconds (specification: 1 s).
 /// Refuses.
-pub const ENGINE_BUILD_WAIT_MS: u64 = 700;
+pub const ENGINE_PAYLOAD_ID_TIMEOUT_MS: u64 = 700;
 /// Maximum time spent adding transactions to a payload for a consensus client, in milliseconds.
 /// Clamps.
-pub const ENGINE_BUILD_RUN_MS_MAX: u64 = 500;
+pub const ENGINE_PAYLOAD_BUILD_MS_MAX: u64 = 500;
 /// Maximum number of remembered hashes of invalid payloads. Evicts.
-pub const ENGINE_INVALID_COUNT_MAX: usize = 512;
+pub const ENGINE_INVALID_PAYLOAD_COUNT_MAX: usize = 512;
 /// Maximum number of payloads that are being built for a consensus client. Evicts.
-pub const ENGINE_BUILD_COUNT_MAX: usize = 16;
+pub const ENGINE_PAYLOAD_BUILD_COUNT_MAX: usize = 16;
 /// Maximum number of blobs that one `engine_getBlobs` may request. Refuses.
 pub const ENGINE_BLOBS_COUNT_MAX: usize = 128;

@@ -6,7 +6,7 @@ use alloy_primitives::U256;
 
 /// The activation point of the second hardfork of a transition network.
 #[derive(Clone, Copy, Debug)]
-enum TransitionStart {
+enum HardforkActivationPoint {
     Block(u64),
     Time(u64),
     TotalDifficulty(U256),
@@ -15,38 +15,43 @@ enum TransitionStart {
 /// The error for a network name that Ethereum's public test fixtures do not define.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown network {0}")]
-pub struct UnknownNetwork(String);
+pub struct UnknownNetworkError(String);
 
 /// Returns the chain configuration for a network name. The name is either a hardfork that is active
 /// from genesis (`Cancun`), or a transition between two hardforks (`CancunToPragueAtTime15k`,
 /// `BerlinToLondonAt5`, `ArrowGlacierToParisAtDiffC0000`).
 ///
 /// # Errors
-/// Returns [`UnknownNetwork`] if the name has neither form.
-pub fn network(name: &str, chain_id: u64) -> Result<ChainConfig, UnknownNetwork> {
-    config_by_name(name, chain_id).ok_or_else(|| UnknownNetwork(name.to_owned()))
+/// Returns [`UnknownNetworkError`] if the name has neither form.
+pub fn fixture_network_config(
+    name: &str,
+    chain_id: u64,
+) -> Result<ChainConfig, UnknownNetworkError> {
+    config_by_name(name, chain_id).ok_or_else(|| UnknownNetworkError(name.to_owned()))
 }
 
 fn config_by_name(name: &str, chain_id: u64) -> Option<ChainConfig> {
     let (from, to) = match name.split_once("To") {
-        Some((from, rest)) => (from, Some(transition(rest)?)),
+        Some((from, rest)) => (from, Some(parse_network_transition(rest)?)),
         None => (name, None),
     };
     let mut config = ChainConfig { chain_id, ..ChainConfig::default() };
     let from = Hardfork::from_name(from)?;
-    for hardfork in leading_to(from) {
-        activate(&mut config, hardfork, TransitionStart::Block(0));
+    for hardfork in hardforks_up_to(from) {
+        activate_hardfork(&mut config, hardfork, HardforkActivationPoint::Block(0));
     }
     if let Some((to, activation)) = to {
-        for hardfork in leading_to(Hardfork::from_name(to)?).filter(|hardfork| *hardfork > from) {
-            activate(&mut config, hardfork, activation);
+        for hardfork in
+            hardforks_up_to(Hardfork::from_name(to)?).filter(|hardfork| *hardfork > from)
+        {
+            activate_hardfork(&mut config, hardfork, activation);
         }
     }
     Some(config)
 }
 
 /// Returns `last` and the earlier hardforks that the public tests activate with it.
-fn leading_to(last: Hardfork) -> impl Iterator<Item = Hardfork> {
+fn hardforks_up_to(last: Hardfork) -> impl Iterator<Item = Hardfork> {
     let is_included = move |hardfork: &Hardfork| match hardfork.kind() {
         HardforkKind::Rules | HardforkKind::DifficultyBomb => true,
         HardforkKind::StateChange => *hardfork == last,
@@ -58,33 +63,37 @@ fn leading_to(last: Hardfork) -> impl Iterator<Item = Hardfork> {
     Hardfork::all().take_while(move |hardfork| *hardfork <= last).filter(is_included)
 }
 
-fn transition(text: &str) -> Option<(&str, TransitionStart)> {
+fn parse_network_transition(text: &str) -> Option<(&str, HardforkActivationPoint)> {
     let (to, suffix) = text.split_once("At")?;
     let activation =
         if let Some(time) = suffix.strip_prefix("Time").and_then(|t| t.strip_suffix('k')) {
-            TransitionStart::Time(time.parse::<u64>().ok()?.checked_mul(1000)?)
+            HardforkActivationPoint::Time(time.parse::<u64>().ok()?.checked_mul(1000)?)
         } else if let Some(difficulty) = suffix.strip_prefix("Diff") {
-            TransitionStart::TotalDifficulty(U256::from_str_radix(difficulty, 16).ok()?)
+            HardforkActivationPoint::TotalDifficulty(U256::from_str_radix(difficulty, 16).ok()?)
         } else {
-            TransitionStart::Block(suffix.parse().ok()?)
+            HardforkActivationPoint::Block(suffix.parse().ok()?)
         };
     Some((to, activation))
 }
 
-fn activate(config: &mut ChainConfig, hardfork: Hardfork, activation: TransitionStart) {
+fn activate_hardfork(
+    config: &mut ChainConfig,
+    hardfork: Hardfork,
+    activation: HardforkActivationPoint,
+) {
     if hardfork == Hardfork::Paris {
         config.terminal_total_difficulty = Some(match activation {
-            TransitionStart::TotalDifficulty(difficulty) => difficulty,
-            TransitionStart::Block(_) | TransitionStart::Time(_) => U256::ZERO,
+            HardforkActivationPoint::TotalDifficulty(difficulty) => difficulty,
+            HardforkActivationPoint::Block(_) | HardforkActivationPoint::Time(_) => U256::ZERO,
         });
         return;
     }
     let point = match activation {
-        TransitionStart::Block(block) => Some(block),
-        TransitionStart::Time(time) => hardfork.begins_at_time().then_some(time),
-        TransitionStart::TotalDifficulty(_) => None,
+        HardforkActivationPoint::Block(block) => Some(block),
+        HardforkActivationPoint::Time(time) => hardfork.activates_by_timestamp().then_some(time),
+        HardforkActivationPoint::TotalDifficulty(_) => None,
     };
-    hardfork.set_start(config, point);
+    hardfork.set_activation_in_config(config, point);
     match hardfork {
         Hardfork::Dao => config.dao_fork_support = true,
         // A config that omits Petersburg activates it together with Constantinople.
@@ -100,7 +109,7 @@ mod tests {
     use alloy_hardforks::{EthereumHardfork as Fork, EthereumHardforks, ForkCondition};
 
     fn spec(name: &str) -> ChainSpec {
-        ChainSpec::new(&network(name, 1).unwrap()).unwrap()
+        ChainSpec::new(&fixture_network_config(name, 1).unwrap()).unwrap()
     }
 
     #[test]
@@ -148,14 +157,14 @@ mod tests {
         assert_eq!(activation("BPO2ToBPO3AtTime15k", Fork::Bpo3), time);
         assert_eq!(activation("BPO2ToAmsterdamAtTime15k", Fork::Amsterdam), time);
         assert_eq!(activation("BPO2ToAmsterdamAtTime15k", Fork::Bpo3), ForkCondition::Never);
-        let merge = network("ArrowGlacierToParisAtDiffC0000", 1).unwrap();
+        let merge = fixture_network_config("ArrowGlacierToParisAtDiffC0000", 1).unwrap();
         assert_eq!(merge.terminal_total_difficulty, Some(U256::from(0xC0000)));
     }
 
     #[test]
     fn unknown_network_name_is_reported() {
         for name in ["Atlantis", "LondonToAtlantisAt5", "LondonToParisAtDawn", "LondonTo"] {
-            let error = network(name, 1).unwrap_err();
+            let error = fixture_network_config(name, 1).unwrap_err();
             assert_eq!(error.to_string(), format!("unknown network {name}"));
         }
     }

@@ -9,7 +9,7 @@ pub struct PartitionSet([u64; 4]);
 
 impl PartitionSet {
     /// The empty set.
-    pub const NONE: Self = Self([0; 4]);
+    pub const EMPTY: Self = Self([0; 4]);
     /// The set of all 256 partitions.
     pub const ALL: Self = Self([u64::MAX; 4]);
 
@@ -25,7 +25,7 @@ impl PartitionSet {
 
     /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
-        *self == Self::NONE
+        *self == Self::EMPTY
     }
 
     /// Returns the number of partitions in the set.
@@ -41,7 +41,7 @@ impl PartitionSet {
 
 impl FromIterator<u8> for PartitionSet {
     fn from_iter<I: IntoIterator<Item = u8>>(partitions: I) -> Self {
-        let mut set = Self::NONE;
+        let mut set = Self::EMPTY;
         partitions.into_iter().for_each(|partition| set.insert(partition));
         set
     }
@@ -63,6 +63,6 @@ mod tests {
         assert_eq!(few.iter().collect::<Vec<_>>(), [0, 63, 64, 255]);
         assert_eq!((few.len(), PartitionSet::ALL.len()), (4, 256));
         assert!(few.contains(64));
-        assert!(PartitionSet::NONE.is_empty() && !few.is_empty() && !few.contains(65));
+        assert!(PartitionSet::EMPTY.is_empty() && !few.is_empty() && !few.contains(65));
     }
 }

@@ -2,8 +2,8 @@
 //! updates.
 
 use crate::{
-    EntryError, Receipt, StateDiff, Transaction,
-    entry::{WireReceipt, WireTransaction, decode_transaction},
+    LogEntryDecodeError, Receipt, StateDiff, Transaction,
+    entry::{RlpReceipt, RlpTransactionWithSender, decode_transaction},
 };
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;
@@ -35,11 +35,11 @@ pub struct PayloadEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 pub struct ForkchoiceEntry {
     /// The hash of the head that the proposer saw, which this entry changes or confirms.
-    pub from: B256,
+    pub expected_head: B256,
     /// The height of the new head, which is either the current head or an ancestor to unwind to.
-    pub number: u64,
+    pub head_number: u64,
     /// Hash of the new head.
-    pub hash: B256,
+    pub head_hash: B256,
     /// Hash of the safe block, which is not expected to be reorganised; zero if unknown.
     pub safe: B256,
     /// Hash of the finalized block, which is never reorganised; zero if unknown.
@@ -49,15 +49,15 @@ pub struct ForkchoiceEntry {
 /// A payload as received from a consensus client. It may not have been executed by any member.
 #[derive(Clone, Debug, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 #[rlp(trailing)]
-pub struct NamedPayload {
+pub struct SubmittedPayload {
     /// Hash of the block.
     pub hash: B256,
     /// The hash of the parent block.
-    pub parent: B256,
+    pub parent_hash: B256,
     /// Height of the block.
     pub number: u64,
     /// The RLP encoding of the whole block.
-    pub block: Bytes,
+    pub block_rlp: Bytes,
     /// The block access list, RLP (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
 }
@@ -67,24 +67,24 @@ pub struct NamedPayload {
 #[derive(Clone, Debug, PartialEq)]
 pub struct NewHeadEntry {
     /// The hash of the head that the proposer saw, which this entry changes or confirms.
-    pub from: B256,
+    pub expected_head: B256,
     /// Height of the common ancestor, the last block that is kept.
-    pub number: u64,
+    pub ancestor_number: u64,
     /// Hash of the common ancestor.
-    pub ancestor: B256,
+    pub ancestor_hash: B256,
     /// The blocks that follow the common ancestor, oldest first.
     pub payloads: Vec<Arc<PayloadEntry>>,
     /// The new safe and finalized blocks.
-    pub finality: Finality,
+    pub finality: FinalityHashes,
     /// The request to build a payload that the consensus client will fetch later. Any member can
     /// build it.
-    pub build: Option<PayloadBuild>,
+    pub build_request: Option<PayloadBuildRequest>,
 }
 
 /// Hashes of the safe and finalized blocks that a consensus client reported; zero if it reported
 /// none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, RlpEncodable, RlpDecodable)]
-pub struct Finality {
+pub struct FinalityHashes {
     /// The hash of the safe block, which is not expected to be reorganised.
     pub safe: B256,
     /// The hash of the finalized block, which is never reorganised.
@@ -93,16 +93,16 @@ pub struct Finality {
 
 /// A consensus client's request to build a payload on a given parent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PayloadBuild {
+pub struct PayloadBuildRequest {
     /// The hash of the block to build on.
     pub parent: B256,
     /// The payload attributes.
-    pub request: PayloadRequest,
+    pub attributes: PayloadBuildAttributes,
 }
 
 /// The payload attributes that a consensus client chooses for a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PayloadRequest {
+pub struct PayloadBuildAttributes {
     /// The block's timestamp in Unix seconds, which is greater than the parent's.
     pub timestamp: u64,
     /// The block's PREVRANDAO value.
@@ -120,18 +120,18 @@ pub struct PayloadRequest {
 }
 
 #[derive(RlpEncodable, RlpDecodable)]
-pub(crate) struct WireNewHead {
-    from: B256,
-    number: u64,
-    ancestor: B256,
-    payloads: Vec<WirePayload>,
-    finality: Finality,
-    build: Vec<WireBuild>,
+pub(crate) struct RlpNewHeadEntry {
+    expected_head: B256,
+    ancestor_number: u64,
+    ancestor_hash: B256,
+    payloads: Vec<RlpPayloadEntry>,
+    finality: FinalityHashes,
+    build_request: Vec<RlpPayloadBuildRequest>,
 }
 
 /// The RLP form of a build request. Optional fields are lists of zero or one item.
 #[derive(RlpEncodable, RlpDecodable)]
-struct WireBuild {
+struct RlpPayloadBuildRequest {
     parent: B256,
     timestamp: u64,
     prev_randao: B256,
@@ -146,23 +146,23 @@ struct WireBuild {
 /// an empty one.
 #[derive(RlpEncodable, RlpDecodable)]
 #[rlp(trailing)]
-pub(crate) struct WirePayload {
+pub(crate) struct RlpPayloadEntry {
     header: Header,
-    transactions: Vec<WireTransaction>,
+    transactions: Vec<RlpTransactionWithSender>,
     withdrawals: Vec<Vec<Withdrawal>>,
-    receipts: Vec<WireReceipt>,
+    receipts: Vec<RlpReceipt>,
     diff: StateDiff,
     access_list: Option<Bytes>,
     ommers: Option<Vec<Header>>,
 }
 
-impl From<&PayloadEntry> for WirePayload {
+impl From<&PayloadEntry> for RlpPayloadEntry {
     fn from(entry: &PayloadEntry) -> Self {
         Self {
             header: entry.header.clone(),
-            transactions: entry.transactions.iter().map(WireTransaction::from).collect(),
+            transactions: entry.transactions.iter().map(RlpTransactionWithSender::from).collect(),
             withdrawals: entry.withdrawals.iter().cloned().collect(),
-            receipts: entry.receipts.iter().map(WireReceipt::from).collect(),
+            receipts: entry.receipts.iter().map(RlpReceipt::from).collect(),
             diff: entry.diff.clone(),
             access_list: entry.access_list.clone(),
             ommers: (!entry.ommers.is_empty()).then(|| entry.ommers.clone()),
@@ -170,10 +170,10 @@ impl From<&PayloadEntry> for WirePayload {
     }
 }
 
-impl TryFrom<WirePayload> for PayloadEntry {
-    type Error = EntryError;
+impl TryFrom<RlpPayloadEntry> for PayloadEntry {
+    type Error = LogEntryDecodeError;
 
-    fn try_from(rlp: WirePayload) -> Result<Self, EntryError> {
+    fn try_from(rlp: RlpPayloadEntry) -> Result<Self, LogEntryDecodeError> {
         Ok(Self {
             header: rlp.header,
             transactions: rlp
@@ -181,7 +181,7 @@ impl TryFrom<WirePayload> for PayloadEntry {
                 .into_iter()
                 .map(decode_transaction)
                 .collect::<Result<_, _>>()?,
-            withdrawals: at_most_one(rlp.withdrawals)?,
+            withdrawals: list_to_option(rlp.withdrawals)?,
             receipts: rlp.receipts.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?,
             diff: rlp.diff,
             access_list: rlp.access_list,
@@ -190,38 +190,40 @@ impl TryFrom<WirePayload> for PayloadEntry {
     }
 }
 
-impl From<&NewHeadEntry> for WireNewHead {
+impl From<&NewHeadEntry> for RlpNewHeadEntry {
     fn from(entry: &NewHeadEntry) -> Self {
         Self {
-            from: entry.from,
-            number: entry.number,
-            ancestor: entry.ancestor,
+            expected_head: entry.expected_head,
+            ancestor_number: entry.ancestor_number,
+            ancestor_hash: entry.ancestor_hash,
             payloads: entry.payloads.iter().map(|payload| (&**payload).into()).collect(),
             finality: entry.finality,
-            build: entry.build.iter().map(WireBuild::from).collect(),
+            build_request: entry.build_request.iter().map(RlpPayloadBuildRequest::from).collect(),
         }
     }
 }
 
-impl TryFrom<WireNewHead> for NewHeadEntry {
-    type Error = EntryError;
+impl TryFrom<RlpNewHeadEntry> for NewHeadEntry {
+    type Error = LogEntryDecodeError;
 
-    fn try_from(rlp: WireNewHead) -> Result<Self, EntryError> {
+    fn try_from(rlp: RlpNewHeadEntry) -> Result<Self, LogEntryDecodeError> {
         let payloads = rlp.payloads.into_iter().map(PayloadEntry::try_from);
         Ok(Self {
-            from: rlp.from,
-            number: rlp.number,
-            ancestor: rlp.ancestor,
+            expected_head: rlp.expected_head,
+            ancestor_number: rlp.ancestor_number,
+            ancestor_hash: rlp.ancestor_hash,
             payloads: payloads.map(|payload| payload.map(Arc::new)).collect::<Result<_, _>>()?,
             finality: rlp.finality,
-            build: at_most_one(rlp.build)?.map(PayloadBuild::try_from).transpose()?,
+            build_request: list_to_option(rlp.build_request)?
+                .map(PayloadBuildRequest::try_from)
+                .transpose()?,
         })
     }
 }
 
-impl From<&PayloadBuild> for WireBuild {
-    fn from(build: &PayloadBuild) -> Self {
-        let attributes = &build.request;
+impl From<&PayloadBuildRequest> for RlpPayloadBuildRequest {
+    fn from(build: &PayloadBuildRequest) -> Self {
+        let attributes = &build.attributes;
         Self {
             parent: build.parent,
             timestamp: attributes.timestamp,
@@ -235,27 +237,27 @@ impl From<&PayloadBuild> for WireBuild {
     }
 }
 
-impl TryFrom<WireBuild> for PayloadBuild {
-    type Error = EntryError;
+impl TryFrom<RlpPayloadBuildRequest> for PayloadBuildRequest {
+    type Error = LogEntryDecodeError;
 
-    fn try_from(rlp: WireBuild) -> Result<Self, EntryError> {
-        let attributes = PayloadRequest {
+    fn try_from(rlp: RlpPayloadBuildRequest) -> Result<Self, LogEntryDecodeError> {
+        let attributes = PayloadBuildAttributes {
             timestamp: rlp.timestamp,
             prev_randao: rlp.prev_randao,
             fee_recipient: rlp.fee_recipient,
-            withdrawals: at_most_one(rlp.withdrawals)?,
-            parent_beacon_block_root: at_most_one(rlp.parent_beacon_block_root)?,
-            slot_number: at_most_one(rlp.slot_number)?,
-            target_gas_limit: at_most_one(rlp.target_gas_limit)?,
+            withdrawals: list_to_option(rlp.withdrawals)?,
+            parent_beacon_block_root: list_to_option(rlp.parent_beacon_block_root)?,
+            slot_number: list_to_option(rlp.slot_number)?,
+            target_gas_limit: list_to_option(rlp.target_gas_limit)?,
         };
-        Ok(Self { parent: rlp.parent, request: attributes })
+        Ok(Self { parent: rlp.parent, attributes })
     }
 }
 
-fn at_most_one<T>(list: Vec<T>) -> Result<Option<T>, EntryError> {
+fn list_to_option<T>(list: Vec<T>) -> Result<Option<T>, LogEntryDecodeError> {
     let mut items = list.into_iter();
     match (items.next(), items.next()) {
         (item, None) => Ok(item),
-        (_, Some(_)) => Err(EntryError::Malformed("more than one of what may be absent")),
+        (_, Some(_)) => Err(LogEntryDecodeError::Malformed("more than one of what may be absent")),
     }
 }

@@ -1,7 +1,7 @@
 //! The rules in which chains differ, other than their hardforks.
 //!
-//! [`ChainRules::of`] derives them from a chain's options. Other code tests individual rules, and
-//! never which client the chain imitates.
+//! [`ChainRules::from_options`] derives them from a chain's options. Other code tests individual
+//! rules, and never which client the chain imitates.
 
 use crate::{
     ClusterOptions,
@@ -17,14 +17,14 @@ use serde::{Deserialize, Serialize};
 pub struct ChainRules {
     /// Whether contracts may send transactions despite EIP-3607, and impersonated accounts need no
     /// signature.
-    pub any_sender: bool,
+    pub allows_any_sender: bool,
     /// Whether a transaction may use the whole block gas limit, so that the cap of EIP-7825 does
     /// not apply.
-    pub any_gas_limit: bool,
+    pub ignores_tx_gas_cap: bool,
     /// The maximum size of a raw transaction without blobs, in bytes.
     pub tx_size_max: usize,
     /// The order in which transactions are selected for a block.
-    pub tx_order: TxOrder,
+    pub tx_order: TxSelectionOrder,
     /// Whether a replacement transaction must raise each fee by a percentage. Otherwise any higher
     /// fee cap is enough.
     pub requires_price_bump: bool,
@@ -35,7 +35,7 @@ pub struct ChainRules {
     pub preloads_trusted_setup: bool,
     /// Whether the leader builds empty blocks while they bring a waiting transaction closer to
     /// inclusion.
-    pub mines_for_waiting: bool,
+    pub mines_empty_blocks_for_waiting_txs: bool,
     /// Whether the second block has the base fee of the first, and a base fee of zero stays zero.
     pub holds_initial_base_fee: bool,
     /// Whether touched empty accounts stay in the state, contrary to EIP-161.
@@ -52,16 +52,16 @@ pub struct ChainRules {
     pub revert_restores_gas_limit: bool,
     /// Whether the blocks that the cluster builds on a proof-of-authority chain follow post-merge
     /// rules. Chains of earlier releases pay proof-of-work rewards instead.
-    pub merges_signers_chain: bool,
+    pub builds_post_merge_blocks_after_poa: bool,
     /// The number of blocks by which the `safe` tag trails the head, if set. `finalized` trails by
     /// twice as many.
-    pub safe_depth: Option<u64>,
+    pub safe_block_depth: Option<u64>,
 }
 
 /// The order in which executable transactions are selected for a block. A test method chooses
 /// between the two orders of a variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TxOrder {
+pub enum TxSelectionOrder {
     /// Orders transactions by admission time, or by effective tip.
     AgeOrTip,
     /// Orders transactions by the time at which they became executable, or by fee cap.
@@ -70,30 +70,31 @@ pub enum TxOrder {
 
 impl ChainRules {
     /// Returns the rules of a chain with these options.
-    pub fn of(options: &ClusterOptions) -> Self {
-        let production = Self { merges_signers_chain: options.signers, ..Self::default() };
+    pub fn from_options(options: &ClusterOptions) -> Self {
+        let production =
+            Self { builds_post_merge_blocks_after_poa: options.signers, ..Self::default() };
         if !options.development {
             return production;
         }
         let development =
-            Self { any_sender: true, any_gas_limit: !options.tx_gas_cap, ..production };
+            Self { allows_any_sender: true, ignores_tx_gas_cap: !options.tx_gas_cap, ..production };
         match options.dialect {
-            Dialect::Geth => development,
-            Dialect::Anvil(anvil) => Self {
+            ClientDialect::Geth => development,
+            ClientDialect::Anvil(anvil) => Self {
                 // As much as fits into a log entry.
                 tx_size_max: BLOB_TX_SIZE_MAX,
-                tx_order: TxOrder::ReadinessOrFeeCap,
+                tx_order: TxSelectionOrder::ReadinessOrFeeCap,
                 requires_price_bump: false,
                 allows_impersonation_without_blobs: true,
                 preloads_trusted_setup: false,
-                mines_for_waiting: false,
+                mines_empty_blocks_for_waiting_txs: false,
                 holds_initial_base_fee: true,
                 keeps_empty_accounts: true,
                 allows_creation_over_storage: true,
                 allows_past_timestamps: true,
                 clock_follows_head: true,
                 revert_restores_gas_limit: true,
-                safe_depth: Some(anvil.slots_in_an_epoch),
+                safe_block_depth: Some(anvil.slots_in_an_epoch),
                 ..development
             },
         }
@@ -103,22 +104,22 @@ impl ChainRules {
 impl Default for ChainRules {
     fn default() -> Self {
         Self {
-            any_sender: false,
-            any_gas_limit: false,
+            allows_any_sender: false,
+            ignores_tx_gas_cap: false,
             tx_size_max: TX_SIZE_MAX,
-            tx_order: TxOrder::AgeOrTip,
+            tx_order: TxSelectionOrder::AgeOrTip,
             requires_price_bump: true,
             allows_impersonation_without_blobs: false,
             preloads_trusted_setup: true,
-            mines_for_waiting: true,
+            mines_empty_blocks_for_waiting_txs: true,
             holds_initial_base_fee: false,
             keeps_empty_accounts: false,
             allows_creation_over_storage: false,
             allows_past_timestamps: false,
             clock_follows_head: false,
             revert_restores_gas_limit: false,
-            merges_signers_chain: false,
-            safe_depth: None,
+            builds_post_merge_blocks_after_poa: false,
+            safe_block_depth: None,
         }
     }
 }
@@ -127,7 +128,7 @@ impl Default for ChainRules {
 /// genesis and applies only to development chains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Dialect {
+pub enum ClientDialect {
     /// The chain behaves like geth.
     #[default]
     Geth,
@@ -153,7 +154,7 @@ impl Default for AnvilOptions {
     }
 }
 
-impl Dialect {
+impl ClientDialect {
     /// Returns whether this is the default dialect, which is omitted when serialized.
     pub(crate) fn is_default(&self) -> bool {
         *self == Self::default()
@@ -166,10 +167,10 @@ mod tests {
 
     #[test]
     fn only_dev_chains_can_use_nonstandard_rules() {
-        let dialect = Dialect::Anvil(AnvilOptions::default());
+        let dialect = ClientDialect::Anvil(AnvilOptions::default());
         let options = ClusterOptions { dialect, ..Default::default() };
-        assert_eq!(ChainRules::of(&options), ChainRules::default());
-        let rules = ChainRules::of(&ClusterOptions { development: true, ..options });
-        assert!(rules.any_sender && rules.allows_past_timestamps);
+        assert_eq!(ChainRules::from_options(&options), ChainRules::default());
+        let rules = ChainRules::from_options(&ClusterOptions { development: true, ..options });
+        assert!(rules.allows_any_sender && rules.allows_past_timestamps);
     }
 }

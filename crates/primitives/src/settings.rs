@@ -14,9 +14,9 @@ mod change;
 pub use change::{BlobLimits, SettingsChange};
 
 use crate::{
-    AllowlistChange, AllowlistError, Allowlists, BlockSource, ChainSpec, ClusterGenesis,
-    ClusterOptions, ClusterVersion, ForeignRules, GenesisError, Leaderships, SourceChange,
-    chain_spec, limits,
+    AllowlistChange, AllowlistError, Allowlists, BlockSourceChange, ChainSpec, ClusterGenesis,
+    ClusterOptions, ClusterVersion, GenesisError, LeadershipTable, RecordedBlockSource,
+    RecordedPoaRules, chain_spec, limits,
 };
 use alloy_consensus::Header;
 use serde::{Deserialize, Serialize};
@@ -30,14 +30,14 @@ pub struct SettingsEntry {
     /// have another index, this entry has no effect.
     pub after: u64,
     /// The change that the entry makes.
-    pub content: SettingsContent,
+    pub content: SettingsEntryContent,
 }
 
 /// The content of a settings entry: genesis options, an operator's change, a cluster version or a
 /// block source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum SettingsContent {
+pub enum SettingsEntryContent {
     /// The options of a leader's genesis file, including the gas limit. They are the defaults for
     /// values that were never set.
     Genesis(ClusterOptions),
@@ -46,7 +46,7 @@ pub enum SettingsContent {
     /// A cluster version that every member's binary supports.
     Version(ClusterVersion),
     /// A change of the source of blocks.
-    Source(SourceChange),
+    Source(BlockSourceChange),
 }
 
 /// The stored form of the settings: the result of all entries that took effect.
@@ -64,30 +64,30 @@ pub struct SettingsRecord {
     #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
     pub version: ClusterVersion,
     /// Whether the cluster follows another chain or has taken one over.
-    #[serde(default, skip_serializing_if = "BlockSource::is_unrecorded")]
-    pub source: BlockSource,
+    #[serde(default, skip_serializing_if = "RecordedBlockSource::is_unrecorded")]
+    pub source: RecordedBlockSource,
     /// The height at which a followed BlockRaFT chain had itself taken over another chain. Later
     /// blocks follow post-merge rules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_take_over: Option<u64>,
     /// The recorded client variants and added transitions of a proof-of-authority chain.
-    #[serde(default, skip_serializing_if = "ForeignRules::is_empty")]
-    pub foreign: ForeignRules,
+    #[serde(default, skip_serializing_if = "RecordedPoaRules::is_empty")]
+    pub foreign: RecordedPoaRules,
     /// The agreed allowlists. Neither `genesis` nor `changes` repeats them.
-    #[serde(default, skip_serializing_if = "Allowlists::is_open")]
+    #[serde(default, skip_serializing_if = "Allowlists::allows_all_accounts")]
     pub allowlists: Allowlists,
     /// The table of recent leaderships. It is not a setting, but is stored and transferred with the
     /// settings.
-    #[serde(default, skip_serializing_if = "Leaderships::is_empty")]
-    pub leaderships: Leaderships,
+    #[serde(default, skip_serializing_if = "LeadershipTable::is_empty")]
+    pub leaderships: LeadershipTable,
 }
 
 /// The replicated settings in force, with the chain specification derived from them.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct ReplicatedSettings {
     record: SettingsRecord,
     /// The default options, for values that were never set. Its gas limit is always present.
-    base: ClusterOptions,
+    default_options: ClusterOptions,
     genesis_spec: Arc<ChainSpec>,
     spec: Arc<ChainSpec>,
 }
@@ -97,24 +97,24 @@ pub struct Settings {
 pub enum SettingsError {
     /// The change sets no value.
     #[error("nothing to set: specify at least one setting to change")]
-    Nothing,
+    EmptyChange,
     /// The change is outdated, because another settings entry was applied first.
     #[error("the settings have been changed meanwhile: look at them and ask again")]
     Outdated,
     /// The chain was taken over, which is final.
     #[error("the chain was taken over after block {number}")]
-    TakenOver {
+    AlreadyTakenOver {
         /// The number of the last block before the take-over.
         number: u64,
     },
     /// A take-over names a block that is not the head.
     #[error("cannot take over the chain: the requested block is not the current head")]
-    OtherHead,
+    TakeOverNotAtHead,
     /// The requested first block has already been built.
     #[error(
         "cannot schedule the change: block {from_block} has already been built, and the next block is {next}"
     )]
-    Built {
+    BlockAlreadyBuilt {
         /// The requested first block.
         from_block: u64,
         /// The earliest block that may be requested.
@@ -125,7 +125,7 @@ pub enum SettingsError {
         "`{key}` cannot be changed: {at} is not after the last block, which is at {head}; an active fork cannot be \
          rescheduled, and a new fork must activate in the future"
     )]
-    ForkBegun {
+    HardforkAlreadyActive {
         /// The hardfork's genesis key.
         key: String,
         /// The hardfork's activation time or height.
@@ -134,14 +134,14 @@ pub enum SettingsError {
         head: u64,
     },
     /// The key does not name a hardfork that can be scheduled.
-    #[error("unknown fork activation key `{key}`; valid keys are {}", chain_spec::fork_keys().collect::<Vec<_>>().join(", "))]
-    UnknownFork {
+    #[error("unknown fork activation key `{key}`; valid keys are {}", chain_spec::schedulable_hardfork_keys().collect::<Vec<_>>().join(", "))]
+    UnknownHardfork {
         /// The unknown genesis key.
         key: String,
     },
     /// A value is out of range.
     #[error("`{key}` must be {expected}, got {got}")]
-    Range {
+    OutOfRange {
         /// The name of the setting.
         key: &'static str,
         /// The requested value.
@@ -150,20 +150,20 @@ pub enum SettingsError {
         expected: &'static str,
     },
     /// The hardfork has no blob parameters of its own.
-    #[error("fork `{fork}` has no blob parameters; they can be set only for {}", chain_spec::blob_forks().collect::<Vec<_>>().join(", "))]
-    NoBlobFork {
+    #[error("fork `{fork}` has no blob parameters; they can be set only for {}", chain_spec::blob_hardfork_names().collect::<Vec<_>>().join(", "))]
+    NotBlobHardfork {
         /// The name of the requested hardfork.
         fork: String,
     },
     /// A blob-parameter-only hardfork has no entry in the blob schedule.
     #[error("fork `{fork}` requires an entry in the blob schedule")]
-    NoBlobLimits {
+    MissingBlobLimits {
         /// The name of the hardfork that lacks blob limits.
         fork: String,
     },
     /// Too many changes are pending.
     #[error("{got} changes wait for their blocks already")]
-    Full {
+    TooManyPendingChanges {
         /// The number of pending changes.
         got: usize,
     },
@@ -177,7 +177,7 @@ pub enum SettingsError {
     },
     /// An allowlist cannot be changed before the log has the genesis options.
     #[error("the members have not agreed on their genesis options yet: start all of them first")]
-    NoGenesis,
+    GenesisNotAgreed,
     /// The change has a `from_block`, but one of its settings cannot be scheduled.
     #[error("allowlists and `--hardfork` apply from the next block: omit `--from-block`")]
     NotSchedulable,
@@ -185,19 +185,19 @@ pub enum SettingsError {
     #[error(
         "this cluster follows another chain, whose forks apply: run `blockraft take-over` first"
     )]
-    Following,
+    FollowingUpstream,
     /// Free gas cannot be enabled once the chain has a base fee, and cannot be disabled.
     #[error("`--free-gas` can be set only while the chain has no base fee, and cannot be undone")]
-    FreeGas,
+    InvalidFreeGasChange,
     /// The hardfork schedule is inconsistent.
     #[error(transparent)]
-    Forks(#[from] GenesisError),
+    InvalidHardforkSchedule(#[from] GenesisError),
 }
 
-impl Settings {
+impl ReplicatedSettings {
     /// Builds the settings of a chain from its genesis and its stored settings record.
     pub fn new(genesis: &ClusterGenesis, record: SettingsRecord) -> Result<Self, GenesisError> {
-        Self::build(Arc::new(genesis.spec.clone()), genesis.agreed_options(), record)
+        Self::build(Arc::new(genesis.spec.clone()), genesis.replicated_options(), record)
     }
 
     fn build(
@@ -206,14 +206,15 @@ impl Settings {
         record: SettingsRecord,
     ) -> Result<Self, GenesisError> {
         let hardforks = record.changes.iter().flat_map(|change| &change.forks);
-        let hardforks: Vec<_> = hardforks.filter(|(key, _)| chain_spec::runs_fork(key)).collect();
+        let hardforks: Vec<_> =
+            hardforks.filter(|(key, _)| chain_spec::is_supported_hardfork_key(key)).collect();
         let blobs = record.changes.iter().flat_map(|change| &change.blob_schedule);
         let blobs: Vec<_> = blobs.collect();
-        let spec = genesis_spec.with_take_over(record.first_take_over());
+        let spec = genesis_spec.with_take_over(record.first_take_over_height());
         let spec = if hardforks.is_empty() && blobs.is_empty() {
             spec
         } else {
-            spec.with_forks(hardforks.into_iter(), blobs.into_iter())?
+            spec.with_hardfork_changes(hardforks.into_iter(), blobs.into_iter())?
         };
         let default_options = match &record.genesis {
             // Options that affect only this member's data directory keep their local values.
@@ -228,11 +229,12 @@ impl Settings {
         let chain_id = record.changes.iter().rev().find_map(|change| change.chain_id);
         let spec = spec
             .with_chain_id(chain_id.unwrap_or(spec.chain_id))
-            .with_foreign(record.foreign.clone());
+            .with_recorded_poa_rules(record.foreign.clone());
         let spec = Arc::new(
-            spec.with_rules(&default_options).with_settings(&default_options, &record.changes),
+            spec.with_rules_from_options(&default_options)
+                .with_execution_settings(&default_options, &record.changes),
         );
-        Ok(Self { record, base: default_options, genesis_spec, spec })
+        Ok(Self { record, default_options, genesis_spec, spec })
     }
 
     /// Returns the stored form of the settings.
@@ -241,13 +243,13 @@ impl Settings {
     }
 
     /// Returns the cluster version, which selects the rules by which members apply the log.
-    pub fn version(&self) -> ClusterVersion {
+    pub fn cluster_version(&self) -> ClusterVersion {
         self.record.version
     }
 
     /// Returns whether blocks come from another chain. The cluster then builds none.
-    pub fn is_following(&self) -> bool {
-        self.record.source == BlockSource::Following
+    pub fn is_following_upstream(&self) -> bool {
+        self.record.source == RecordedBlockSource::Following
     }
 
     /// Returns the height of the last block before the take-over, if the chain was taken over.
@@ -259,27 +261,30 @@ impl Settings {
     /// may change accounts, time and block production.
     ///
     /// Until the log has the members' genesis options, the local genesis file decides. Replicated
-    /// outcomes must therefore use [`Self::is_for_development`].
-    pub fn is_development(&self) -> bool {
-        self.base.development
+    /// outcomes must therefore use [`Self::is_development_in_replicated_state`].
+    pub fn is_development_in_local_view(&self) -> bool {
+        self.default_options.development
     }
 
     /// Returns whether the log records that this is a development chain. All members get the same
     /// result, so replicated code may call it.
-    pub fn is_for_development(&self) -> bool {
-        self.record.genesis.is_some() && self.is_development()
+    pub fn is_development_in_replicated_state(&self) -> bool {
+        self.record.genesis.is_some() && self.is_development_in_local_view()
     }
 
     /// Returns the allowlists that this member enforces as leader: the agreed ones, or those of its
     /// genesis file until the log has any. Replicated outcomes depend only on
     /// [`SettingsRecord::allowlists`].
     pub fn effective_allowlists(&self) -> Allowlists {
-        Allowlists { senders: self.base.senders.clone(), deployers: self.base.deployers.clone() }
+        Allowlists {
+            senders: self.default_options.senders.clone(),
+            deployers: self.default_options.deployers.clone(),
+        }
     }
 
     /// Returns the minimum timestamp of `block` if a `hardfork` change takes effect there, so that
     /// its hardforks are active. Otherwise returns 0.
-    pub fn earliest_timestamp(&self, block: u64) -> u64 {
+    pub fn earliest_upgrade_timestamp(&self, block: u64) -> u64 {
         let changes = self.record.changes.iter().filter(|change| change.from_block == Some(block));
         let upgrades = changes.filter(|change| change.hardfork.is_some());
         let times =
@@ -294,15 +299,15 @@ impl Settings {
     }
 
     /// Returns the merged operator changes that are in effect at `block`.
-    pub fn set_at(&self, block: u64) -> SettingsChange {
+    pub fn merged_changes_at(&self, block: u64) -> SettingsChange {
         let is_in_effect =
             |change: &&SettingsChange| change.from_block.is_none_or(|from| from <= block);
         let changes = self.record.changes.iter().filter(is_in_effect).cloned();
-        changes.fold(SettingsChange::default(), |before, change| change.over(before))
+        changes.fold(SettingsChange::default(), |before, change| change.merge_over(before))
     }
 
     /// Returns all options in effect at `block`. The gas limit is always present.
-    pub fn at(&self, block: u64) -> ClusterOptions {
+    pub fn options_at(&self, block: u64) -> ClusterOptions {
         // There is no `..`, so that a new setting must be classified here.
         let SettingsChange {
             block_time_ms,
@@ -321,8 +326,8 @@ impl Settings {
             hardfork: _,
             senders: _,
             deployers: _,
-        } = self.set_at(block);
-        let defaults = &self.base;
+        } = self.merged_changes_at(block);
+        let defaults = &self.default_options;
         ClusterOptions {
             block_time_ms: block_time_ms.unwrap_or(defaults.block_time_ms),
             empty_block_time_ms: empty_block_time_ms.unwrap_or(defaults.empty_block_time_ms),
@@ -336,9 +341,9 @@ impl Settings {
     }
 
     /// Returns the activation time or height of each hardfork, by genesis file key.
-    pub fn forks(&self) -> BTreeMap<String, u64> {
-        let supported = chain_spec::fork_keys()
-            .filter_map(|key| Some((key.to_owned(), self.spec.fork_start(key)?)));
+    pub fn hardfork_activations(&self) -> BTreeMap<String, u64> {
+        let supported = chain_spec::schedulable_hardfork_keys()
+            .filter_map(|key| Some((key.to_owned(), self.spec.hardfork_activation_by_key(key)?)));
         let mut hardforks: BTreeMap<String, u64> = supported.collect();
         // Hardforks that this release cannot run are missing from the chain spec, so take them from
         // the changes.
@@ -352,41 +357,46 @@ impl Settings {
     }
 
     /// Returns the keys of the scheduled hardforks that are not yet active at `head`.
-    pub fn forks_after(&self, head: &Header) -> Vec<String> {
-        let head_point = |key: &str| chain_spec::place_of(key, head.number, head.timestamp);
-        let pending =
-            self.forks().into_iter().filter(|(key, activation)| *activation > head_point(key));
+    pub fn pending_hardforks(&self, head: &Header) -> Vec<String> {
+        let head_point =
+            |key: &str| chain_spec::number_or_timestamp_for_key(key, head.number, head.timestamp);
+        let pending = self
+            .hardfork_activations()
+            .into_iter()
+            .filter(|(key, activation)| *activation > head_point(key));
         pending.map(|(key, _)| key).collect()
     }
 
     /// Returns whether a block cut at log index `pool_index` was built with these settings. A block
     /// built with earlier settings is rejected, and its leader builds it again.
-    pub fn hold_for(&self, pool_index: u64) -> bool {
+    pub fn accepts_block_built_at(&self, pool_index: u64) -> bool {
         pool_index >= self.record.index
     }
 
     /// Returns a hardfork that is active at the given block but that this release cannot run, if
     /// there is one.
-    pub fn missing_fork(&self, number: u64, timestamp: u64) -> Option<&str> {
+    pub fn unsupported_active_hardfork(&self, number: u64, timestamp: u64) -> Option<&str> {
         let scheduled = self.record.changes.iter().flat_map(|change| &change.forks);
         let scheduled: BTreeMap<_, _> = scheduled.collect();
         let active = |(key, activation): &(&String, &Option<u64>)| {
             activation.is_some_and(|activation| {
-                activation <= chain_spec::place_of(key, number, timestamp)
+                activation <= chain_spec::number_or_timestamp_for_key(key, number, timestamp)
             })
         };
         let mut active = scheduled.into_iter().filter(active);
-        active.find(|(key, _)| !chain_spec::runs_fork(key)).map(|(key, _)| key.as_str())
+        active
+            .find(|(key, _)| !chain_spec::is_supported_hardfork_key(key))
+            .map(|(key, _)| key.as_str())
     }
 
     /// Validates an operator's request, and returns the change that the leader proposes for it.
-    pub fn prepare(
+    pub fn prepare_change(
         &self,
         request: &SettingsChange,
         head: &Header,
     ) -> Result<SettingsChange, SettingsError> {
         let resolve = |list, change: &Option<AllowlistChange>, current| {
-            let resolved = change.as_ref().map(|change| change.resolve(current));
+            let resolved = change.as_ref().map(|change| change.resolve_against(current));
             resolved.transpose().map_err(|error| SettingsError::Allowlist { list, error })
         };
         let lists = &self.record.allowlists;
@@ -395,52 +405,60 @@ impl Settings {
             deployers: resolve("deployers", &request.deployers, lists.deployers.as_ref())?,
             ..request.clone()
         };
-        self.check(&change, head)?;
+        self.validate_change(&change, head)?;
         Ok(change)
     }
 
-    /// Validates a change before the leader proposes it, including the checks that [`Self::apply`]
-    /// omits.
-    pub fn check(&self, change: &SettingsChange, head: &Header) -> Result<(), SettingsError> {
+    /// Validates a change before the leader proposes it, including the checks that
+    /// [`Self::apply_entry`] omits.
+    pub fn validate_change(
+        &self,
+        change: &SettingsChange,
+        head: &Header,
+    ) -> Result<(), SettingsError> {
         if change.is_empty() {
-            return Err(SettingsError::Nothing);
+            return Err(SettingsError::EmptyChange);
         }
-        change.check_ranges()?;
-        if change.from_block.is_some() && (change.has_allowlists() || change.hardfork.is_some()) {
+        change.validate_ranges()?;
+        if change.from_block.is_some() && (change.changes_allowlists() || change.hardfork.is_some())
+        {
             return Err(SettingsError::NotSchedulable);
         }
-        self.check_upgrade(change, head)?;
+        self.validate_upgrade_and_free_gas(change, head)?;
         for key in change.forks.keys() {
-            if !chain_spec::runs_fork(key) {
-                return Err(SettingsError::UnknownFork { key: key.clone() });
+            if !chain_spec::is_supported_hardfork_key(key) {
+                return Err(SettingsError::UnknownHardfork { key: key.clone() });
             }
         }
         for hardfork in change.blob_schedule.keys() {
-            if !chain_spec::blob_forks().any(|known| known == hardfork) {
-                return Err(SettingsError::NoBlobFork { fork: hardfork.clone() });
+            if !chain_spec::blob_hardfork_names().any(|known| known == hardfork) {
+                return Err(SettingsError::NotBlobHardfork { fork: hardfork.clone() });
             }
         }
         let is_pending = |change: &&SettingsChange| change.from_block > Some(head.number + 1);
         let got = self.record.changes.iter().filter(is_pending).count();
-        if got >= limits::SETTINGS_WAITING_COUNT_MAX {
-            return Err(SettingsError::Full { got });
+        if got >= limits::SETTINGS_PENDING_CHANGE_COUNT_MAX {
+            return Err(SettingsError::TooManyPendingChanges { got });
         }
         let entry = SettingsEntry {
             after: self.record.index,
-            content: SettingsContent::Change(change.clone()),
+            content: SettingsEntryContent::Change(change.clone()),
         };
-        let after = self.apply(&entry, self.record.index + 1, head)?;
+        let after = self.apply_entry(&entry, self.record.index + 1, head)?;
         // Earlier releases reject later hardforks without Paris. Either record proves that no
         // member runs such a release.
         let is_agreed = self.record.genesis.as_ref().is_some_and(|options| options.signers);
-        if !is_agreed && self.record.source.is_unrecorded() && self.spec.check_paris().is_ok() {
-            after.spec.check_paris()?;
+        if !is_agreed
+            && self.record.source.is_unrecorded()
+            && self.spec.validate_paris_scheduled().is_ok()
+        {
+            after.spec.validate_paris_scheduled()?;
         }
         for (key, activation) in &change.forks {
             let hardfork = key.trim_end_matches("Time");
             let has_blobs = after.spec.config().blob_schedule.contains_key(hardfork);
             if activation.is_some() && hardfork.starts_with("bpo") && !has_blobs {
-                return Err(SettingsError::NoBlobLimits { fork: hardfork.to_owned() });
+                return Err(SettingsError::MissingBlobLimits { fork: hardfork.to_owned() });
             }
         }
         Ok(())
@@ -448,7 +466,7 @@ impl Settings {
 
     /// Returns the settings after applying the entry at log index `index` on top of the block
     /// `head`.
-    pub fn apply(
+    pub fn apply_entry(
         &self,
         entry: &SettingsEntry,
         index: u64,
@@ -459,66 +477,77 @@ impl Settings {
         }
         let mut record = SettingsRecord { index, ..self.record.clone() };
         match &entry.content {
-            SettingsContent::Genesis(options) => record.set_genesis(options.clone()),
-            SettingsContent::Version(version) => record.version = record.version.max(*version),
-            SettingsContent::Source(SourceChange::Transitions(added))
-                if !added.iter().all(|transition| transition.is_after(&self.spec, head)) =>
+            SettingsEntryContent::Genesis(options) => record.set_genesis_options(options.clone()),
+            SettingsEntryContent::Version(version) => record.version = record.version.max(*version),
+            SettingsEntryContent::Source(BlockSourceChange::Transitions(added))
+                if !added
+                    .iter()
+                    .all(|transition| transition.starts_after_head(&self.spec, head)) =>
             {
                 return Err(SettingsError::Outdated);
             }
-            SettingsContent::Source(change) => change.apply(&mut record, head)?,
-            SettingsContent::Change(change) => {
+            SettingsEntryContent::Source(change) => change.apply(&mut record, head)?,
+            SettingsEntryContent::Change(change) => {
                 let next = head.number + 1;
                 let from_block = change.from_block.unwrap_or(next);
                 if from_block < next {
-                    return Err(SettingsError::Built { from_block, next });
+                    return Err(SettingsError::BlockAlreadyBuilt { from_block, next });
                 }
-                self.check_forks(change, head)?;
+                self.validate_hardforks_not_active(change, head)?;
                 let mut change = SettingsChange { from_block: Some(from_block), ..change.clone() };
-                record.move_allowlists(&mut change)?;
+                record.apply_allowlist_changes(&mut change)?;
                 if let Some(upgrade) = &change.hardfork {
-                    change.forks.extend(upgrade.activations(&self.spec, head));
-                    change.install_contracts |= upgrade.includes("cancunTime");
+                    change.forks.extend(upgrade.missing_activations(&self.spec, head));
+                    change.install_contracts |= upgrade.includes_hardfork("cancunTime");
                 }
                 if !change.is_empty() {
-                    record.add(change);
+                    record.insert_change(change);
                 }
             }
         }
-        Ok(Self::build(self.genesis_spec.clone(), self.base.clone(), record)?)
+        Ok(Self::build(self.genesis_spec.clone(), self.default_options.clone(), record)?)
     }
 
     /// Validates the `hardfork` and `free_gas` fields of a change.
-    fn check_upgrade(&self, change: &SettingsChange, head: &Header) -> Result<(), SettingsError> {
+    fn validate_upgrade_and_free_gas(
+        &self,
+        change: &SettingsChange,
+        head: &Header,
+    ) -> Result<(), SettingsError> {
         if let Some(upgrade) = &change.hardfork {
-            if !upgrade.includes(&upgrade.key) {
-                return Err(SettingsError::UnknownFork { key: upgrade.key.clone() });
+            if !upgrade.includes_hardfork(&upgrade.key) {
+                return Err(SettingsError::UnknownHardfork { key: upgrade.key.clone() });
             }
-            if self.is_following() {
-                return Err(SettingsError::Following);
+            if self.is_following_upstream() {
+                return Err(SettingsError::FollowingUpstream);
             }
         }
         // Blocks are validated with one rule for the whole chain, so no earlier block may have a
         // base fee.
         let has_base_fee = head.base_fee_per_gas.is_some_and(|fee| fee > 0);
-        match (change.free_gas, self.at(u64::MAX).gasless) {
-            (Some(true), false) if has_base_fee => Err(SettingsError::FreeGas),
-            (Some(false), true) => Err(SettingsError::FreeGas),
+        match (change.free_gas, self.options_at(u64::MAX).gasless) {
+            (Some(true), false) if has_base_fee => Err(SettingsError::InvalidFreeGasChange),
+            (Some(false), true) => Err(SettingsError::InvalidFreeGasChange),
             _ => Ok(()),
         }
     }
 
     /// Checks that no hardfork is moved from or to a point that the chain has already passed.
-    fn check_forks(&self, change: &SettingsChange, head: &Header) -> Result<(), SettingsError> {
+    fn validate_hardforks_not_active(
+        &self,
+        change: &SettingsChange,
+        head: &Header,
+    ) -> Result<(), SettingsError> {
         for (key, activation) in &change.forks {
-            let head_point = chain_spec::place_of(key, head.number, head.timestamp);
-            let scheduled = self.spec.fork_start(key);
+            let head_point =
+                chain_spec::number_or_timestamp_for_key(key, head.number, head.timestamp);
+            let scheduled = self.spec.hardfork_activation_by_key(key);
             if let Some(activation) = scheduled
                 .into_iter()
                 .chain(*activation)
                 .find(|activation| *activation <= head_point)
             {
-                return Err(SettingsError::ForkBegun {
+                return Err(SettingsError::HardforkAlreadyActive {
                     key: key.clone(),
                     at: activation,
                     head: head_point,
@@ -527,10 +556,16 @@ impl Settings {
         }
         for hardfork in change.blob_schedule.keys() {
             let key = format!("{hardfork}Time");
-            if let Some(activation) =
-                self.spec.fork_start(&key).filter(|activation| *activation <= head.timestamp)
+            if let Some(activation) = self
+                .spec
+                .hardfork_activation_by_key(&key)
+                .filter(|activation| *activation <= head.timestamp)
             {
-                return Err(SettingsError::ForkBegun { key, at: activation, head: head.timestamp });
+                return Err(SettingsError::HardforkAlreadyActive {
+                    key,
+                    at: activation,
+                    head: head.timestamp,
+                });
             }
         }
         Ok(())
@@ -540,7 +575,7 @@ impl Settings {
 impl SettingsRecord {
     /// Records the genesis options. Allowlists are taken only from the first call, so that a later
     /// one cannot undo a change.
-    pub fn set_genesis(&mut self, mut options: ClusterOptions) {
+    pub fn set_genesis_options(&mut self, mut options: ClusterOptions) {
         let senders = options.senders.take();
         let deployers = options.deployers.take();
         if self.genesis.replace(options).is_none() {
@@ -549,9 +584,12 @@ impl SettingsRecord {
     }
 
     /// Applies the allowlist changes in `change` to this record, and removes them from `change`.
-    fn move_allowlists(&mut self, change: &mut SettingsChange) -> Result<(), SettingsError> {
-        if change.has_allowlists() && self.genesis.is_none() {
-            return Err(SettingsError::NoGenesis);
+    fn apply_allowlist_changes(
+        &mut self,
+        change: &mut SettingsChange,
+    ) -> Result<(), SettingsError> {
+        if change.changes_allowlists() && self.genesis.is_none() {
+            return Err(SettingsError::GenesisNotAgreed);
         }
         let Allowlists { senders, deployers } = &mut self.allowlists;
         for (list, change) in
@@ -565,19 +603,19 @@ impl SettingsRecord {
     }
 
     /// Inserts a change in the order in which changes take effect. Its `from_block` must be set.
-    pub fn add(&mut self, change: SettingsChange) {
+    pub fn insert_change(&mut self, change: SettingsChange) {
         let position = self.changes.partition_point(|other| other.from_block <= change.from_block);
         self.changes.insert(position, change);
         // Merge the oldest changes. They are already in effect, because fewer changes may be
         // pending than are kept.
         while self.changes.len() > limits::SETTINGS_CHANGE_COUNT_MAX {
             let active_count =
-                limits::SETTINGS_CHANGE_COUNT_MAX - limits::SETTINGS_WAITING_COUNT_MAX;
+                limits::SETTINGS_CHANGE_COUNT_MAX - limits::SETTINGS_PENDING_CHANGE_COUNT_MAX;
             let mut oldest = self.changes[..active_count].iter();
             let position = oldest.position(|change| !change.changes_execution()).unwrap_or(0);
             let first = self.changes.remove(position);
             let second = self.changes.remove(position);
-            self.changes.insert(position, second.over(first));
+            self.changes.insert(position, second.merge_over(first));
         }
     }
 }

@@ -2,7 +2,8 @@
 //! that it follows.
 
 use crate::{
-    ClusterOptions, Settings, SettingsChange, SettingsError, SettingsRecord, Transition, Variant,
+    ClusterOptions, PoaClientVariant, PoaGenesisTransition, ReplicatedSettings, SettingsChange,
+    SettingsError, SettingsRecord,
 };
 use alloy_consensus::Header;
 use alloy_primitives::B256;
@@ -11,20 +12,20 @@ use serde::{Deserialize, Serialize};
 /// The source of a chain's next blocks, as the replicated settings record it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum BlockSource {
+pub enum RecordedBlockSource {
     /// The log records no block source, so the genesis file and the node's configuration decide.
     #[default]
     Unrecorded,
     /// Blocks come from another chain's node, and the cluster builds none.
     Following,
     /// The cluster has taken the chain over, and builds the blocks above this one.
-    TakenOver(ForeignBlock),
+    TakenOver(TakeOverBlock),
 }
 
 /// The last block received from a followed chain, after which the cluster takes the chain over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ForeignBlock {
+pub struct TakeOverBlock {
     /// The block's height.
     pub number: u64,
     /// The block's hash.
@@ -34,7 +35,7 @@ pub struct ForeignBlock {
 /// A settings change that concerns following another chain or taking it over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum SourceChange {
+pub enum BlockSourceChange {
     /// Starts following another chain. It has no effect after a take-over.
     Follow,
     /// Replaces the settings with those of the followed BlockRaFT chain.
@@ -47,16 +48,16 @@ pub enum SourceChange {
         taken_over_at: Option<u64>,
     },
     /// Stops following and takes the chain over. It has no effect unless this block is the head.
-    TakeOver(ForeignBlock),
+    TakeOver(TakeOverBlock),
     /// Sets the client variant with which proof-of-authority blocks are executed from this height
     /// on.
-    Variant(u64, Variant),
+    Variant(u64, PoaClientVariant),
     /// Adds proof-of-authority transitions to those of the genesis. It has no effect if one of them
     /// is already active.
-    Transitions(Vec<Transition>),
+    Transitions(Vec<PoaGenesisTransition>),
 }
 
-impl BlockSource {
+impl RecordedBlockSource {
     /// Returns whether this is the default, which is omitted when serialized.
     pub fn is_unrecorded(&self) -> bool {
         *self == Self::Unrecorded
@@ -74,21 +75,21 @@ impl BlockSource {
 impl SettingsRecord {
     /// Returns the height above which blocks are those of a BlockRaFT cluster: this one, or one
     /// that it has followed.
-    pub fn first_take_over(&self) -> Option<u64> {
+    pub fn first_take_over_height(&self) -> Option<u64> {
         self.adopted_take_over.or_else(|| self.source.taken_over_at())
     }
 }
 
-impl Settings {
+impl ReplicatedSettings {
     /// Returns whether blocks are expected from an upstream, so that this member must not build
     /// any: the cluster follows another chain, or the member has an upstream and the log records no
     /// source yet.
-    pub fn expects_foreign_blocks(&self, has_upstream: bool) -> bool {
-        self.is_following() || (has_upstream && self.record().source.is_unrecorded())
+    pub fn expects_upstream_blocks(&self, has_upstream: bool) -> bool {
+        self.is_following_upstream() || (has_upstream && self.record().source.is_unrecorded())
     }
 }
 
-impl SourceChange {
+impl BlockSourceChange {
     /// Applies the change to `record` on the block `head`. The caller compares the head's hash with
     /// that of a take-over.
     pub(crate) fn apply(
@@ -97,29 +98,29 @@ impl SourceChange {
         head: &Header,
     ) -> Result<(), SettingsError> {
         match (self, record.source) {
-            (_, BlockSource::TakenOver(last)) => {
-                return Err(SettingsError::TakenOver { number: last.number });
+            (_, RecordedBlockSource::TakenOver(last)) => {
+                return Err(SettingsError::AlreadyTakenOver { number: last.number });
             }
-            (Self::Follow, _) => record.source = BlockSource::Following,
+            (Self::Follow, _) => record.source = RecordedBlockSource::Following,
             (
                 Self::Adopt { .. } | Self::Variant(..) | Self::Transitions(_),
-                BlockSource::Unrecorded,
+                RecordedBlockSource::Unrecorded,
             ) => return Err(SettingsError::Outdated),
-            (Self::Adopt { genesis, changes, taken_over_at }, BlockSource::Following) => {
+            (Self::Adopt { genesis, changes, taken_over_at }, RecordedBlockSource::Following) => {
                 record.genesis = genesis.as_deref().cloned().or_else(|| record.genesis.take());
                 record.changes.clone_from(changes);
                 record.adopted_take_over = *taken_over_at;
             }
-            (Self::Variant(first_block, variant), BlockSource::Following) => {
+            (Self::Variant(first_block, variant), RecordedBlockSource::Following) => {
                 record.foreign.set_variant(*first_block, variant.clone());
             }
-            (Self::Transitions(added), BlockSource::Following) => {
+            (Self::Transitions(added), RecordedBlockSource::Following) => {
                 record.foreign.transitions.extend_from_slice(added);
             }
             (Self::TakeOver(last), _) if last.number != head.number => {
-                return Err(SettingsError::OtherHead);
+                return Err(SettingsError::TakeOverNotAtHead);
             }
-            (Self::TakeOver(last), _) => record.source = BlockSource::TakenOver(*last),
+            (Self::TakeOver(last), _) => record.source = RecordedBlockSource::TakenOver(*last),
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// A failure to read the state. It is never an EVM outcome.
 #[derive(Debug, thiserror::Error)]
-pub enum StateError {
+pub enum StateReadError {
     /// The state of the requested block was pruned.
     #[error("historical state of block {requested} is not available, the oldest is {oldest}")]
     Pruned {
@@ -29,10 +29,10 @@ pub enum StateError {
     #[error("{0}")]
     Remote(String),
     /// The stored data is corrupt.
-    #[error("state database is corrupt at {place}: {problem}")]
+    #[error("state database is corrupt at {location}: {problem}")]
     Corrupt {
         /// The table and key of the corrupt record.
-        place: String,
+        location: String,
         /// A description of the corruption.
         problem: String,
     },
@@ -42,31 +42,31 @@ pub enum StateError {
 /// view, by layers over it, and by the in-memory state of tests.
 pub trait StateReader: Send + Sync {
     /// Returns the account at this address, or `None` if it does not exist.
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError>;
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError>;
     /// Returns [`Self::account`] for each address. A stored state reads many accounts faster
     /// together.
-    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
+    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateReadError> {
         addresses.iter().map(|address| self.account(*address)).collect()
     }
     /// Returns the value of a storage slot; zero if it is not set.
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError>;
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError>;
     /// Returns whether an account without nonce and code has storage, which forbids creating a
     /// contract at its address (EIP-7610). For other accounts the result is unreliable: slots that
     /// became zero may still count.
-    fn has_storage(&self, address: Address) -> Result<bool, StateError>;
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError>;
     /// Returns the contract code with this hash.
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError>;
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError>;
     /// Returns the hash of an ancestor block (BLOCKHASH); zero if there is none.
-    fn block_hash(&self, number: u64) -> Result<B256, StateError>;
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError>;
 }
 
 /// Returns the account of each address: from `known` if it has a value at that position, and
 /// otherwise from one call of `read`.
-pub fn complete_accounts(
+pub fn read_missing_accounts(
     addresses: &[Address],
     known: Vec<Option<Option<Account>>>,
-    read: impl FnOnce(&[Address]) -> Result<Vec<Option<Account>>, StateError>,
-) -> Result<Vec<Option<Account>>, StateError> {
+    read: impl FnOnce(&[Address]) -> Result<Vec<Option<Account>>, StateReadError>,
+) -> Result<Vec<Option<Account>>, StateReadError> {
     let missing = addresses.iter().zip(&known).filter(|(_, known)| known.is_none());
     let mut read = read(&missing.map(|(address, _)| *address).collect::<Vec<_>>())?.into_iter();
     let account = |known: Option<_>| known.or_else(|| read.next()).expect("each address was read");
@@ -74,43 +74,43 @@ pub fn complete_accounts(
 }
 
 impl<T: StateReader + ?Sized> StateReader for Arc<T> {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         (**self).account(address)
     }
-    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
+    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateReadError> {
         (**self).accounts(addresses)
     }
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         (**self).storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         (**self).has_storage(address)
     }
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         (**self).code(code_hash)
     }
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         (**self).block_hash(number)
     }
 }
 
 impl<T: StateReader + ?Sized> StateReader for &T {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         (**self).account(address)
     }
-    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
+    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateReadError> {
         (**self).accounts(addresses)
     }
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         (**self).storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         (**self).has_storage(address)
     }
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         (**self).code(code_hash)
     }
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         (**self).block_hash(number)
     }
 }
@@ -118,29 +118,29 @@ impl<T: StateReader + ?Sized> StateReader for &T {
 /// A state diff indexed for lookups. It may be stacked on the index of earlier diffs, and then
 /// reads as their merge.
 #[derive(Debug, Default)]
-pub struct DiffIndex {
-    accounts: AddressMap<AccountLayer>,
+pub struct StateDiffIndex {
+    accounts: AddressMap<IndexedAccountDiff>,
     codes: B256Map<Bytes>,
     below: Option<Arc<Self>>,
 }
 
 #[derive(Debug)]
-struct AccountLayer {
+struct IndexedAccountDiff {
     change: AccountChange,
-    wiped: bool,
+    storage_wiped: bool,
     storage: U256Map<U256>,
 }
 
-impl DiffIndex {
+impl StateDiffIndex {
     /// Builds the lookup index of a state diff.
     pub fn new(diff: &StateDiff) -> Self {
         let accounts = diff
             .accounts
             .iter()
             .map(|a| {
-                let layer = AccountLayer {
+                let layer = IndexedAccountDiff {
                     change: a.change,
-                    wiped: a.storage_wiped || a.change == AccountChange::Deleted,
+                    storage_wiped: a.storage_wiped || a.change == AccountChange::Deleted,
                     storage: a.storage.iter().map(|s| (s.slot, s.value)).collect(),
                 };
                 (a.address, layer)
@@ -152,24 +152,24 @@ impl DiffIndex {
 
     /// Builds the index of a diff that follows those of `below`. The cost depends only on the new
     /// diff.
-    pub fn over(below: Option<Arc<Self>>, diff: &StateDiff) -> Self {
+    pub fn stacked_on(below: Option<Arc<Self>>, diff: &StateDiff) -> Self {
         Self { below, ..Self::new(diff) }
     }
 
     /// Returns this index and those below it, the newest first.
-    fn stack(&self) -> impl Iterator<Item = &Self> {
+    fn newest_first(&self) -> impl Iterator<Item = &Self> {
         std::iter::successors(Some(self), |index| index.below.as_deref())
     }
 
     /// Returns the changes of an account, the newest first.
-    fn layers(&self, address: &Address) -> impl Iterator<Item = &AccountLayer> {
-        self.stack().filter_map(move |index| index.accounts.get(address))
+    fn account_changes(&self, address: &Address) -> impl Iterator<Item = &IndexedAccountDiff> {
+        self.newest_first().filter_map(move |index| index.accounts.get(address))
     }
 
     /// Returns the account after this diff; the outer `None` means that the diff does not change
     /// it.
     pub fn account(&self, address: &Address) -> Option<Option<Account>> {
-        self.layers(address).find_map(|layer| match layer.change {
+        self.account_changes(address).find_map(|layer| match layer.change {
             AccountChange::Unchanged => None,
             AccountChange::Deleted => Some(None),
             AccountChange::Set(account) => Some(Some(account)),
@@ -178,9 +178,9 @@ impl DiffIndex {
 
     /// Returns the slot after this diff, or `None` if the diff does not change it.
     pub fn storage(&self, address: &Address, slot: &U256) -> Option<U256> {
-        self.layers(address).find_map(|layer| match layer.storage.get(slot) {
+        self.account_changes(address).find_map(|layer| match layer.storage.get(slot) {
             Some(value) => Some(*value),
-            None if layer.wiped => Some(U256::ZERO),
+            None if layer.storage_wiped => Some(U256::ZERO),
             None => None,
         })
     }
@@ -190,23 +190,23 @@ impl DiffIndex {
     pub fn has_storage(&self, address: &Address) -> Option<bool> {
         // A newer layer may have cleared a slot.
         let is_set = |slot: &U256| self.storage(address, slot) != Some(U256::ZERO);
-        self.layers(address).find_map(|layer| {
+        self.account_changes(address).find_map(|layer| {
             let has_nonzero_slot = layer.storage.keys().any(is_set);
-            (has_nonzero_slot || layer.wiped).then_some(has_nonzero_slot)
+            (has_nonzero_slot || layer.storage_wiped).then_some(has_nonzero_slot)
         })
     }
 
     /// Returns the code with this hash, if the diff added it.
     pub fn code(&self, code_hash: &B256) -> Option<&Bytes> {
-        self.stack().find_map(|index| index.codes.get(code_hash))
+        self.newest_first().find_map(|index| index.codes.get(code_hash))
     }
 }
 
 /// One block's indexed state changes, as a layer of a [`LayeredState`].
 #[derive(Clone, Debug)]
-pub struct DiffLayer {
+pub struct BlockDiffLayer {
     /// The block's state changes, indexed for lookups.
-    pub diff: Arc<DiffIndex>,
+    pub diff: Arc<StateDiffIndex>,
     /// Number and hash of the block.
     pub block: (u64, B256),
 }
@@ -218,37 +218,38 @@ pub struct LayeredState<S> {
     /// The state underneath the layers.
     pub base: S,
     /// The blocks' changes, in block order.
-    pub layers: Vec<DiffLayer>,
+    pub layers: Vec<BlockDiffLayer>,
 }
 
 impl<S> LayeredState<S> {
-    fn newest<T>(&self, read: impl Fn(&DiffIndex) -> Option<T>) -> Option<T> {
+    fn find_in_layers<T>(&self, read: impl Fn(&StateDiffIndex) -> Option<T>) -> Option<T> {
         self.layers.iter().rev().find_map(|layer| read(&layer.diff))
     }
 }
 
 impl<S: StateReader> StateReader for LayeredState<S> {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
-        let known = self.newest(|diff| diff.account(&address));
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
+        let known = self.find_in_layers(|diff| diff.account(&address));
         known.map_or_else(|| self.base.account(address), Ok)
     }
-    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
-        let known = addresses.iter().map(|address| self.newest(|diff| diff.account(address)));
-        complete_accounts(addresses, known.collect(), |missing| self.base.accounts(missing))
+    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateReadError> {
+        let known =
+            addresses.iter().map(|address| self.find_in_layers(|diff| diff.account(address)));
+        read_missing_accounts(addresses, known.collect(), |missing| self.base.accounts(missing))
     }
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
-        let known = self.newest(|diff| diff.storage(&address, &slot));
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
+        let known = self.find_in_layers(|diff| diff.storage(&address, &slot));
         known.map_or_else(|| self.base.storage(address, slot), Ok)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
-        let known = self.newest(|diff| diff.has_storage(&address));
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
+        let known = self.find_in_layers(|diff| diff.has_storage(&address));
         known.map_or_else(|| self.base.has_storage(address), Ok)
     }
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
-        let known = self.newest(|diff| diff.code(&code_hash).cloned());
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
+        let known = self.find_in_layers(|diff| diff.code(&code_hash).cloned());
         known.map_or_else(|| self.base.code(code_hash), Ok)
     }
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         let known = self.layers.iter().find(|layer| layer.block.0 == number);
         known.map_or_else(|| self.base.block_hash(number), |layer| Ok(layer.block.1))
     }
@@ -305,19 +306,19 @@ impl MemoryState {
 }
 
 impl StateReader for MemoryState {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         Ok(self.accounts.get(&address).copied())
     }
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         Ok(self.storage.get(&address).and_then(|s| s.get(&slot)).copied().unwrap_or_default())
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         Ok(self.storage.get(&address).is_some_and(|slots| !slots.is_empty()))
     }
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         Ok(self.codes.get(&code_hash).cloned().unwrap_or_default())
     }
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         Ok(self.block_hashes.get(&number).copied().unwrap_or_default())
     }
 }

@@ -1,26 +1,34 @@
 //! The unit in which the state machine's changes are stored.
 
-use crate::{AppliedPosition, CommittedBlock, Development, PoolChange, SettingsRecord};
+use crate::{
+    AppliedPosition, CommittedBlock, DevelopmentChainState, SettingsRecord, StoredPoolChange,
+};
 use std::sync::Arc;
 
 /// One step of the replicated state machine: the effects of one or more log entries.
 #[derive(Clone, Debug)]
-pub struct AppliedStep {
+pub struct StateMachineStep {
     /// The state machine's position after this step.
-    pub applied: AppliedPosition,
+    pub applied_position: AppliedPosition,
     /// The block that this step appends, if any. Its number is the head's plus one.
     pub block: Option<CommittedBlock>,
     /// Changes to the stored pool, in order.
-    pub pool: Vec<PoolChange>,
+    pub pool_changes: Vec<StoredPoolChange>,
     /// The complete settings record, if this step changes a setting.
     pub settings: Option<Arc<SettingsRecord>>,
     /// The development state, if this step changes it.
-    pub development: Option<Arc<Development>>,
+    pub development: Option<Arc<DevelopmentChainState>>,
 }
 
-impl AppliedStep {
+impl StateMachineStep {
     /// Creates a step that only advances the applied position.
-    pub fn blank(applied: AppliedPosition) -> Self {
-        Self { applied, block: None, pool: Vec::new(), settings: None, development: None }
+    pub fn position_only(applied_position: AppliedPosition) -> Self {
+        Self {
+            applied_position,
+            block: None,
+            pool_changes: Vec::new(),
+            settings: None,
+            development: None,
+        }
     }
 }

@@ -8,24 +8,24 @@ use std::{
 
 /// An error in decoding a text file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TextError {
+pub enum TextDecodeError {
     /// The file is not valid UTF-8 and is not marked as another encoding.
     #[error("line {line} is not UTF-8: save the file as UTF-8")]
-    Utf8 {
+    InvalidUtf8 {
         /// The line number, starting at 1.
         line: usize,
     },
     /// The file is malformed UTF-16.
     #[error("the file has a UTF-16 byte order mark but is not valid UTF-16: save it as UTF-8")]
-    Utf16,
+    InvalidUtf16,
     /// The file is UTF-32, which is not supported.
     #[error("the file is UTF-32: save it as UTF-8")]
-    Utf32,
+    UnsupportedUtf32,
 }
 
 /// Escapes the control characters in text from another machine, so that a terminal displays them
 /// instead of interpreting them.
-pub fn printable(text: &str) -> String {
+pub fn escape_for_terminal(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         // Overrides of the writing direction can reorder the rest of a line.
@@ -42,24 +42,24 @@ pub fn printable(text: &str) -> String {
 /// removed.
 ///
 /// # Errors
-/// Returns [`TextError`] if the bytes are not valid in the detected encoding.
-pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
+/// Returns [`TextDecodeError`] if the bytes are not valid in the detected encoding.
+pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextError::Utf32),
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextDecodeError::UnsupportedUtf32),
+        [0xff, 0xfe, rest @ ..] => decode_utf16_text(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16_text(rest, u16::from_be_bytes),
         // No file that we read begins with a character beyond Latin-1, nor holds a zero byte in
         // UTF-8.
-        [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
-        [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
-        _ => utf8(bytes),
+        [first, 0, ..] if *first != 0 => decode_utf16_text(bytes, u16::from_le_bytes),
+        [0, second, ..] if *second != 0 => decode_utf16_text(bytes, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8_text(rest),
+        _ => decode_utf8_text(bytes),
     }
 }
 
 /// Returns a reader of the text that [`decode_text`] would produce. UTF-8 is streamed, so the file
-/// may be larger than memory. Decoding errors are I/O errors that wrap a [`TextError`].
-pub fn text_reader<'a>(mut bytes: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+/// may be larger than memory. Decoding errors are I/O errors that wrap a [`TextDecodeError`].
+pub fn decoding_text_reader<'a>(mut bytes: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut start = Vec::new();
     bytes.by_ref().take(3).read_to_end(&mut start)?;
     if start.iter().any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
@@ -71,43 +71,48 @@ pub fn text_reader<'a>(mut bytes: impl Read + 'a) -> io::Result<Box<dyn Read + '
         start.clear();
     }
     let bytes = Cursor::new(start).chain(bytes);
-    Ok(Box::new(Utf8Reader { bytes, line: 1, unchecked: Vec::new() }))
+    Ok(Box::new(Utf8ValidatingReader { bytes, line: 1, incomplete_char: Vec::new() }))
 }
 
 /// A pass-through reader that fails at the first chunk that is not valid UTF-8.
-struct Utf8Reader<R> {
+struct Utf8ValidatingReader<R> {
     bytes: R,
     line: usize,
     /// The first bytes of a character that continues in the next read.
-    unchecked: Vec<u8>,
+    incomplete_char: Vec<u8>,
 }
 
-impl<R: Read> Read for Utf8Reader<R> {
+impl<R: Read> Read for Utf8ValidatingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.bytes.read(buffer)?;
-        self.unchecked.extend_from_slice(&buffer[..len]);
-        let error = std::str::from_utf8(&self.unchecked).err();
-        let valid_len = error.map_or(self.unchecked.len(), |error| error.valid_up_to());
-        self.line += self.unchecked.drain(..valid_len).filter(|byte| *byte == b'\n').count();
+        self.incomplete_char.extend_from_slice(&buffer[..len]);
+        let error = std::str::from_utf8(&self.incomplete_char).err();
+        let valid_len = error.map_or(self.incomplete_char.len(), |error| error.valid_up_to());
+        self.line += self.incomplete_char.drain(..valid_len).filter(|byte| *byte == b'\n').count();
         if error.is_some_and(|error| len == 0 || error.error_len().is_some()) {
-            return Err(io::Error::other(TextError::Utf8 { line: self.line }));
+            return Err(io::Error::other(TextDecodeError::InvalidUtf8 { line: self.line }));
         }
         Ok(len)
     }
 }
 
-fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
+fn decode_utf8_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|error| {
         let before = &bytes[..error.valid_up_to()];
-        TextError::Utf8 { line: 1 + before.iter().filter(|byte| **byte == b'\n').count() }
+        TextDecodeError::InvalidUtf8 {
+            line: 1 + before.iter().filter(|byte| **byte == b'\n').count(),
+        }
     })
 }
 
-fn utf16(bytes: &[u8], unit_from_bytes: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, TextError> {
+fn decode_utf16_text(
+    bytes: &[u8],
+    unit_from_bytes: fn([u8; 2]) -> u16,
+) -> Result<Cow<'_, str>, TextDecodeError> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let units = pairs.iter().map(|pair| unit_from_bytes(*pair));
     let text: Result<String, _> = char::decode_utf16(units).collect();
-    text.ok().map(Cow::Owned).filter(|_| rest.is_empty()).ok_or(TextError::Utf16)
+    text.ok().map(Cow::Owned).filter(|_| rest.is_empty()).ok_or(TextDecodeError::InvalidUtf16)
 }
 
 #[cfg(test)]
@@ -115,10 +120,10 @@ mod tests {
     use super::*;
 
     /// Decodes the bytes at once, and checks that reading them in any two pieces gives the same.
-    fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
+    fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
         let whole = super::decode_text(bytes);
         for (first, second) in (0..=bytes.len()).map(|at| bytes.split_at(at)) {
-            let text = text_reader(first.chain(second)).and_then(io::read_to_string);
+            let text = decoding_text_reader(first.chain(second)).and_then(io::read_to_string);
             let text = text.map(Cow::Owned).map_err(|error| error.downcast().unwrap());
             assert_eq!(text, whole);
         }
@@ -147,10 +152,10 @@ mod tests {
     #[test]
     fn non_text_input_is_rejected_with_a_hint() {
         for (bytes, error) in [
-            (&b"a\nb\xe9"[..], TextError::Utf8 { line: 2 }),
-            (&[0xff, 0xfe, b'a'], TextError::Utf16),
-            (&[0xff, 0xfe, 0, 0xd8], TextError::Utf16),
-            (&[0xff, 0xfe, 0, 0, b'a', 0, 0, 0], TextError::Utf32),
+            (&b"a\nb\xe9"[..], TextDecodeError::InvalidUtf8 { line: 2 }),
+            (&[0xff, 0xfe, b'a'], TextDecodeError::InvalidUtf16),
+            (&[0xff, 0xfe, 0, 0xd8], TextDecodeError::InvalidUtf16),
+            (&[0xff, 0xfe, 0, 0, b'a', 0, 0, 0], TextDecodeError::UnsupportedUtf32),
         ] {
             assert_eq!(decode_text(bytes), Err(error), "{bytes:x?}");
         }

@@ -12,7 +12,7 @@ const TX_MEMORY_BYTES: usize = size_of::<TxEnvelope>() + size_of::<Receipt>() + 
 /// Caches the hash of a transaction, so that it is not encoded again to compute it. `raw_hash` is
 /// the keccak256 of its canonical EIP-2718 encoding. A blob transaction is returned unchanged,
 /// because its hash does not cover the sidecar.
-pub fn with_raw_hash(tx: TxEnvelope, raw_hash: B256) -> TxEnvelope {
+pub fn with_cached_tx_hash(tx: TxEnvelope, raw_hash: B256) -> TxEnvelope {
     fn with_hash<T>(signed: Signed<T>, hash: B256) -> Signed<T> {
         let signature = *signed.signature();
         Signed::new_unchecked(signed.strip_signature(), signature, hash)
@@ -27,7 +27,7 @@ pub fn with_raw_hash(tx: TxEnvelope, raw_hash: B256) -> TxEnvelope {
 }
 
 /// Estimates the memory of a block's decoded transactions and receipts, in bytes.
-pub fn body_memory_bytes(transactions: &[Transaction], receipts: &[Receipt]) -> usize {
+pub fn block_body_memory_bytes(transactions: &[Transaction], receipts: &[Receipt]) -> usize {
     let tx_bytes = |tx: &Transaction| {
         let authorizations = tx.authorization_list().map_or(0, size_of_val);
         let access_list = tx.access_list().map_or(0, AccessList::size);
@@ -45,7 +45,7 @@ pub fn log_memory_bytes(log: &Log) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::AdmitBatch;
+    use crate::AdmissionBatch;
     use alloy_consensus::{
         SignableTransaction, TxEip1559, TxEip2930, TxEip4844, TxEip4844Variant, TxEip7702,
         TxLegacy, transaction::Recovered,
@@ -71,12 +71,12 @@ mod tests {
             };
             Arc::new(Recovered::new_unchecked(tx, Address::ZERO))
         };
-        let hashes = |batch: &AdmitBatch| -> Vec<B256> {
+        let hashes = |batch: &AdmissionBatch| -> Vec<B256> {
             batch.transactions.iter().map(|tx| *tx.tx_hash()).collect()
         };
         for count in [1, 5, 1100] {
-            let batch = AdmitBatch { transactions: (0..count).map(transaction).collect() };
-            assert_eq!(hashes(&AdmitBatch::decode(&batch.encode()).unwrap()), hashes(&batch));
+            let batch = AdmissionBatch { transactions: (0..count).map(transaction).collect() };
+            assert_eq!(hashes(&AdmissionBatch::decode(&batch.encode()).unwrap()), hashes(&batch));
         }
     }
 }

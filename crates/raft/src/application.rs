@@ -1,6 +1,6 @@
 //! The replicated state machine behind Raft, which the node implements.
 
-use crate::HandlerError;
+use crate::PeerHandlerError;
 use blockraft_primitives::{AppliedPosition, LogPosition, NodeId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,39 +8,39 @@ use std::any::Any;
 
 /// The replicated state machine. `apply` and [`crate::PulledState::install`] are called
 /// sequentially on one worker thread. The other methods may be called at any time, also while
-/// `apply` runs. All except [`Self::applied`] and [`Self::persisted`] may block.
-pub trait Application: Send + Sync + 'static {
+/// `apply` runs. All except [`Self::applied_position`] and [`Self::persisted_position`] may block.
+pub trait RaftApplication: Send + Sync + 'static {
     /// Returns the position of the last applied entry. After a restart it is that of the state on
     /// disk, and the entries after it are applied again. The application keeps
     /// [`AppliedPosition::membership`]: the bytes of the last [`Payload::Membership`], or those of
     /// the installed snapshot.
-    fn applied(&self) -> AppliedPosition;
+    fn applied_position(&self) -> AppliedPosition;
 
     /// Applies contiguous committed entries in log order, and returns one response for each.
-    fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<Output>, ApplicationError>;
+    fn apply(&self, entries: Vec<CommittedEntry>) -> Result<Vec<ApplyResponse>, StateMachineError>;
 
     /// Returns whether applying these entries is faster than a round trip to the worker thread.
     /// They are then applied on Raft's own task. This method must not block.
-    fn is_quick(&self, _entries: &[AppliedEntry]) -> bool {
+    fn can_apply_inline(&self, _entries: &[CommittedEntry]) -> bool {
         false
     }
 
     /// Returns whether followers may learn of this entry's commit with the next append or
     /// heartbeat, instead of at once. See [`crate::RaftNode::announce_commit`]. This method must
     /// not block.
-    fn may_defer_commit(&self, _entry: &[u8]) -> bool {
+    fn may_defer_commit_notification(&self, _entry: &[u8]) -> bool {
         false
     }
 
     /// Returns the payload of the first entry that this member appends as a new leader. With
     /// `None`, that entry is blank. This method must not block.
-    fn first_entry(&self) -> Option<Bytes> {
+    fn first_entry_as_leader(&self) -> Option<Bytes> {
         None
     }
 
     /// Returns the position of the state on disk, which survives a restart. The log may be purged
     /// up to it.
-    fn persisted(&self) -> AppliedPosition;
+    fn persisted_position(&self) -> AppliedPosition;
 
     /// Returns whether the state contains data that applying the whole log would not reproduce. The
     /// first entry is then purged at once, so that new members pull the state. It extends
@@ -49,42 +49,44 @@ pub trait Application: Send + Sync + 'static {
         false
     }
 
-    /// Serves a state transfer request that another member has sent with [`crate::pull`].
-    fn serve_transfer(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError>;
+    /// Serves a state transfer request that another member has sent with
+    /// [`crate::pull_state_from`].
+    fn serve_state_transfer(&self, peer: NodeId, request: &[u8])
+    -> Result<Bytes, PeerHandlerError>;
 }
 
 /// A committed entry for the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AppliedEntry {
+pub struct CommittedEntry {
     /// The entry's position in the log. Its `leader` field is always 0, because a term has only one
     /// leader.
     pub position: LogPosition,
     /// The entry's payload.
-    pub payload: Payload,
+    pub payload: CommittedPayload,
 }
 
 /// The payload of a committed log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Payload {
+pub enum CommittedPayload {
     /// The empty first entry of a new leader, if the application has no
-    /// [`Application::first_entry`]. It only advances the applied position.
+    /// [`Application::first_entry_as_leader`]. It only advances the applied position.
     Blank,
     /// A membership change. The application stores these bytes as [`AppliedPosition::membership`].
     Membership(Vec<u8>),
     /// The bytes that the application proposed.
-    Entry(Bytes),
+    ApplicationData(Bytes),
 }
 
 /// The application's response to the proposer of an entry. It never leaves the process, and its
 /// type is the application's own.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Output {
+pub struct ApplyResponse {
     // openraft requires serde of this type, and never uses it.
     #[serde(skip)]
     response: Option<Box<dyn Any + Send + Sync>>,
 }
 
-impl Output {
+impl ApplyResponse {
     /// Wraps a response. The default is no response.
     pub fn new(response: impl Any + Send + Sync) -> Self {
         Self { response: Some(Box::new(response)) }
@@ -99,7 +101,7 @@ impl Output {
 /// A failure of the state machine. It is always fatal: the node stops, and another member leads.
 #[derive(Debug, thiserror::Error)]
 #[error("state machine failed to {action}")]
-pub struct ApplicationError {
+pub struct StateMachineError {
     /// The action that failed, such as "apply" or "install a snapshot".
     pub action: &'static str,
     /// The application's underlying error.
@@ -107,7 +109,7 @@ pub struct ApplicationError {
     pub source: Box<dyn std::error::Error + Send + Sync>,
 }
 
-impl ApplicationError {
+impl StateMachineError {
     /// Wraps the application's own error.
     pub fn new(
         action: &'static str,

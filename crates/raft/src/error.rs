@@ -1,6 +1,6 @@
 //! The errors of this crate's public API.
 
-use crate::ApplicationError;
+use crate::StateMachineError;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_storage::StorageError;
 
@@ -15,7 +15,7 @@ pub enum RaftError {
     Log(#[from] StorageError),
     /// The state machine failed.
     #[error(transparent)]
-    Application(#[from] ApplicationError),
+    Application(#[from] StateMachineError),
     /// Raft was shut down on request.
     #[error("raft was shut down")]
     ShutDown,
@@ -29,14 +29,14 @@ pub enum RaftError {
 pub enum ProposeError {
     /// The proposal was not accepted: this node does not lead, or may not take writes at the
     /// moment. Safe to retry.
-    #[error("{}", not_leader(*leader))]
+    #[error("{}", not_leader_message(*leader))]
     NotLeader {
         /// The leader; `None` while none is known (retry soon).
         leader: Option<NodeId>,
     },
     /// Leadership was lost after the proposal was accepted: it may or may not be committed.
     #[error("leadership was lost, the outcome of the proposal is unknown")]
-    Unknown,
+    OutcomeUnknown,
     /// The node has stopped.
     #[error("raft has stopped")]
     Fatal,
@@ -44,9 +44,9 @@ pub enum ProposeError {
 
 /// The reason why a linearizable read barrier failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BarrierError {
+pub enum ReadBarrierError {
     /// Only the leader can confirm a read index.
-    #[error("{}", not_leader(*leader))]
+    #[error("{}", not_leader_message(*leader))]
     NotLeader {
         /// The leader; `None` while none is known.
         leader: Option<NodeId>,
@@ -61,9 +61,9 @@ pub enum BarrierError {
 
 /// The reason why a leadership transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TransferError {
+pub enum LeadershipTransferError {
     /// This node is not the leader.
-    #[error("{}", not_leader(*leader))]
+    #[error("{}", not_leader_message(*leader))]
     NotLeader {
         /// The leader, if one is known.
         leader: Option<NodeId>,
@@ -89,7 +89,7 @@ pub enum TransferError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipChangeError {
     /// Only the leader changes the membership.
-    #[error("{}", not_leader(*leader))]
+    #[error("{}", not_leader_message(*leader))]
     NotLeader {
         /// The leader, if one is known.
         leader: Option<NodeId>,
@@ -111,16 +111,16 @@ pub enum MembershipChangeError {
     /// Leadership was lost during the change, so its outcome is unknown. Check the membership
     /// before retrying.
     #[error("leadership was lost, the outcome of the membership change is unknown")]
-    Unknown,
+    OutcomeUnknown,
     /// The cluster's initial membership does not include this node.
     #[error("this node is not one of the cluster's initial members")]
-    NotAmongMembers,
+    NotAnInitialMember,
     /// The node has stopped.
     #[error("raft has stopped")]
     Fatal,
 }
 
-fn not_leader(leader: Option<NodeId>) -> String {
+fn not_leader_message(leader: Option<NodeId>) -> String {
     match leader {
         Some(id) => format!("this node is not the leader; the leader is node {}", node_number(id)),
         None => "this node is not the leader, and no leader is known yet".to_owned(),

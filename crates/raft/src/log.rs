@@ -14,7 +14,7 @@ mod writer;
 
 pub(crate) use cache::LogCache;
 pub use device::LogDevice;
-pub use discarded::logged_entries;
+pub use discarded::read_application_entries;
 #[cfg(test)]
-pub(crate) use store::open_cache_with_terms;
-pub(crate) use store::{LogStore, open_cache, read_log_id};
+pub(crate) use store::load_log_cache_with_terms;
+pub(crate) use store::{LogStore, load_log_cache, read_log_id};

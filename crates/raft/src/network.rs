@@ -1,5 +1,5 @@
-//! Raft's own messages over the [`Transport`](crate::Transport): [`client`] sends them, [`handler`]
-//! responds to them.
+//! Raft's own messages over the [`PeerTransport`](crate::PeerTransport): [`client`] sends them,
+//! [`handler`] responds to them.
 
 mod client;
 mod commit;
@@ -9,12 +9,17 @@ mod message;
 mod probe;
 mod wire;
 
-pub(crate) use client::NetworkFactory;
+pub(crate) use client::RaftClientFactory;
 pub(crate) use commit::CommitAnnouncer;
-pub(crate) use contact::Contact;
-pub(crate) use handler::{RaftHandler, SnapshotHandler};
-pub(crate) use message::{COMPARE, HOLD, OFFER, PULL};
-pub(crate) use probe::{Probes, Report};
+pub(crate) use contact::LeaderContact;
+pub(crate) use handler::{RaftRequestHandler, SnapshotRequestHandler};
+pub(crate) use message::{
+    LOG_COMPARISON_KIND, LOG_HOLD_KIND, SNAPSHOT_OFFER_KIND, STATE_PULL_KIND,
+};
+pub(crate) use probe::{HealthProbeResponse, HealthProber};
 
 #[cfg(test)]
-pub(crate) use message::{APPEND, PRE_VOTE, VOTE, decode_append, encode_append};
+pub(crate) use message::{
+    APPEND_REQUEST_KIND, PRE_VOTE_REQUEST_KIND, VOTE_REQUEST_KIND, decode_append_request,
+    encode_append_request,
+};

@@ -8,26 +8,30 @@ mod propose;
 mod transfer;
 mod watch;
 
-pub(crate) use failure::Failure;
-pub use propose::Proposal;
+pub(crate) use failure::FatalErrorSlot;
+pub use propose::PendingProposal;
 
 use crate::{
-    Application, Handler, LogDevice, Member, MembershipChangeError, RaftConfig, RaftError,
-    RaftStatus, Spawner, StateRelation, StateTransfer, Transport,
+    LogDevice, MemberAddresses, MembershipChangeError, PeerRequestHandler, PeerStateRelation,
+    PeerTransport, RaftApplication, RaftConfig, RaftError, RaftStatus, StateTransferHandle,
+    TaskSpawner,
     log::{LogCache, LogStore},
-    network::{CommitAnnouncer, Contact, NetworkFactory, Probes, RaftHandler, SnapshotHandler},
-    quarantine::{Quarantine, Review},
-    runtime,
-    state_machine::StateMachine,
-    state_transfer::{
-        Transfers,
-        retention::{Holds, Retention},
+    network::{
+        CommitAnnouncer, HealthProber, LeaderContact, RaftClientFactory, RaftRequestHandler,
+        SnapshotRequestHandler,
     },
-    types::{TypeConfig, log_id},
+    quarantine::{QuarantineReviewTask, SharedQuarantine},
+    runtime,
+    state_machine::StateMachineAdapter,
+    state_transfer::{
+        StateTransferRegistry,
+        retention::{LogCompactionTask, LogRetentionHolds},
+    },
+    types::{TypeConfig, to_log_id},
 };
 use blockraft_primitives::NodeId;
-use failover::Failover;
-use health::Health;
+use failover::FastFailoverTask;
+use health::RaftHealthTask;
 use openraft::{
     Instant, Raft,
     async_runtime::watch::WatchReceiver,
@@ -41,20 +45,20 @@ use tokio_util::task::TaskTracker;
 /// until it fails.
 #[derive(Clone)]
 pub struct RaftNode {
-    raft: Raft<TypeConfig, StateMachine>,
+    raft: Raft<TypeConfig, StateMachineAdapter>,
     status: tokio_watch::Receiver<RaftStatus>,
-    snapshots: Arc<SnapshotHandler>,
-    contact: Arc<Contact>,
-    probes: Arc<Probes>,
-    quarantine: Arc<Quarantine>,
+    snapshot_handler: Arc<SnapshotRequestHandler>,
+    leader_contact: Arc<LeaderContact>,
+    prober: Arc<HealthProber>,
+    quarantine: Arc<SharedQuarantine>,
     /// Serialises membership changes, which take two steps.
-    change: Arc<Mutex<()>>,
+    membership_change_lock: Arc<Mutex<()>>,
     /// Holds a token for each read barrier in progress. The network client defers no commit
     /// notification meanwhile.
-    barriers: TaskTracker,
-    commits: Arc<CommitAnnouncer>,
+    read_barriers: TaskTracker,
+    commit_announcer: Arc<CommitAnnouncer>,
     log_cache: Arc<parking_lot::Mutex<LogCache>>,
-    failure: Failure,
+    fatal_error: FatalErrorSlot,
     config: RaftConfig,
 }
 
@@ -70,100 +74,101 @@ impl RaftNode {
     /// transport's. Call it from within the runtime; tasks and threads are spawned on `spawner`,
     /// which must be the transport's own.
     ///
-    /// Nothing reaches this node before [`Self::handler`] is served.
+    /// Nothing reaches this node before [`Self::request_handler`] is served.
     pub async fn start(
         config: RaftConfig,
         log: Arc<dyn LogDevice>,
-        application: Arc<dyn Application>,
-        transport: Transport,
-        spawner: Spawner,
+        application: Arc<dyn RaftApplication>,
+        transport: PeerTransport,
+        spawner: TaskSpawner,
     ) -> Result<Self, RaftError> {
         let id = transport.identity().node_id;
         let openraft_config = config.to_openraft()?;
-        let failure = Failure::default();
+        let fatal_error = FatalErrorSlot::default();
         let store = {
             let log = Arc::clone(&log);
             let store_spawner = spawner.clone();
-            let failure = failure.clone();
-            let flushes_in_place = config.flushes_in_place;
-            let open = move || LogStore::open(log, store_spawner, failure, flushes_in_place);
+            let fatal_error = fatal_error.clone();
+            let flushes_in_place = config.flushes_inline;
+            let open = move || LogStore::open(log, store_spawner, fatal_error, flushes_in_place);
             let opened = runtime::run_blocking(&spawner.tasks, open);
             opened.await.map_err(|error| RaftError::Stopped(error.to_string()))??
         };
-        let store = store.with_first_entries(id, application.clone());
-        let hold_lifetime = Duration::from_millis(config.hold_ms);
-        let holds = Arc::new(Holds::new(hold_lifetime));
-        let transfers = Arc::<Transfers>::default();
-        let machine = StateMachine::start(
+        let store = store.with_first_entry_source(id, application.clone());
+        let hold_lifetime = Duration::from_millis(config.log_hold_lifetime_ms);
+        let log_holds = Arc::new(LogRetentionHolds::new(hold_lifetime));
+        let state_transfers = Arc::<StateTransferRegistry>::default();
+        let machine = StateMachineAdapter::start(
             application.clone(),
             log.clone(),
-            holds.clone(),
+            log_holds.clone(),
             &spawner,
-            failure.clone(),
+            fatal_error.clone(),
         );
-        let log_writer = store.activity.clone();
-        let state_machine = machine.activity.clone();
-        let applied = application.applied().position.as_ref().map(log_id);
+        let log_writer = store.writer_activity.clone();
+        let state_machine = machine.worker_activity.clone();
+        let applied = application.applied_position().position.as_ref().map(to_log_id);
         let log_cache = store.cache.clone();
         let quarantine =
-            Arc::new(Quarantine::new(log_cache.clone(), applied, log.is_quarantined()));
-        let barriers = TaskTracker::new();
-        let commits = Arc::new(CommitAnnouncer::new(application.clone()));
-        let network = NetworkFactory {
-            barriers: barriers.clone(),
-            commits: commits.clone(),
+            Arc::new(SharedQuarantine::new(log_cache.clone(), applied, log.is_quarantined()));
+        let read_barriers = TaskTracker::new();
+        let commit_announcer = Arc::new(CommitAnnouncer::new(application.clone()));
+        let network = RaftClientFactory {
+            read_barriers: read_barriers.clone(),
+            commit_announcer: commit_announcer.clone(),
             transport: transport.clone(),
             append_timeout: config.append_timeout(),
             heartbeat_timeout: config.heartbeat_timeout(),
-            holds: Arc::clone(&holds),
-            transfers: Arc::clone(&transfers),
+            log_holds: Arc::clone(&log_holds),
+            state_transfers: Arc::clone(&state_transfers),
             quarantine: Arc::clone(&quarantine),
         };
         let raft =
             Raft::new(id, openraft_config, network, store, machine).await.map_err(|error| {
                 match error {
                     OpenraftError::APIError(error) => error.into(),
-                    OpenraftError::Fatal(error) => failure.or(error),
+                    OpenraftError::Fatal(error) => fatal_error.to_raft_error(error),
                 }
             })?;
         // This call returns once openraft has published its initial state, so the first status is
         // accurate.
-        raft.is_initialized().await.map_err(|error| failure.or(error))?;
-        let contact = Arc::new(Contact::new());
-        let probes = Arc::new(Probes::new(transport.clone()));
-        let failover = Failover {
-            probes: Arc::clone(&probes),
+        raft.is_initialized().await.map_err(|error| fatal_error.to_raft_error(error))?;
+        let leader_contact = Arc::new(LeaderContact::new());
+        let prober = Arc::new(HealthProber::new(transport.clone()));
+        let failover = FastFailoverTask {
+            prober: Arc::clone(&prober),
             raft: raft.clone(),
             transport: transport.clone(),
-            contact: Arc::clone(&contact),
+            leader_contact: Arc::clone(&leader_contact),
             config: config.clone(),
         };
         spawner.spawn_critical("failover task", failover.run());
-        let retention = Retention {
+        let retention = LogCompactionTask {
             raft: raft.clone(),
             application: Arc::clone(&application),
             log: Arc::clone(&log),
-            holds: Arc::clone(&holds),
+            log_holds: Arc::clone(&log_holds),
             config: config.clone(),
         };
         spawner.spawn_critical("log retention task", retention.run());
-        let transfer = StateTransfer::new(transport.clone(), transfers.clone(), hold_lifetime);
-        let sources = watch::Sources {
-            contact: Arc::clone(&contact),
-            probes: Arc::clone(&probes),
-            transfers,
+        let state_transfer =
+            StateTransferHandle::new(transport.clone(), state_transfers.clone(), hold_lifetime);
+        let sources = watch::RaftStatusSources {
+            leader_contact: Arc::clone(&leader_contact),
+            prober: Arc::clone(&prober),
+            state_transfers,
             quarantine: Arc::clone(&quarantine),
         };
-        let election_min = Duration::from_millis(config.election_min_ms);
-        let status = watch::spawn(
+        let election_min = Duration::from_millis(config.election_timeout_min_ms);
+        let status = watch::spawn_status_publisher(
             &raft,
             transport.clone(),
             sources,
-            failure.clone(),
+            fatal_error.clone(),
             election_min,
             &spawner,
         );
-        let review = Review {
+        let review = QuarantineReviewTask {
             quarantine: Arc::clone(&quarantine),
             log,
             transport,
@@ -171,48 +176,51 @@ impl RaftNode {
             spawner: spawner.clone(),
         };
         spawner.spawn_critical("quarantine task", review.run());
-        let snapshots = Arc::new(SnapshotHandler {
+        let snapshot_handler = Arc::new(SnapshotRequestHandler {
             application,
-            transfer,
-            holds,
+            state_transfer,
+            log_holds,
             quarantine: Arc::clone(&quarantine),
             spawner: spawner.clone(),
         });
-        let change = Arc::default();
+        let membership_change_lock = Arc::default();
         let node = Self {
             raft,
             status,
-            snapshots,
-            contact,
-            probes,
+            snapshot_handler,
+            leader_contact,
+            prober,
             quarantine,
-            change,
-            barriers,
-            commits,
+            membership_change_lock,
+            read_barriers,
+            commit_announcer,
             log_cache,
-            failure,
+            fatal_error,
             config,
         };
-        let health = Health { node: node.clone(), log_writer, state_machine };
+        let health = RaftHealthTask { node: node.clone(), log_writer, state_machine };
         spawner.spawn_critical("health task", health.run());
         Ok(node)
     }
 
     /// Returns the request handler for the transport. It serves Raft's planes, and forwards the
     /// data and execution planes to `application_handler`.
-    pub fn handler(&self, application_handler: Arc<dyn Handler>) -> Arc<dyn Handler> {
-        let snapshots = Arc::clone(&self.snapshots);
-        let contact = Arc::clone(&self.contact);
-        let probes = Arc::clone(&self.probes);
+    pub fn request_handler(
+        &self,
+        application_handler: Arc<dyn PeerRequestHandler>,
+    ) -> Arc<dyn PeerRequestHandler> {
+        let snapshot_handler = Arc::clone(&self.snapshot_handler);
+        let leader_contact = Arc::clone(&self.leader_contact);
+        let prober = Arc::clone(&self.prober);
         let raft = self.raft.clone();
         let quarantine = Arc::clone(&self.quarantine);
-        Arc::new(RaftHandler {
+        Arc::new(RaftRequestHandler {
             raft,
-            snapshots,
-            contact,
-            probes,
+            snapshot_handler,
+            leader_contact,
+            prober,
             quarantine,
-            data: application_handler,
+            application_handler,
         })
     }
 
@@ -221,12 +229,12 @@ impl RaftNode {
     /// log.
     pub async fn initialize(
         &self,
-        members: BTreeMap<NodeId, Member>,
+        members: BTreeMap<NodeId, MemberAddresses>,
     ) -> Result<(), MembershipChangeError> {
         match self.raft.initialize(members).await {
             Ok(()) | Err(OpenraftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(OpenraftError::APIError(InitializeError::NotInMembers(_))) => {
-                Err(MembershipChangeError::NotAmongMembers)
+                Err(MembershipChangeError::NotAnInitialMember)
             }
             Err(OpenraftError::APIError(InitializeError::InvalidMembership(_))) => {
                 Err(MembershipChangeError::NoVoters)
@@ -243,24 +251,27 @@ impl RaftNode {
     /// Returns the index of the last entry in this member's log. Unlike [`Self::status`], it never
     /// lags.
     pub fn last_log_index(&self) -> Option<u64> {
-        self.log_cache.lock().last().map(|id| id.index)
+        self.log_cache.lock().last_log_id().map(|id| id.index)
     }
 
     /// Reports the application's comparison of its state with that of each responding member. A
     /// member whose state differs gets no vote, and puts this one in quarantine if it leads. Only
     /// members that are listed here can end a quarantine.
-    pub fn set_state_relations(&self, relations: BTreeMap<NodeId, StateRelation>) {
+    pub fn set_state_relations(&self, relations: BTreeMap<NodeId, PeerStateRelation>) {
         self.quarantine.set_relations(relations);
     }
 
     /// Returns the time since the last message from each peer. A leader reports all members, and
     /// any other node only its leader.
-    pub fn silences(&self) -> BTreeMap<NodeId, Duration> {
+    pub fn time_since_peer_contact(&self) -> BTreeMap<NodeId, Duration> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let Some(heartbeats) = &metrics.heartbeat else {
             let leader = metrics.current_leader.filter(|leader| *leader != metrics.id);
-            return leader.map(|leader| (leader, self.contact.silence())).into_iter().collect();
+            return leader
+                .map(|leader| (leader, self.leader_contact.time_since_last_message()))
+                .into_iter()
+                .collect();
         };
         let others = heartbeats.iter().filter(|(id, _)| **id != metrics.id);
         others.filter_map(|(id, at)| Some((*id, Instant::elapsed(at.as_deref()?)))).collect()
@@ -268,14 +279,14 @@ impl RaftNode {
 
     /// Returns the handle through which the application learns that it must pull the state, and
     /// delivers that state.
-    pub fn state_transfer(&self) -> StateTransfer {
-        self.snapshots.transfer.clone()
+    pub fn state_transfer(&self) -> StateTransferHandle {
+        self.snapshot_handler.state_transfer.clone()
     }
 
     /// Waits until Raft has failed, and returns the error. The process should then exit, so that
     /// another node leads.
-    pub async fn failed(&self) -> Arc<RaftError> {
-        self.failure.reported().await
+    pub async fn wait_for_failure(&self) -> Arc<RaftError> {
+        self.fatal_error.wait_for_error().await
     }
 
     /// Stops Raft and waits until it has. Pending proposals end with an unknown outcome. Leadership
@@ -286,12 +297,12 @@ impl RaftNode {
     }
 }
 
-impl Failure {
+impl FatalErrorSlot {
     /// Returns the recorded failure that stopped openraft, or else converts openraft's own error.
-    fn or(&self, error: Fatal<TypeConfig>) -> RaftError {
+    fn to_raft_error(&self, error: Fatal<TypeConfig>) -> RaftError {
         match error {
             Fatal::Stopped => RaftError::ShutDown,
-            other => match self.first() {
+            other => match self.first_error() {
                 Some(first) => RaftError::Stopped(first.to_string()),
                 None => RaftError::Stopped(other.to_string()),
             },

@@ -3,15 +3,16 @@
 
 mod review;
 
-pub(crate) use review::Review;
+pub(crate) use review::QuarantineReviewTask;
 
 use crate::{
-    HandlerError,
+    PeerHandlerError,
     log::LogCache,
     types::{LogId, Vote},
 };
 use blockraft_membership::{
-    Admission, EntryId, LeaderId, LogMatch, LogView, Quarantine as State, StateRelation,
+    LeaderMessageHandling, LeaderOfTerm, MemberQuarantineState as State, PeerStateRelation,
+    RaftEntryId, RaftLogComparison, RaftLogIdReader,
 };
 use blockraft_primitives::{NodeId, node_number};
 use parking_lot::{Mutex, MutexGuard};
@@ -23,23 +24,23 @@ use tokio::sync::Notify;
 
 /// The quarantine state of this member.
 #[derive(Debug)]
-pub(crate) struct Quarantine {
-    log: Arc<Mutex<LogCache>>,
+pub(crate) struct SharedQuarantine {
+    log_cache: Arc<Mutex<LogCache>>,
     /// The application's applied position at startup. The log's commit mark may be behind it.
     applied_at_start: Option<LogId>,
     state: Mutex<State>,
-    /// Wakes the [`Review`] when this member enters the quarantine.
+    /// Wakes the [`QuarantineReviewTask`] when this member enters the quarantine.
     entered: Notify,
 }
 
-impl Quarantine {
+impl SharedQuarantine {
     pub(crate) fn new(
-        log: Arc<Mutex<LogCache>>,
+        log_cache: Arc<Mutex<LogCache>>,
         applied_at_start: Option<LogId>,
         is_active: bool,
     ) -> Self {
         let state = Mutex::new(State::new(is_active));
-        Self { log, applied_at_start, state, entered: Notify::new() }
+        Self { log_cache, applied_at_start, state, entered: Notify::new() }
     }
 
     pub(crate) fn is_active(&self) -> bool {
@@ -47,21 +48,25 @@ impl Quarantine {
     }
 
     pub(crate) fn contradicted_by(&self) -> BTreeSet<NodeId> {
-        self.state.lock().contradicted_by().clone()
+        self.state.lock().contradicting_voters().clone()
     }
 
-    pub(crate) fn set_relations(&self, relations: BTreeMap<NodeId, StateRelation>) {
+    pub(crate) fn set_relations(&self, relations: BTreeMap<NodeId, PeerStateRelation>) {
         self.state.lock().set_relations(relations);
     }
 
     /// Checks the message of a leader whose log holds `ids`, and enters the quarantine if it
     /// contradicts this member.
-    pub(crate) fn admit(&self, vote: &Vote, ids: impl Iterator<Item = LogId>) -> Admission {
-        let leader = LeaderId { term: vote.leader_id.term, node: vote.leader_id.voted_for };
+    pub(crate) fn admit_leader_message(
+        &self,
+        vote: &Vote,
+        ids: impl Iterator<Item = LogId>,
+    ) -> LeaderMessageHandling {
+        let leader = LeaderOfTerm { term: vote.leader_id.term, node: vote.leader_id.voted_for };
         let mut state = self.state.lock();
-        let rival = state.rival();
-        let admission = state.admit(&self.log(), leader, ids.map(entry_id));
-        if state.rival() != rival {
+        let rival = state.conflicting_leader();
+        let admission = state.check_leader_message(&self.lock_log(), leader, ids.map(to_entry_id));
+        if state.conflicting_leader() != rival {
             tracing::error!(
                 term = leader.term,
                 "TWO CHAINS: the log of the leader, node {}, conflicts with entries that this member has committed; \
@@ -80,57 +85,61 @@ impl Quarantine {
     }
 
     /// Compares a peer's log fingerprint, a sample of its committed entry ids, with the local log.
-    pub(crate) fn compare(&self, fingerprint: &[EntryId]) -> LogMatch {
-        self.log().compare(fingerprint)
+    pub(crate) fn compare_fingerprint(&self, fingerprint: &[RaftEntryId]) -> RaftLogComparison {
+        self.lock_log().compare_fingerprint(fingerprint)
     }
 
-    fn fingerprint(&self) -> Vec<EntryId> {
-        self.log().fingerprint()
+    fn log_fingerprint(&self) -> Vec<RaftEntryId> {
+        self.lock_log().fingerprint()
     }
 
-    fn log(&self) -> LockedLog<'_> {
-        LockedLog { cache: self.log.lock(), applied_at_start: self.applied_at_start }
+    fn lock_log(&self) -> LockedLogView<'_> {
+        LockedLogView { cache: self.log_cache.lock(), applied_at_start: self.applied_at_start }
     }
 }
 
 /// The error for a request that the quarantine refuses.
-pub(crate) fn refusal() -> HandlerError {
-    HandlerError("its committed entries contradict a leader's log".to_owned())
+pub(crate) fn quarantine_error() -> PeerHandlerError {
+    PeerHandlerError("its committed entries contradict a leader's log".to_owned())
 }
 
-struct LockedLog<'a> {
+struct LockedLogView<'a> {
     cache: MutexGuard<'a, LogCache>,
     applied_at_start: Option<LogId>,
 }
 
-impl LogView for LockedLog<'_> {
+impl RaftLogIdReader for LockedLogView<'_> {
     fn voted_term(&self) -> Option<u64> {
         self.cache.vote.map(|vote| vote.leader_id.term)
     }
 
-    fn purged(&self) -> Option<EntryId> {
-        self.cache.purged().map(entry_id)
+    fn last_purged(&self) -> Option<RaftEntryId> {
+        self.cache.last_purged_id().map(to_entry_id)
     }
 
-    fn committed(&self) -> Option<EntryId> {
-        self.cache.committed.max(self.cache.purged()).max(self.applied_at_start).map(entry_id)
+    fn last_committed(&self) -> Option<RaftEntryId> {
+        self.cache
+            .committed
+            .max(self.cache.last_purged_id())
+            .max(self.applied_at_start)
+            .map(to_entry_id)
     }
 
-    fn last(&self) -> Option<EntryId> {
-        self.cache.last().max(self.cache.purged()).map(entry_id)
+    fn last_entry(&self) -> Option<RaftEntryId> {
+        self.cache.last_log_id().max(self.cache.last_purged_id()).map(to_entry_id)
     }
 
-    fn id_at(&self, index: u64) -> Option<EntryId> {
-        self.cache.id_at(index).map(entry_id)
+    fn id_at(&self, index: u64) -> Option<RaftEntryId> {
+        self.cache.log_id_at(index).map(to_entry_id)
     }
 
-    fn term_start(&self, index: u64) -> Option<EntryId> {
-        self.cache.term_start(index).map(entry_id)
+    fn first_entry_of_term(&self, index: u64) -> Option<RaftEntryId> {
+        self.cache.term_start(index).map(to_entry_id)
     }
 }
 
-fn entry_id(id: LogId) -> EntryId {
-    EntryId { term: **id.committed_leader_id(), index: id.index }
+fn to_entry_id(id: LogId) -> RaftEntryId {
+    RaftEntryId { term: **id.committed_leader_id(), index: id.index }
 }
 
 #[cfg(test)]
@@ -138,13 +147,13 @@ mod tests {
     use super::*;
     use crate::{
         LogDevice,
-        codec::{encode, encode_entry},
-        log::open_cache_with_terms,
+        codec::{encode_entry, encode_postcard},
+        log::load_log_cache_with_terms,
         tests::MemoryLog,
-        types::{CommittedLeaderId, Entry, EntryPayload},
+        types::{CommittedLeaderId, EntryPayload, RaftEntry},
     };
     use alloy_primitives::hex;
-    use blockraft_storage::LogRecord;
+    use blockraft_storage::RaftLogRecord;
 
     fn id(term: u64, index: u64) -> LogId {
         LogId::new(CommittedLeaderId::new(term), index)
@@ -152,62 +161,77 @@ mod tests {
 
     /// A member in term 4 whose entries have the terms 1, 1, 2, 2, 2, 4, 4, 4, and are committed up
     /// to index 6.
-    fn member() -> Quarantine {
+    fn member() -> SharedQuarantine {
         let log = MemoryLog::default();
         for (index, term) in (0..).zip([1, 1, 2, 2, 2, 4, 4, 4]) {
-            let entry = Entry { log_id: id(term, index), payload: EntryPayload::Blank };
-            log.append(&[LogRecord { index, bytes: encode_entry(&entry) }]).unwrap();
+            let entry = RaftEntry { log_id: id(term, index), payload: EntryPayload::Blank };
+            log.append(&[RaftLogRecord { index, bytes: encode_entry(&entry) }]).unwrap();
         }
-        log.save_vote(&encode(&Vote::new_committed(4, 1))).unwrap();
-        let cache = open_cache_with_terms(&log).unwrap();
-        Quarantine::new(Arc::new(Mutex::new(cache)), Some(id(4, 6)), false)
+        log.save_vote(&encode_postcard(&Vote::new_committed(4, 1))).unwrap();
+        let cache = load_log_cache_with_terms(&log).unwrap();
+        SharedQuarantine::new(Arc::new(Mutex::new(cache)), Some(id(4, 6)), false)
     }
 
     #[test]
     fn follower_fences_itself_only_if_the_current_leader_contradicts_a_committed_entry() {
-        use Admission::{Follow, Observe};
+        use LeaderMessageHandling::{Accept, ObserveVoteOnly};
         for (claim, term, held, expected) in [
-            ("a committed entry", 5, id(2, 3), Follow),
-            ("the last committed entry", 5, id(4, 6), Follow),
-            ("another uncommitted entry", 5, id(5, 7), Follow),
-            ("a later term at a committed index", 5, id(5, 6), Observe),
-            ("a reused term that starts earlier", 4, id(4, 3), Observe),
-            ("an earlier term at a committed index", 5, id(1, 2), Observe),
-            ("an earlier term behind the committed entries", 5, id(2, 9), Observe),
-            ("a deposed leader", 3, id(3, 5), Follow),
+            ("a committed entry", 5, id(2, 3), Accept),
+            ("the last committed entry", 5, id(4, 6), Accept),
+            ("another uncommitted entry", 5, id(5, 7), Accept),
+            ("a later term at a committed index", 5, id(5, 6), ObserveVoteOnly),
+            ("a reused term that starts earlier", 4, id(4, 3), ObserveVoteOnly),
+            ("an earlier term at a committed index", 5, id(1, 2), ObserveVoteOnly),
+            ("an earlier term behind the committed entries", 5, id(2, 9), ObserveVoteOnly),
+            ("a deposed leader", 3, id(3, 5), Accept),
         ] {
             let member = member();
-            let admission = member.admit(&Vote::new_committed(term, 2), [held].into_iter());
+            let admission =
+                member.admit_leader_message(&Vote::new_committed(term, 2), [held].into_iter());
             assert_eq!(admission, expected, "{claim}");
-            let next = member.admit(&Vote::new_committed(9, 3), [].into_iter());
-            assert_eq!((next, member.may_vote_for(3)), (expected, expected == Follow), "{claim}");
+            let next = member.admit_leader_message(&Vote::new_committed(9, 3), [].into_iter());
+            assert_eq!((next, member.may_vote_for(3)), (expected, expected == Accept), "{claim}");
         }
     }
 
     #[test]
     fn member_with_diverged_state_is_rejected_despite_equal_log_ids() {
         let member = member();
-        member.set_relations([(2, StateRelation::Differs), (3, StateRelation::Unknown)].into());
+        member.set_relations(
+            [(2, PeerStateRelation::Diverged), (3, PeerStateRelation::Unknown)].into(),
+        );
         assert_eq!((member.may_vote_for(2), member.may_vote_for(3)), (false, true));
-        let admission = member.admit(&Vote::new_committed(4, 2), [id(4, 6)].into_iter());
-        assert_eq!(admission, Admission::Observe);
+        let admission =
+            member.admit_leader_message(&Vote::new_committed(4, 2), [id(4, 6)].into_iter());
+        assert_eq!(admission, LeaderMessageHandling::ObserveVoteOnly);
     }
 
     #[test]
     fn raft_log_divergence_check_accepts_only_stored_entries_or_valid_continuations() {
         let member = member();
-        let id = |term, index| EntryId { term, index };
-        let fingerprint = member.fingerprint();
+        let id = |term, index| RaftEntryId { term, index };
+        let fingerprint = member.log_fingerprint();
         assert_eq!(fingerprint, [id(2, 4), id(4, 5), id(4, 6)]);
-        assert_eq!(member.compare(&fingerprint), LogMatch::Agrees);
-        assert_eq!(member.compare(&[id(2, 3), id(4, 4), id(4, 6)]), LogMatch::Contradicts);
-        assert_eq!(member.compare(&[id(2, 9)]), LogMatch::Contradicts);
-        assert_eq!(member.compare(&[id(4, 9)]), LogMatch::Agrees);
-        assert_eq!(member.compare(&[id(4, 6), id(5, 7)]), LogMatch::Agrees, "7 is uncommitted");
-        assert_eq!(member.compare(&[id(4, 5), id(5, 6)]), LogMatch::Contradicts);
+        assert_eq!(member.compare_fingerprint(&fingerprint), RaftLogComparison::Agrees);
+        assert_eq!(
+            member.compare_fingerprint(&[id(2, 3), id(4, 4), id(4, 6)]),
+            RaftLogComparison::Contradicts
+        );
+        assert_eq!(member.compare_fingerprint(&[id(2, 9)]), RaftLogComparison::Contradicts);
+        assert_eq!(member.compare_fingerprint(&[id(4, 9)]), RaftLogComparison::Agrees);
+        assert_eq!(
+            member.compare_fingerprint(&[id(4, 6), id(5, 7)]),
+            RaftLogComparison::Agrees,
+            "7 is uncommitted"
+        );
+        assert_eq!(
+            member.compare_fingerprint(&[id(4, 5), id(5, 6)]),
+            RaftLogComparison::Contradicts
+        );
         // These bytes travel between members.
-        assert_eq!(hex::encode(encode(&fingerprint)), "03020404050406");
-        let responses = [LogMatch::Agrees, LogMatch::Contradicts, LogMatch::Purged];
-        assert_eq!(hex::encode(encode(&responses)), "000102");
+        assert_eq!(hex::encode(encode_postcard(&fingerprint)), "03020404050406");
+        let responses =
+            [RaftLogComparison::Agrees, RaftLogComparison::Contradicts, RaftLogComparison::Purged];
+        assert_eq!(hex::encode(encode_postcard(&responses)), "000102");
     }
 }

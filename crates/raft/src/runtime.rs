@@ -18,17 +18,17 @@ pub(crate) use {
 /// Tracks whether a worker thread is busy, and with which job. The counter is incremented at the
 /// start and at the end of each job, so it is odd during one.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Activity(Arc<AtomicU64>);
+pub(crate) struct WorkerActivity(Arc<AtomicU64>);
 
-impl Activity {
+impl WorkerActivity {
     /// Marks the beginning or the end of a job.
-    pub(crate) fn toggle(&self) {
+    pub(crate) fn toggle_busy(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns a number that identifies the worker's current job, or `None` while the worker is
     /// idle.
-    pub(crate) fn job(&self) -> Option<u64> {
+    pub(crate) fn current_job(&self) -> Option<u64> {
         Some(self.0.load(Ordering::Relaxed)).filter(|count| count % 2 == 1)
     }
 }
@@ -41,22 +41,24 @@ pub(crate) mod system {
         time::{Instant, sleep},
     };
 
-    use super::Activity;
+    use super::WorkerActivity;
     use socket2::{SockRef, TcpKeepalive};
     use std::{io, ops::ControlFlow, time::Duration};
     use tokio::sync::mpsc;
     use tokio_util::task::TaskTracker;
 
     /// The idle time before the first TCP keepalive probe, and the interval between probes.
-    const KEEPALIVE: Duration = Duration::from_secs(10);
+    const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
     /// Sets `TCP_NODELAY` and keepalive on a connection between members.
-    pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
+    pub(crate) fn configure_peer_socket(stream: &TcpStream) -> io::Result<()> {
         // Requests are small and a caller waits for each.
         stream.set_nodelay(true)?;
         // A machine that loses power closes nothing; its connections would count against the limit
         // for ever.
-        let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
+        let keepalive = TcpKeepalive::new()
+            .with_time(TCP_KEEPALIVE_INTERVAL)
+            .with_interval(TCP_KEEPALIVE_INTERVAL);
         SockRef::from(stream).set_tcp_keepalive(&keepalive)
     }
 
@@ -87,14 +89,14 @@ pub(crate) mod system {
         tasks: &TaskTracker,
         mut jobs: mpsc::Receiver<J>,
         mut step: impl FnMut(J, &mut mpsc::Receiver<J>) -> ControlFlow<()> + Send + 'static,
-    ) -> Activity {
-        let activity = Activity::default();
+    ) -> WorkerActivity {
+        let activity = WorkerActivity::default();
         let worker_activity = activity.clone();
         tasks.spawn_blocking(move || {
             while let Some(job) = jobs.blocking_recv() {
-                worker_activity.toggle();
+                worker_activity.toggle_busy();
                 let flow = step(job, &mut jobs);
-                worker_activity.toggle();
+                worker_activity.toggle_busy();
                 if flow.is_break() {
                     return;
                 }
@@ -115,7 +117,7 @@ mod tests {
     async fn idle_peer_connections_use_tcp_keepalive() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        configure(&stream).unwrap();
+        configure_peer_socket(&stream).unwrap();
         let socket = socket2::SockRef::from(&stream);
         assert!(socket.keepalive().unwrap());
         assert_eq!(socket.tcp_keepalive_time().unwrap().as_secs(), 10);

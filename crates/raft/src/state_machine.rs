@@ -1,20 +1,20 @@
-//! openraft's state machine contract over an [`Application`].
+//! openraft's state machine contract over an [`RaftApplication`].
 //!
 //! Applying and installing happen on one worker thread, in order, off the async runtime. Its queue
 //! holds one job, so openraft waits and its read-ahead stays bounded.
 
 use crate::{
-    Application, ApplicationError, AppliedEntry, LogDevice, Output, Payload, PulledState,
-    RaftError, Spawner,
-    codec::{decode, encode, entry_bytes},
+    ApplyResponse, CommittedEntry, CommittedPayload, LogDevice, PulledState, RaftApplication,
+    RaftError, StateMachineError, TaskSpawner,
+    codec::{decode_postcard, encode_postcard, estimate_entry_bytes},
     config::{APPLY_BYTES_MAX, APPLY_ENTRY_COUNT_MAX},
     metric,
-    node::Failure,
+    node::FatalErrorSlot,
     runtime::{self, Instant},
-    state_transfer::retention::Holds,
+    state_transfer::retention::LogRetentionHolds,
     types::{
-        Entry, EntryPayload, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id,
-        position,
+        EntryPayload, LogId, RaftEntry, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+        to_log_id, to_log_position,
     },
 };
 use blockraft_primitives::{AppliedPosition, NodeId};
@@ -36,58 +36,71 @@ pub(crate) enum SnapshotData {
     Pulled(PulledState),
 }
 
-/// Adapts an [`Application`] to openraft's state machine trait.
-pub(crate) struct StateMachine {
-    application: Arc<dyn Application>,
+/// Adapts an [`RaftApplication`] to openraft's state machine trait.
+pub(crate) struct StateMachineAdapter {
+    application: Arc<dyn RaftApplication>,
     log: Arc<dyn LogDevice>,
-    work: mpsc::Sender<Work>,
+    worker_queue: mpsc::Sender<StateMachineJob>,
     /// The worker thread's activity, for stall detection.
-    pub(crate) activity: runtime::Activity,
-    holds: Arc<Holds>,
-    failure: Failure,
-    spawner: Spawner,
+    pub(crate) worker_activity: runtime::WorkerActivity,
+    log_holds: Arc<LogRetentionHolds>,
+    fatal_error: FatalErrorSlot,
+    spawner: TaskSpawner,
 }
 
-impl fmt::Debug for StateMachine {
+impl fmt::Debug for StateMachineAdapter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateMachine").finish_non_exhaustive()
+        f.debug_struct("StateMachineAdapter").finish_non_exhaustive()
     }
 }
 
-enum Work {
-    Apply { entries: Vec<AppliedEntry>, done: oneshot::Sender<io::Result<Vec<Output>>> },
-    Install { snapshot: SnapshotData, done: oneshot::Sender<io::Result<AppliedPosition>> },
+enum StateMachineJob {
+    Apply { entries: Vec<CommittedEntry>, done: oneshot::Sender<io::Result<Vec<ApplyResponse>>> },
+    InstallSnapshot { snapshot: SnapshotData, done: oneshot::Sender<io::Result<AppliedPosition>> },
 }
 
-impl StateMachine {
+impl StateMachineAdapter {
     /// Starts the worker thread, which exits when the state machine is dropped.
     pub(crate) fn start(
-        application: Arc<dyn Application>,
+        application: Arc<dyn RaftApplication>,
         log: Arc<dyn LogDevice>,
-        holds: Arc<Holds>,
-        spawner: &Spawner,
-        failure: Failure,
+        log_holds: Arc<LogRetentionHolds>,
+        spawner: &TaskSpawner,
+        fatal_error: FatalErrorSlot,
     ) -> Self {
-        let (work, queue) = mpsc::channel(1);
-        let worker = Worker { application: Arc::clone(&application), failure: failure.clone() };
-        let activity =
-            runtime::spawn_worker(&spawner.tasks, queue, move |work, _| worker.step(work));
-        Self { application, log, work, activity, holds, failure, spawner: spawner.clone() }
+        let (worker_queue, queue) = mpsc::channel(1);
+        let worker = StateMachineWorker {
+            application: Arc::clone(&application),
+            fatal_error: fatal_error.clone(),
+        };
+        let worker_activity =
+            runtime::spawn_worker(&spawner.tasks, queue, move |worker_queue, _| {
+                worker.step(worker_queue)
+            });
+        Self {
+            application,
+            log,
+            worker_queue,
+            worker_activity,
+            log_holds,
+            fatal_error,
+            spawner: spawner.clone(),
+        }
     }
 
-    async fn perform<T>(
+    async fn run_on_worker<T>(
         &self,
-        work: Work,
+        work: StateMachineJob,
         done: oneshot::Receiver<io::Result<T>>,
     ) -> io::Result<T> {
         let stopped = || io::Error::other("the state machine has stopped after an earlier failure");
-        self.work.send(work).await.map_err(|_| stopped())?;
+        self.worker_queue.send(work).await.map_err(|_| stopped())?;
         done.await.map_err(|_| stopped())?
     }
 }
 
 /// Reports an application error as fatal and converts it for openraft.
-fn fail(failure: &Failure, error: ApplicationError) -> io::Error {
+fn report_state_machine_failure(failure: &FatalErrorSlot, error: StateMachineError) -> io::Error {
     tracing::error!(
         %error, source = %error.source,
         "the Raft state machine failed, so the node is shutting down; fix the reported cause before restarting it"
@@ -97,24 +110,24 @@ fn fail(failure: &Failure, error: ApplicationError) -> io::Error {
     io::Error::other(text)
 }
 
-struct Worker {
-    application: Arc<dyn Application>,
-    failure: Failure,
+struct StateMachineWorker {
+    application: Arc<dyn RaftApplication>,
+    fatal_error: FatalErrorSlot,
 }
 
-impl Worker {
+impl StateMachineWorker {
     /// Performs one job. Returns `Break` after a failure.
-    fn step(&self, work: Work) -> ControlFlow<()> {
+    fn step(&self, work: StateMachineJob) -> ControlFlow<()> {
         // The job is performed even if the caller has dropped its receiver.
         let failed = match work {
-            Work::Apply { entries, done } => {
+            StateMachineJob::Apply { entries, done } => {
                 let applied = self.apply(entries);
                 let failed = applied.is_err();
                 let _ = done.send(applied);
                 failed
             }
-            Work::Install { snapshot, done } => {
-                let installed = self.install(snapshot);
+            StateMachineJob::InstallSnapshot { snapshot, done } => {
+                let installed = self.install_snapshot(snapshot);
                 let failed = installed.is_err();
                 let _ = done.send(installed);
                 failed
@@ -123,35 +136,37 @@ impl Worker {
         if failed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    fn install(&self, snapshot: SnapshotData) -> io::Result<AppliedPosition> {
+    fn install_snapshot(&self, snapshot: SnapshotData) -> io::Result<AppliedPosition> {
         let installed = match snapshot {
             SnapshotData::Pulled(state) => (state.install)().map(|()| state.applied),
-            SnapshotData::Position { .. } => Err(ApplicationError::new(
+            SnapshotData::Position { .. } => Err(StateMachineError::new(
                 "install a snapshot",
                 "the snapshot contains a log position but no state",
             )),
         };
-        installed.map_err(|error| fail(&self.failure, error))
+        installed.map_err(|error| report_state_machine_failure(&self.fatal_error, error))
     }
 
-    fn apply(&self, entries: Vec<AppliedEntry>) -> io::Result<Vec<Output>> {
+    fn apply(&self, entries: Vec<CommittedEntry>) -> io::Result<Vec<ApplyResponse>> {
         let count = entries.len();
         let started_at = Instant::now();
-        let responses =
-            self.application.apply(entries).map_err(|error| fail(&self.failure, error))?;
+        let responses = self
+            .application
+            .apply(entries)
+            .map_err(|error| report_state_machine_failure(&self.fatal_error, error))?;
         assert_eq!(responses.len(), count, "the application answers every entry");
-        metric::applied(started_at.elapsed(), count);
+        metric::record_applied_batch(started_at.elapsed(), count);
         Ok(responses)
     }
 }
 
-impl RaftStateMachine<TypeConfig> for StateMachine {
+impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = SnapshotBuilder;
+    type SnapshotBuilder = PositionSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let applied = self.application.applied();
-        Ok((applied.position.as_ref().map(log_id), decode_membership(&applied)?))
+        let applied = self.application.applied_position();
+        Ok((applied.position.as_ref().map(to_log_id), decode_membership(&applied)?))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
@@ -165,20 +180,21 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             while batch.len() < APPLY_ENTRY_COUNT_MAX && bytes < APPLY_BYTES_MAX {
                 let Some(item) = entries.next().await else { break };
                 let (entry, responder) = item?;
-                bytes += entry_bytes(&entry);
-                batch.push(applied_entry(entry));
+                bytes += estimate_entry_bytes(&entry);
+                batch.push(to_committed_entry(entry));
                 responders.push(responder);
             }
             if batch.is_empty() {
                 return Ok(());
             }
-            let responses = if self.application.is_quick(&batch) {
+            let responses = if self.application.can_apply_inline(&batch) {
                 // The worker is idle: all work that it was given has been awaited.
                 let application = Arc::clone(&self.application);
-                Worker { application, failure: self.failure.clone() }.apply(batch)?
+                StateMachineWorker { application, fatal_error: self.fatal_error.clone() }
+                    .apply(batch)?
             } else {
                 let (done, applied) = oneshot::channel();
-                self.perform(Work::Apply { entries: batch, done }, applied).await?
+                self.run_on_worker(StateMachineJob::Apply { entries: batch, done }, applied).await?
             };
             for (responder, response) in responders.into_iter().zip(responses) {
                 if let Some(responder) = responder {
@@ -188,8 +204,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder(Arc::clone(&self.application))
+    async fn get_snapshot_builder(&mut self) -> PositionSnapshotBuilder {
+        PositionSnapshotBuilder(Arc::clone(&self.application))
     }
 
     async fn install_snapshot(
@@ -201,14 +217,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             // The log is purged after the installation. A crash in between must not look like a log
             // that has lost entries.
             let log = Arc::clone(&self.log);
-            let marked =
-                runtime::run_blocking(&self.spawner.tasks, move || log.begin_install(index));
+            let marked = runtime::run_blocking(&self.spawner.tasks, move || {
+                log.start_snapshot_install(index)
+            });
             marked.await?.map_err(io::Error::other)?;
         }
         let (done, installed) = oneshot::channel();
-        let work = Work::Install { snapshot, done };
-        let applied = self.perform(work, installed).await?;
-        let got = applied.position.as_ref().map(log_id);
+        let work = StateMachineJob::InstallSnapshot { snapshot, done };
+        let applied = self.run_on_worker(work, installed).await?;
+        let got = applied.position.as_ref().map(to_log_id);
         if got != meta.last_log_id {
             let expected = &meta.last_log_id;
             return Err(io::Error::other(format!(
@@ -222,17 +239,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     /// position, that one is returned, because on a busy chain it would never reach the newest.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let mut snapshot = persisted_snapshot(&*self.application)?;
-        if let Some(held) = self.holds.lowest() {
-            snapshot.meta.last_log_id = snapshot.meta.last_log_id.min(Some(log_id(&held)));
+        if let Some(held) = self.log_holds.lowest_held_position() {
+            snapshot.meta.last_log_id = snapshot.meta.last_log_id.min(Some(to_log_id(&held)));
         }
         Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
     }
 }
 
 /// Builds a snapshot that only records the database's position and copies no data.
-pub(crate) struct SnapshotBuilder(Arc<dyn Application>);
+pub(crate) struct PositionSnapshotBuilder(Arc<dyn RaftApplication>);
 
-impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
+impl RaftSnapshotBuilder<TypeConfig> for PositionSnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -240,18 +257,18 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     }
 }
 
-fn persisted_snapshot(application: &dyn Application) -> io::Result<Snapshot> {
-    let membership = decode_membership(&application.applied())?;
+fn persisted_snapshot(application: &dyn RaftApplication) -> io::Result<Snapshot> {
+    let membership = decode_membership(&application.applied_position())?;
     let members = membership.membership().nodes();
     let members = members.map(|(id, member)| (*id, member.raft_addr.clone())).collect();
-    let meta = snapshot_meta(&application.persisted())?;
+    let meta = to_snapshot_meta(&application.persisted_position())?;
     Ok(Snapshot { meta, snapshot: SnapshotData::Position { members } })
 }
 
 /// Converts an applied position into openraft's snapshot metadata.
-pub(crate) fn snapshot_meta(applied: &AppliedPosition) -> io::Result<SnapshotMeta> {
+pub(crate) fn to_snapshot_meta(applied: &AppliedPosition) -> io::Result<SnapshotMeta> {
     Ok(SnapshotMeta {
-        last_log_id: applied.position.as_ref().map(log_id),
+        last_log_id: applied.position.as_ref().map(to_log_id),
         last_membership: decode_membership(applied)?,
     })
 }
@@ -260,23 +277,23 @@ fn decode_membership(applied: &AppliedPosition) -> io::Result<StoredMembership> 
     if applied.membership.is_empty() {
         return Ok(StoredMembership::default());
     }
-    Ok(decode(&applied.membership)?)
+    Ok(decode_postcard(&applied.membership)?)
 }
 
-fn applied_entry(entry: Entry) -> AppliedEntry {
+fn to_committed_entry(entry: RaftEntry) -> CommittedEntry {
     let payload = match entry.payload {
-        EntryPayload::Blank => Payload::Blank,
-        EntryPayload::Normal(data) => Payload::Entry(data.0),
-        EntryPayload::Membership(membership) => {
-            Payload::Membership(encode(&StoredMembership::new(Some(entry.log_id), membership)))
-        }
+        EntryPayload::Blank => CommittedPayload::Blank,
+        EntryPayload::Normal(data) => CommittedPayload::ApplicationData(data.0),
+        EntryPayload::Membership(membership) => CommittedPayload::Membership(encode_postcard(
+            &StoredMembership::new(Some(entry.log_id), membership),
+        )),
     };
-    AppliedEntry { position: position(&entry.log_id), payload }
+    CommittedEntry { position: to_log_position(&entry.log_id), payload }
 }
 
-impl AppliedEntry {
+impl CommittedEntry {
     /// Decodes the record at `index` of the stored log.
     pub fn decode(index: u64, record: &bytes::Bytes) -> io::Result<Self> {
-        Ok(applied_entry(crate::codec::decode_entry(index, record)?))
+        Ok(to_committed_entry(crate::codec::decode_entry(index, record)?))
     }
 }

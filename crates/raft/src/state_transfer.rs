@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 /// The state-transfer status of a member that cannot catch up from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TransferStatus {
+pub enum RaftStateTransferStatus {
     /// The member is pulling the state.
     Running {
         /// The estimated progress, in percent.
@@ -26,7 +26,8 @@ pub enum TransferStatus {
         /// The estimated remaining time, once a transfer rate has been measured.
         seconds_left: Option<u64>,
     },
-    /// The member is excluded because its release is too old ([`crate::Transport::set_excluded`]).
+    /// The member is excluded because its release is too old
+    /// ([`crate::PeerTransport::set_excluded_members`]).
     NeedsUpgrade,
     /// The member's disk has no room for the state. On the wire this is `Running` followed by a
     /// flag.
@@ -38,18 +39,18 @@ pub enum TransferStatus {
 
 /// The status of each known state transfer: the local one, and on a leader those of its followers.
 #[derive(Debug, Default)]
-pub(crate) struct Transfers(Mutex<BTreeMap<NodeId, TransferStatus>>);
+pub(crate) struct StateTransferRegistry(Mutex<BTreeMap<NodeId, RaftStateTransferStatus>>);
 
-impl Transfers {
+impl StateTransferRegistry {
     /// Records the status of a member's state transfer; `None` removes it.
-    pub(crate) fn set(&self, id: NodeId, status: Option<TransferStatus>) {
+    pub(crate) fn set_status(&self, id: NodeId, status: Option<RaftStateTransferStatus>) {
         match status {
             Some(status) => self.0.lock().insert(id, status),
             None => self.0.lock().remove(&id),
         };
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<NodeId, TransferStatus> {
+    pub(crate) fn statuses(&self) -> BTreeMap<NodeId, RaftStateTransferStatus> {
         self.0.lock().clone()
     }
 }

@@ -1,7 +1,7 @@
 //! The Raft status that a member publishes.
 
-use crate::{TransferStatus, types::TypeConfig};
-use blockraft_membership::{MemberStatus, MembershipView};
+use crate::{RaftStateTransferStatus, types::TypeConfig};
+use blockraft_membership::{MembershipView, RaftMemberStatus};
 use blockraft_primitives::NodeId;
 use openraft::{Instant, RaftMetrics, ServerState};
 use std::{
@@ -10,7 +10,7 @@ use std::{
 };
 
 /// Silence after which contact counts as lost. It exceeds the delay of an election or a slow disk.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CONTACT_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A member's view of the cluster, published whenever it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct RaftStatus {
     /// This node's Raft id.
     pub id: NodeId,
     /// This node's role in the current term.
-    pub role: Role,
+    pub role: RaftRole,
     /// The current Raft term.
     pub term: u64,
     /// The leader, as far as this node knows.
@@ -26,7 +26,7 @@ pub struct RaftStatus {
     /// Whether this node has lost contact with the cluster for several seconds. A leader has lost
     /// its quorum, so its proposals may never be committed. A follower has lost its leader, so it
     /// may lack committed entries.
-    pub is_cut_off: bool,
+    pub is_isolated: bool,
     /// The index of the last entry in this node's log.
     pub last_log_index: Option<u64>,
     /// The index of the last entry that this node knows to be committed.
@@ -36,28 +36,28 @@ pub struct RaftStatus {
     /// The index of the last entry purged from the log.
     pub purged_index: Option<u64>,
     /// All members, ordered by id.
-    pub members: Vec<MemberStatus>,
+    pub members: Vec<RaftMemberStatus>,
     /// The state transfers of members that cannot catch up from the log: this node's, or on a
     /// leader its followers'.
-    pub transfers: BTreeMap<NodeId, TransferStatus>,
+    pub state_transfers: BTreeMap<NodeId, RaftStateTransferStatus>,
     /// Whether a membership change is in its joint configuration, the first of its two steps.
-    pub is_changing: bool,
+    pub is_membership_changing: bool,
     /// The last change of the leader that this node saw.
-    pub leader_change: Option<LeaderChange>,
+    pub last_leader_change: Option<LeaderChange>,
     /// The local worker that has made no progress for several seconds, if any.
-    pub stall: Option<Stall>,
+    pub stall: Option<WorkerStall>,
     /// Whether a leader has contradicted this node's committed entries, and no majority has
     /// confirmed them since. The node then neither acknowledges entries nor votes.
     pub is_quarantined: bool,
     /// The voters that contradicted this node in the last review of its quarantine.
     pub contradicted_by: BTreeSet<NodeId>,
     /// Why Raft stopped, if it did.
-    pub stopped: Option<String>,
+    pub stop_reason: Option<String>,
 }
 
 /// A node's Raft role in the current term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Role {
+pub enum RaftRole {
     /// Receives the log and does not vote.
     #[default]
     Learner,
@@ -73,17 +73,17 @@ pub enum Role {
 
 /// The worker thread that has stalled. The error text is meant for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Stall {
+pub enum WorkerStall {
     /// A write to the log has not completed for several seconds.
     #[error(
         "this member's disk hangs or is full: a write to the raft log has not finished for seconds"
     )]
-    Log,
+    LogWriter,
     /// The state machine has been applying the same entries for several seconds.
     #[error(
         "this member has applied no entry for seconds: the disk of its state hangs, or the machine is overloaded"
     )]
-    Apply,
+    StateMachine,
 }
 
 /// A change of the leader, as one node saw it.
@@ -92,23 +92,38 @@ pub struct LeaderChange {
     /// The new leader's term.
     pub term: u64,
     /// The previous leader; `None` for the first one since this node started.
-    pub from: Option<NodeId>,
+    pub previous_leader: Option<NodeId>,
     /// The new leader.
-    pub to: NodeId,
+    pub new_leader: NodeId,
     /// The time without a message from any leader before this change.
-    pub silence: Duration,
+    pub leaderless_duration: Duration,
 }
 
 impl RaftStatus {
     /// Whether this node leads.
     pub fn is_leader(&self) -> bool {
-        self.role == Role::Leader
+        self.role == RaftRole::Leader
     }
 
     /// Returns the part of the status on which decisions about the membership are based.
-    pub fn view(&self) -> MembershipView<'_> {
-        let Self { id, term, leader, last_log_index, is_changing, ref members, .. } = *self;
-        MembershipView { id, term, leader, last_log_index, is_changing, members }
+    pub fn membership_view(&self) -> MembershipView<'_> {
+        let Self {
+            id: local_id,
+            term,
+            leader,
+            last_log_index,
+            is_membership_changing,
+            ref members,
+            ..
+        } = *self;
+        MembershipView {
+            local_id,
+            term,
+            leader,
+            last_log_index,
+            is_joint_consensus: is_membership_changing,
+            members,
+        }
     }
 
     /// Builds the status from openraft's metrics and the time since a leader's last message.
@@ -118,53 +133,54 @@ impl RaftStatus {
         let voters: Vec<NodeId> = membership.voter_ids().collect();
         let is_leader = metrics.state == ServerState::Leader;
         let quorum_acked_at = metrics.last_quorum_acked.as_deref();
-        let is_cut_off = if is_leader {
-            voters.len() > 1 && quorum_acked_at.is_some_and(|at| Instant::elapsed(at) > PATIENCE)
+        let is_isolated = if is_leader {
+            voters.len() > 1
+                && quorum_acked_at.is_some_and(|at| Instant::elapsed(at) > CONTACT_LOSS_TIMEOUT)
         } else {
-            silence > PATIENCE
+            silence > CONTACT_LOSS_TIMEOUT
         };
         let members = membership
             .nodes()
-            .map(|(id, member)| MemberStatus {
+            .map(|(id, member)| RaftMemberStatus {
                 id: *id,
-                member: member.clone(),
-                voter: voters.contains(id),
+                addresses: member.clone(),
+                is_voter: voters.contains(id),
                 matched_index: match &metrics.replication {
                     Some(_) if is_leader && *id == metrics.id => metrics.last_log_index,
                     Some(progress) => progress.get(id).and_then(index),
                     None => None,
                 },
-                answers: metrics.heartbeat.as_ref().map(|heartbeats| {
+                is_responsive: metrics.heartbeat.as_ref().map(|heartbeats| {
                     let last = heartbeats.get(id).and_then(Option::as_ref);
                     // A new leader has no response from some members yet.
                     let silence = last.map_or(silence, |at| at.elapsed());
-                    *id == metrics.id || silence <= PATIENCE
+                    *id == metrics.id || silence <= CONTACT_LOSS_TIMEOUT
                 }),
             })
             .collect();
         Self {
             id: metrics.id,
-            role: Role::from(metrics.state),
+            role: RaftRole::from(metrics.state),
             term: metrics.current_term,
             leader: metrics.current_leader,
-            is_cut_off,
+            is_isolated,
             last_log_index: metrics.last_log_index,
             committed_index: index(&metrics.local_committed),
             applied_index: index(&metrics.last_applied),
             purged_index: index(&metrics.purged),
             members,
-            transfers: BTreeMap::new(),
-            is_changing: membership.get_joint_config().len() > 1,
-            leader_change: None,
+            state_transfers: BTreeMap::new(),
+            is_membership_changing: membership.get_joint_config().len() > 1,
+            last_leader_change: None,
             stall: None,
             is_quarantined: false,
             contradicted_by: BTreeSet::new(),
-            stopped: metrics.running_state.as_ref().err().map(ToString::to_string),
+            stop_reason: metrics.running_state.as_ref().err().map(ToString::to_string),
         }
     }
 }
 
-impl From<ServerState> for Role {
+impl From<ServerState> for RaftRole {
     fn from(state: ServerState) -> Self {
         match state {
             ServerState::Learner => Self::Learner,

@@ -1,6 +1,6 @@
 //! Node-to-node transport: framed TCP with many requests in flight.
 //!
-//! A connection serves one [`Plane`] in one direction: the dialling side sends requests, the
+//! A connection serves one [`TrafficPlane`] in one direction: the dialling side sends requests, the
 //! accepting side responds. It opens with a [`handshake`], then carries [`frame`]s.
 //! [`outbound_link`] is the dialling side (one task for each peer and plane, connects on demand),
 //! [`server`] the accepting side. [`tls`] encrypts the connection, with the [`credentials`] of this
@@ -20,15 +20,15 @@ mod resolver;
 mod secure;
 mod server;
 
-pub use client::Transport;
-pub use config::TransportConfig;
-pub use credentials::TlsOptions;
-pub use error::TransportError;
-pub use handshake_error::Rejection;
-pub use hello::{PROTOCOL_VERSION, Plane};
-pub use resolver::Resolver;
-pub use secure::Security;
-pub use server::{Handler, HandlerError};
+pub use client::PeerTransport;
+pub use config::PeerTransportConfig;
+pub use credentials::PeerTlsOptions;
+pub use error::PeerTransportError;
+pub use handshake_error::HandshakeRejection;
+pub use hello::{PEER_PROTOCOL_VERSION, TrafficPlane};
+pub use resolver::CachingDnsResolver;
+pub use secure::TransportSecurity;
+pub use server::{PeerHandlerError, PeerRequestHandler};
 
 use crate::runtime;
 use futures::future::BoxFuture;
@@ -38,16 +38,16 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Spawns and tracks tasks and threads, so that the node can stop them and wait for them.
 #[derive(Clone, Debug, Default)]
-pub struct Spawner {
+pub struct TaskSpawner {
     /// The tracker on which every task and blocking thread is spawned, from within the runtime.
     pub tasks: TaskTracker,
     /// Cancelled when the node stops: connections close, the transport's tasks end.
-    pub stop: CancellationToken,
+    pub shutdown: CancellationToken,
     /// The name of the first critical task that exited prematurely.
-    ended: Arc<watch::Sender<Option<&'static str>>>,
+    exited_task: Arc<watch::Sender<Option<&'static str>>>,
 }
 
-impl Spawner {
+impl TaskSpawner {
     /// Spawns a task that must run until the node stops. If it exits earlier, by a panic or
     /// otherwise, [`Self::ended`] completes.
     pub fn spawn_critical(
@@ -61,42 +61,42 @@ impl Spawner {
     /// Implements [`Self::spawn_critical`]. It is not generic, so tokio's task code is compiled
     /// once instead of once per task.
     fn spawn_critical_boxed(&self, name: &'static str, task: BoxFuture<'static, ()>) {
-        let guard = Guard { name, lasts: true, spawner: self.clone() };
+        let guard = TaskExitGuard { name, is_critical: true, spawner: self.clone() };
         runtime::spawn(&self.tasks, async move {
             // The guard distinguishes a shutdown from a premature exit.
-            let _ = guard.spawner.stop.run_until_cancelled(task).await;
+            let _ = guard.spawner.shutdown.run_until_cancelled(task).await;
         });
     }
 
     /// Returns a guard to hold during work that others wait for. If the work panics,
     /// [`Self::ended`] completes.
-    pub fn guard(&self, name: &'static str) -> Guard {
-        Guard { name, lasts: false, spawner: self.clone() }
+    pub fn panic_guard(&self, name: &'static str) -> TaskExitGuard {
+        TaskExitGuard { name, is_critical: false, spawner: self.clone() }
     }
 
     /// Waits until a critical task exits prematurely, and returns its name.
-    pub async fn ended(&self) -> &'static str {
-        let mut ended = self.ended.subscribe();
+    pub async fn wait_for_critical_exit(&self) -> &'static str {
+        let mut ended = self.exited_task.subscribe();
         let name = ended.wait_for(Option::is_some).await.expect("the sender is part of self");
         name.expect("that was waited for")
     }
 }
 
-/// A drop guard that reports a task's panic or premature exit. See [`Spawner::guard`].
+/// A drop guard that reports a task's panic or premature exit. See [`Spawner::panic_guard`].
 #[derive(Debug)]
-pub struct Guard {
+pub struct TaskExitGuard {
     name: &'static str,
     /// Whether the task must run until shutdown, so that a normal exit is reported as well as a
     /// panic.
-    lasts: bool,
-    spawner: Spawner,
+    is_critical: bool,
+    spawner: TaskSpawner,
 }
 
-impl Drop for Guard {
+impl Drop for TaskExitGuard {
     fn drop(&mut self) {
-        let is_early = self.lasts && !self.spawner.stop.is_cancelled();
+        let is_early = self.is_critical && !self.spawner.shutdown.is_cancelled();
         if is_early || std::thread::panicking() {
-            self.spawner.ended.send_if_modified(|first| first.replace(self.name).is_none());
+            self.spawner.exited_task.send_if_modified(|first| first.replace(self.name).is_none());
         }
     }
 }
@@ -108,10 +108,11 @@ mod tests {
 
     #[tokio::test]
     async fn exit_of_a_critical_task_is_detected() {
-        let panics = |spawner: &Spawner| spawner.spawn_critical("panicking", async { panic!("!") });
-        let returns = |spawner: &Spawner| spawner.spawn_critical("returning", async {});
-        let work = |spawner: &Spawner| {
-            let guard = spawner.guard("work");
+        let panics =
+            |spawner: &TaskSpawner| spawner.spawn_critical("panicking", async { panic!("!") });
+        let returns = |spawner: &TaskSpawner| spawner.spawn_critical("returning", async {});
+        let work = |spawner: &TaskSpawner| {
+            let guard = spawner.panic_guard("work");
             spawner.tasks.spawn_blocking(move || {
                 let _guard = guard;
                 panic!("!")
@@ -120,21 +121,21 @@ mod tests {
         for (spawn, name) in
             [(&panics as &dyn Fn(&_), "panicking"), (&returns, "returning"), (&work, "work")]
         {
-            let spawner = Spawner::default();
+            let spawner = TaskSpawner::default();
             spawner.spawn_critical("lasting", std::future::pending());
-            drop(spawner.guard("done"));
+            drop(spawner.panic_guard("done"));
             spawn(&spawner);
-            assert_eq!(spawner.ended().await, name);
+            assert_eq!(spawner.wait_for_critical_exit().await, name);
         }
     }
 
     #[tokio::test]
     async fn task_exit_during_shutdown_is_not_a_failure() {
-        let spawner = Spawner::default();
+        let spawner = TaskSpawner::default();
         spawner.spawn_critical("lasting", std::future::pending());
-        spawner.stop.cancel();
+        spawner.shutdown.cancel();
         spawner.tasks.close();
         spawner.tasks.wait().await;
-        assert_eq!(spawner.ended().now_or_never(), None);
+        assert_eq!(spawner.wait_for_critical_exit().now_or_never(), None);
     }
 }

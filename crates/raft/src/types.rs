@@ -1,35 +1,35 @@
 //! The types openraft is instantiated with.
 
-use blockraft_membership::Member;
+use blockraft_membership::MemberAddresses;
 use blockraft_primitives::{LogPosition, NodeId};
 use bytes::Bytes;
 use openraft::vote::leader_id_std;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-use crate::Output;
+use crate::ApplyResponse;
 
 openraft::declare_raft_types!(
     /// BlockRaFT's openraft type configuration: one leader per term, and opaque entries.
     pub(crate) TypeConfig:
         D = EntryData,
-        R = Output,
+        R = ApplyResponse,
         NodeId = NodeId,
-        Node = Member,
+        Node = MemberAddresses,
         LeaderId = leader_id_std::LeaderId<u64, NodeId>,
         AsyncRuntime = crate::runtime::Runtime,
 );
 
 pub(crate) type CommittedLeaderId = leader_id_std::CommittedLeaderId<u64>;
 pub(crate) type LogId = openraft::LogId<CommittedLeaderId>;
-pub(crate) type Membership = openraft::Membership<NodeId, Member>;
-pub(crate) type EntryPayload = openraft::EntryPayload<EntryData, Membership>;
-pub(crate) type Entry = openraft::Entry<CommittedLeaderId, EntryPayload>;
+pub(crate) type RaftMembership = openraft::Membership<NodeId, MemberAddresses>;
+pub(crate) type EntryPayload = openraft::EntryPayload<EntryData, RaftMembership>;
+pub(crate) type RaftEntry = openraft::Entry<CommittedLeaderId, EntryPayload>;
 pub(crate) type Vote = openraft::Vote<leader_id_std::LeaderId<u64, NodeId>>;
-pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
+pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, RaftMembership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, RaftMembership>;
 pub(crate) type Snapshot =
-    openraft::Snapshot<CommittedLeaderId, Membership, crate::state_machine::SnapshotData>;
+    openraft::Snapshot<CommittedLeaderId, RaftMembership, crate::state_machine::SnapshotData>;
 
 /// The bytes of one application entry: opaque here, encoded once by the proposer.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,11 +49,11 @@ impl fmt::Display for EntryData {
 
 /// Converts openraft's log id into a log position. A term has one leader, so openraft stores only
 /// the term, and `leader` is 0 in every position on every node.
-pub(crate) fn position(id: &LogId) -> LogPosition {
+pub(crate) fn to_log_position(id: &LogId) -> LogPosition {
     LogPosition { term: **id.committed_leader_id(), leader: 0, index: id.index }
 }
 
 /// Converts a log position into openraft's log id.
-pub(crate) fn log_id(position: &LogPosition) -> LogId {
+pub(crate) fn to_log_id(position: &LogPosition) -> LogId {
     LogId::new(CommittedLeaderId::new(position.term), position.index)
 }

@@ -1,59 +1,69 @@
 //! Checks transactions against the pool and the head's state.
 
 use crate::{
-    ChainView, SerialStage, admission_rules,
-    step::PoolUpdate,
-    view::{head_state, with_accounts},
+    ChainView, PoolLockStage, current_admission_rules,
+    step::TxPoolUpdate,
+    view::{head_state, with_account_reader},
 };
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
 use alloy_primitives::{B256, map::AddressMap};
-use blockraft_primitives::{Account, AdmitBatch, PoolRecord, StateError, StateReader, Transaction};
-use blockraft_txpool::{Pool, PrecheckedBatch};
+use blockraft_primitives::{
+    Account, AdmissionBatch, PoolTransactionRecord, StateReadError, StateReader, Transaction,
+};
+use blockraft_txpool::{PrecheckedBatch, TransactionPool};
 
 /// Rebuilds the pool from the records that were stored with the applied position.
-pub fn restore_pool(chain: &impl ChainView, records: Vec<PoolRecord>) -> Result<Pool, StateError> {
-    let next_id = chain.applied().next_admission;
-    with_accounts(&head_state(chain)?, |account_of| Pool::restore(records, next_id, account_of))
+pub fn restore_pool_from_records(
+    chain: &impl ChainView,
+    records: Vec<PoolTransactionRecord>,
+) -> Result<TransactionPool, StateReadError> {
+    let next_id = chain.applied_position().next_admission;
+    with_account_reader(&head_state(chain)?, |account_of| {
+        TransactionPool::restore(records, next_id, account_of)
+    })
 }
 
 /// Separates the transactions that the pool would certainly refuse from those that the leader
 /// proposes.
-pub fn precheck(
+pub fn precheck_transactions(
     chain: &impl ChainView,
     transactions: Vec<Transaction>,
-) -> Result<PrecheckedBatch, StateError> {
+) -> Result<PrecheckedBatch, StateReadError> {
     let state = head_state(chain)?;
-    let mut rules = admission_rules(chain);
+    let mut rules = current_admission_rules(chain);
     rules.allowlists = chain.settings().effective_allowlists();
-    let accounts = senders_of(&state, transactions.iter())?;
+    let accounts = read_sender_accounts(&state, transactions.iter())?;
     // If the code cannot be read here, execution checks the sender instead.
     let is_contract = |account: &Account| {
-        !rules.chain.any_sender
-            && state.code(account.code_hash).is_ok_and(|code| !is_delegation(&code))
+        !rules.chain.allows_any_sender
+            && state.code(account.code_hash).is_ok_and(|code| !is_delegation_designator(&code))
     };
-    let pool = chain.pool_for(SerialStage::Precheck);
-    Ok(pool.precheck(transactions, |sender| accounts[&sender], is_contract, &rules))
+    let pool = chain.pool_for_stage(PoolLockStage::Precheck);
+    Ok(pool.precheck_batch(transactions, |sender| accounts[&sender], is_contract, &rules))
 }
 
 /// Reads the sender accounts and the rules that the pool needs to admit a committed batch.
-pub(crate) fn prepare(chain: &impl ChainView, batch: AdmitBatch) -> Result<PoolUpdate, StateError> {
-    let accounts = senders_of(&head_state(chain)?, batch.transactions.iter())?;
-    Ok(PoolUpdate::Admit { batch, accounts, rules: Box::new(admission_rules(chain)) })
+pub(crate) fn prepare_pool_admission(
+    chain: &impl ChainView,
+    batch: AdmissionBatch,
+) -> Result<TxPoolUpdate, StateReadError> {
+    let accounts = read_sender_accounts(&head_state(chain)?, batch.transactions.iter())?;
+    Ok(TxPoolUpdate::Admit { batch, accounts, rules: Box::new(current_admission_rules(chain)) })
 }
 
 /// Returns whether the transaction is in the pool or in a block.
-pub fn is_known(chain: &impl ChainView, hash: &B256) -> bool {
-    let is_pooled = chain.pool().by_hash(hash).is_some();
-    is_pooled || chain.is_included(hash)
+pub fn is_transaction_known(chain: &impl ChainView, hash: &B256) -> bool {
+    let is_pooled = chain.pool().get_by_hash(hash).is_some();
+    is_pooled || chain.is_transaction_included(hash)
 }
 
-/// Returns [`is_known`] for each transaction. It searches the chain only for those whose nonce is
-/// used, which is much faster.
-pub fn are_known(chain: &impl ChainView, transactions: &[Transaction]) -> Vec<bool> {
+/// Returns [`is_transaction_known`] for each transaction. It searches the chain only for those
+/// whose nonce is used, which is much faster.
+pub fn are_transactions_known(chain: &impl ChainView, transactions: &[Transaction]) -> Vec<bool> {
     let mut known: Vec<bool> = {
         let pool = chain.pool();
-        transactions.iter().map(|tx| pool.by_hash(tx.tx_hash()).is_some()).collect()
+        transactions.iter().map(|tx| pool.get_by_hash(tx.tx_hash()).is_some()).collect()
     };
     if !known.contains(&false) {
         return known;
@@ -63,19 +73,19 @@ pub fn are_known(chain: &impl ChainView, transactions: &[Transaction]) -> Vec<bo
     let Ok(state) = head_state(chain) else { return known };
     let unknown = transactions.iter().zip(&known).filter(|(_, known)| !**known);
     // If the accounts cannot be read, the chain is searched for every transaction.
-    let accounts = senders_of(&state, unknown.map(|(tx, _)| tx)).unwrap_or_default();
+    let accounts = read_sender_accounts(&state, unknown.map(|(tx, _)| tx)).unwrap_or_default();
     for (tx, known) in transactions.iter().zip(&mut known).filter(|(_, known)| !**known) {
         let is_used = accounts.get(&tx.signer()).is_none_or(|account| tx.nonce() < account.nonce);
-        *known = is_used && chain.is_included(tx.tx_hash());
+        *known = is_used && chain.is_transaction_included(tx.tx_hash());
     }
     known
 }
 
 /// Reads the account of each sender once.
-fn senders_of<'a>(
+fn read_sender_accounts<'a>(
     state: &impl StateReader,
     transactions: impl Iterator<Item = &'a Transaction>,
-) -> Result<AddressMap<Account>, StateError> {
+) -> Result<AddressMap<Account>, StateReadError> {
     let mut accounts = AddressMap::default();
     accounts.reserve(transactions.size_hint().1.unwrap_or(0));
     let mut senders: Vec<_> = transactions.map(|tx| tx.signer()).collect();
@@ -88,6 +98,6 @@ fn senders_of<'a>(
 
 /// Returns whether the code is an EIP-7702 delegation designator. A delegated account may still
 /// send transactions.
-fn is_delegation(code: &[u8]) -> bool {
+fn is_delegation_designator(code: &[u8]) -> bool {
     code.len() == 23 && code.starts_with(&EIP7702_DELEGATION_DESIGNATOR)
 }

@@ -3,79 +3,91 @@
 //! state root.
 
 use crate::{
-    Append, BlockFault, ChainView, Rejection, ReplicaError, SerialStage, Step, Update, step::Body,
+    AppendBlockStep, ChainView, EntryRejection, InvalidBlockReason, LogEntryStep, PoolLockStage,
+    ReplicaError, StateUpdateStep, step::AppendedBlockContent,
 };
 use alloy_consensus::{Header, Sealed};
-use blockraft_execution::{BlockAttributes, next_header};
-use blockraft_primitives::{BlockEntry, ClusterVersion, LogPosition, Settings};
+use blockraft_execution::{BlockAttributes, next_block_header};
+use blockraft_primitives::{BlockEntry, ClusterVersion, LogPosition, ReplicatedSettings};
 
 /// Returns the step that appends or rejects the block.
-pub(crate) fn step(
+pub(crate) fn block_entry_step(
     chain: &impl ChainView,
     position: LogPosition,
     entry: Box<BlockEntry>,
-) -> Result<Step, ReplicaError> {
-    if let Some(rejection) = check(chain, &entry)? {
-        return Ok(Update::rejection(position, rejection).into());
+) -> Result<LogEntryStep, ReplicaError> {
+    if let Some(rejection) = validate_block_entry(chain, &entry)? {
+        return Ok(StateUpdateStep::rejected(position, rejection).into());
     }
     let hash = entry.header.hash_slow();
-    Ok(Step::Append(Box::new(Append { position, is_last: true, hash, body: Body::Own(entry) })))
+    Ok(LogEntryStep::AppendBlock(Box::new(AppendBlockStep {
+        position,
+        is_last_step: true,
+        hash,
+        content: AppendedBlockContent::FromPool(entry),
+    })))
 }
 
 /// Returns the reason to reject the block, if there is one.
-pub(crate) fn check(
+pub(crate) fn validate_block_entry(
     chain: &impl ChainView,
     entry: &BlockEntry,
-) -> Result<Option<Rejection>, ReplicaError> {
+) -> Result<Option<EntryRejection>, ReplicaError> {
     let head = chain.head();
     let settings = chain.settings();
     let header = &entry.header;
     let reject = |rejection| Ok(Some(rejection));
-    if !chain.development().holds_for(entry.pool_index) {
-        return reject(Rejection::Stale);
+    if !chain.development_state().accepts_block_built_at(entry.pool_index) {
+        return reject(EntryRejection::StaleBlock);
     }
-    if !is_child(header, &head) {
-        return reject(Rejection::NotOnHead);
+    if !is_child_header(header, &head) {
+        return reject(EntryRejection::ParentNotHead);
     }
-    if !settings.hold_for(entry.pool_index) {
-        return reject(Rejection::Stale);
+    if !settings.accepts_block_built_at(entry.pool_index) {
+        return reject(EntryRejection::StaleBlock);
     }
-    if let Some(fork) = settings.missing_fork(header.number, header.timestamp) {
-        return Err(ReplicaError::MissingFork { fork: fork.to_owned() });
+    if let Some(fork) = settings.unsupported_active_hardfork(header.number, header.timestamp) {
+        return Err(ReplicaError::UnsupportedHardfork { fork: fork.to_owned() });
     }
-    if let Err(error) = chain.pool_for(SerialStage::Include).check_block(entry) {
-        return reject(Rejection::invalid(header, BlockFault::Pool(error)));
+    if let Err(error) = chain.pool_for_stage(PoolLockStage::IncludeBlock).check_block(entry) {
+        return reject(EntryRejection::invalid_block(
+            header,
+            InvalidBlockReason::PoolMismatch(error),
+        ));
     }
     // Logs of cluster version 1 were applied without this check, and test methods may set any
     // header field.
-    let is_checked = settings.version() >= ClusterVersion::V2
+    let is_checked = settings.cluster_version() >= ClusterVersion::V2
         && settings.record().genesis.is_some()
-        && !settings.is_for_development();
-    if is_checked && let Some(field) = wrong_field(&settings, &head, header) {
-        return reject(Rejection::invalid(header, BlockFault::Header(field)));
+        && !settings.is_development_in_replicated_state();
+    if is_checked && let Some(field) = first_invalid_header_field(&settings, &head, header) {
+        return reject(EntryRejection::invalid_block(
+            header,
+            InvalidBlockReason::InvalidHeaderField(field),
+        ));
     }
     Ok(None)
 }
 
 /// Returns whether `header` directly follows `parent`.
-pub(crate) fn is_child(header: &Header, parent: &Sealed<Header>) -> bool {
+pub(crate) fn is_child_header(header: &Header, parent: &Sealed<Header>) -> bool {
     header.parent_hash == parent.hash() && header.number == parent.number + 1
 }
 
 /// Returns the first header field that violates the settings or the hardfork's rules.
-fn wrong_field(
-    settings: &Settings,
+fn first_invalid_header_field(
+    settings: &ReplicatedSettings,
     parent: &Sealed<Header>,
     actual: &Header,
 ) -> Option<&'static str> {
-    let options = settings.at(actual.number);
+    let options = settings.options_at(actual.number);
     let attributes = BlockAttributes {
         timestamp: actual.timestamp,
         gas_limit: options.gas_limit.unwrap_or(parent.gas_limit),
         gasless: options.gasless,
         ..BlockAttributes::default()
     };
-    let expected = next_header(settings.spec(), parent, &attributes);
+    let expected = next_block_header(settings.spec(), parent, &attributes);
     let hardfork_fields = |header: &Header| {
         [
             header.withdrawals_root.is_some(),
@@ -87,7 +99,7 @@ fn wrong_field(
         ]
     };
     // If no setting specifies the fee recipient, the leader's flag may choose any.
-    let recipient = settings.set_at(actual.number).fee_recipient;
+    let recipient = settings.merged_changes_at(actual.number).fee_recipient;
     let checks = [
         ("timestamp", actual.timestamp >= parent.timestamp),
         ("set of header fields", hardfork_fields(actual) == hardfork_fields(&expected)),

@@ -1,21 +1,21 @@
 //! The errors of this crate.
 
 use alloy_primitives::B256;
-use blockraft_primitives::{EntryError, StateError};
+use blockraft_primitives::{LogEntryDecodeError, StateReadError};
 
 /// A reason why this member cannot apply an entry or build a block. Unlike a
-/// [`Rejection`](crate::Rejection), it may differ between members.
+/// [`EntryRejection`](crate::EntryRejection), it may differ between members.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     /// The chain or its state could not be read.
     #[error(transparent)]
-    State(#[from] StateError),
+    State(#[from] StateReadError),
     /// A committed entry has a version or a field that this release does not know.
     #[error("a committed log entry cannot be read, and may need a newer release: {0}")]
-    Entry(#[from] EntryError),
+    UndecodableEntry(#[from] LogEntryDecodeError),
     /// A hardfork is active that this release does not support.
     #[error("`{fork}` has begun, and this release cannot run it: install one that can")]
-    MissingFork {
+    UnsupportedHardfork {
         /// The hardfork's key in a genesis file.
         fork: String,
     },

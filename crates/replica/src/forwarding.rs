@@ -1,18 +1,18 @@
 //! Decides when a gateway sends a batch to the leader again, and which results its clients get.
 
-use crate::{ChainView, Verdicts, is_known};
+use crate::{BatchAdmissionResponse, ChainView, is_transaction_known};
 use blockraft_primitives::Transaction;
-use blockraft_txpool::{PoolError, Refusal};
+use blockraft_txpool::{PoolError, TxBatchRefusal};
 
 /// The reason why a client gets no hash for a transaction that it submitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SubmitFailure {
+pub enum TxSubmissionFailure {
     /// The pool refused the transaction.
     Refused(PoolError),
     /// The leader's queue is full.
     Busy,
     /// The leader could not read the sender's account.
-    StateRead,
+    StateReadFailed,
     /// No leader accepted the transaction before the timeout.
     NoLeader,
     /// The transaction may have been proposed, and may still be committed.
@@ -22,12 +22,12 @@ pub enum SubmitFailure {
 /// The retry state of a transaction batch that a gateway forwards to the leader. Sending a batch
 /// again is safe, because the pool recognizes its transactions.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Forwarding {
+pub struct BatchForwardingState {
     /// Whether an earlier attempt may have reached the log.
     maybe_proposed: bool,
 }
 
-impl Forwarding {
+impl BatchForwardingState {
     /// Handles the response to an attempt. Returns one result for each transaction, or `None` if
     /// the batch is to be sent again. `is_late` means that the clients cannot wait for another
     /// attempt.
@@ -35,35 +35,37 @@ impl Forwarding {
         &mut self,
         chain: &impl ChainView,
         transactions: &[Transaction],
-        response: Verdicts,
+        response: BatchAdmissionResponse,
         is_late: bool,
-    ) -> Option<Vec<Result<(), SubmitFailure>>> {
+    ) -> Option<Vec<Result<(), TxSubmissionFailure>>> {
         let fail_all = |failure| Some(vec![Err(failure); transactions.len()]);
         match response {
-            Ok(verdicts) => return Some(verdicts.into_iter().map(client_result).collect()),
-            Err(Refusal::QueueFull | Refusal::BatchTooLarge) => {
-                return fail_all(SubmitFailure::Busy);
+            Ok(verdicts) => return Some(verdicts.into_iter().map(verdict_for_client).collect()),
+            Err(TxBatchRefusal::QueueFull | TxBatchRefusal::BatchTooLarge) => {
+                return fail_all(TxSubmissionFailure::Busy);
             }
-            Err(Refusal::StateRead) => return fail_all(SubmitFailure::StateRead),
-            Err(Refusal::OutcomeUnknown) => self.maybe_proposed = true,
-            Err(Refusal::NotLeader { .. }) => {}
+            Err(TxBatchRefusal::StateRead) => {
+                return fail_all(TxSubmissionFailure::StateReadFailed);
+            }
+            Err(TxBatchRefusal::OutcomeUnknown) => self.maybe_proposed = true,
+            Err(TxBatchRefusal::NotLeader { .. }) => {}
         }
         let failure = if self.maybe_proposed {
-            SubmitFailure::OutcomeUnknown
+            TxSubmissionFailure::OutcomeUnknown
         } else {
-            SubmitFailure::NoLeader
+            TxSubmissionFailure::NoLeader
         };
         let last_result = |tx: &Transaction| {
-            if is_known(chain, tx.tx_hash()) { Ok(()) } else { Err(failure.clone()) }
+            if is_transaction_known(chain, tx.tx_hash()) { Ok(()) } else { Err(failure.clone()) }
         };
         is_late.then(|| transactions.iter().map(last_result).collect())
     }
 }
 
 /// Converts the pool's verdict for a client, which may have sent the transaction before.
-fn client_result(verdict: Result<(), PoolError>) -> Result<(), SubmitFailure> {
+fn verdict_for_client(verdict: Result<(), PoolError>) -> Result<(), TxSubmissionFailure> {
     match verdict {
         Ok(()) | Err(PoolError::AlreadyKnown) => Ok(()),
-        Err(error) => Err(SubmitFailure::Refused(error)),
+        Err(error) => Err(TxSubmissionFailure::Refused(error)),
     }
 }

@@ -8,18 +8,18 @@
 //!
 //! **Public API**:
 //!
-//! - Applying entries: [`Transition`] turns a committed entry into [`Step`]s, each of which returns
-//!   what to store, notify and respond.
-//! - Submitting transactions: [`precheck`] and [`Forwarding`] handle them before they are in the
-//!   log.
-//! - Producing blocks: [`Producer`] decides what a leader proposes. It drives [`Leader`], the state
-//!   machine for admission and block timing. [`BlockPlan`] selects and seals the content of a
-//!   block.
-//! - The Engine API: [`PayloadStore`] holds the payloads that consensus clients have submitted, and
-//!   [`Payloads`] those that this member has validated. [`plan_head`] finds the path to a requested
-//!   head.
-//! - Following another chain: [`Follower`] decides which blocks to import from which URL, and
-//!   [`next_finality`] derives the safe and finalized blocks.
+//! - Applying entries: [`LogEntryTransition`] turns a committed entry into [`LogEntryStep`]s, each
+//!   of which returns what to store, notify and respond.
+//! - Submitting transactions: [`precheck_transactions`] and [`BatchForwardingState`] handle them
+//!   before they are in the log.
+//! - Producing blocks: [`BlockProducer`] decides what a leader proposes. It drives
+//!   [`LeaderStateMachine`], the state machine for admission and block timing. [`BlockBuildPlan`]
+//!   selects and seals the content of a block.
+//! - The Engine API: [`SubmittedPayloadStore`] holds the payloads that consensus clients have
+//!   submitted, and [`PayloadTree`] those that this member has validated. [`plan_forkchoice`] finds
+//!   the path to a requested head.
+//! - Following another chain: [`UpstreamFollower`] decides which blocks to import from which URL,
+//!   and [`next_finality_hashes`] derives the safe and finalized blocks.
 //!
 //! **Invariants**: entries are applied in log order, and their effect depends only on the log and
 //! the genesis. A block is appended only to its parent. An entry counts as applied from its last
@@ -57,25 +57,43 @@ mod unapplied;
 mod view;
 mod wrong_root;
 
-pub use admission::{are_known, is_known, precheck, restore_pool};
-pub use development::{Tip, unwind_refusal};
+pub use admission::{
+    are_transactions_known, is_transaction_known, precheck_transactions, restore_pool_from_records,
+};
+pub use development::{ChainTipSnapshot, unwind_refusal_reason};
 pub use error::ReplicaError;
 pub use follow::{
-    BlockRelation, ConfiguredPauses, FINALITY_DEPTH, FinalityTag, FinalityTags, FollowCommand,
-    FollowOutcome, Follower, ImportOrder, LagTimer, LocalChain, PollTimer, SourceFault,
-    final_height, next_finality, standstill_ms,
+    BlockImportRequest, ConfiguredBlockIntervals, FALLBACK_FINALITY_DEPTH, FollowerChainView,
+    HeadPollTimer, LocalChainRelation, SyncLagTracker, UpstreamFinalityTag, UpstreamFinalityTags,
+    UpstreamFollower, UpstreamSourceFault, UpstreamSyncCommand, UpstreamSyncOutcome,
+    chain_stall_threshold_ms, last_final_height, next_finality_hashes,
 };
-pub use forwarding::{Forwarding, SubmitFailure};
-pub use leader::{AdmitId, BuildId, ClockReading, Command, Head, Leader, ProposalFailure, Ticket};
+pub use forwarding::{BatchForwardingState, TxSubmissionFailure};
+pub use leader::{
+    AdmissionProposalId, BlockBuildId, ClockReading, LeaderCommand, LeaderStateMachine,
+    ParentBlockRef, ProposalFailure, SubmissionId,
+};
 pub use next_block::{
-    LocalOptions, NextBlockContext, Origin, admission_rules, block_attributes, least_fee,
+    BlockProposer, LocalBlockOptions, NextBlockOptions, cluster_block_attributes,
+    current_admission_rules, minimum_admission_fee,
 };
-pub use outcome::{BlockFault, ChainEvent, EntryResult, Rejection};
-pub use payload_store::PayloadStore;
-pub use payloads::{Branch, Candidate, HeadGoal, HeadPlan, InvalidPayload, Payloads, plan_head};
-pub use plan::{BlockLimits, BlockPlan, BuildOrder, Cut, Proposal};
-pub use producer::{Action, Input, PendingVerdicts, Producer, ProposalId, Verdicts};
-pub use step::{Append, Applied, Restart, Restore, Step, Unwind, Update};
-pub use transition::Transition;
-pub use unapplied::{UnappliedBlock, above_head, state_after};
-pub use view::{ChainView, SerialStage};
+pub use outcome::{AppliedEntryResult, ChainEvent, EntryRejection, InvalidBlockReason};
+pub use payload_store::SubmittedPayloadStore;
+pub use payloads::{
+    ForkchoicePlan, ForkchoiceTarget, InvalidPayload, PayloadBranch, PayloadTree, ValidatedPayload,
+    plan_forkchoice,
+};
+pub use plan::{
+    BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, TxSelectionLimit,
+};
+pub use producer::{
+    BatchAdmissionResponse, BlockProducer, BlockProducerAction, BlockProducerInput,
+    ProposedEntryId, UnmergedAdmissionVerdicts,
+};
+pub use step::{
+    AppendBlockStep, AppliedStepEffects, LogEntryStep, ReplaceChainStep, RestoreBlockStep,
+    StateUpdateStep, UnwindChainStep,
+};
+pub use transition::LogEntryTransition;
+pub use unapplied::{UnappliedBlock, state_after_unapplied, unapplied_above_head};
+pub use view::{ChainView, PoolLockStage};

@@ -1,24 +1,25 @@
 //! The results of applying an entry, for its proposer and for observers of the chain.
 
-use crate::Origin;
+use crate::BlockProposer;
 use alloy_consensus::Header;
 use alloy_primitives::B256;
 use blockraft_primitives::{
-    DevelopmentReply, EntryError, SealedBlock, SettingsContent, SettingsError, Transaction,
+    DevelopmentCommandResponse, LogEntryDecodeError, SealedBlock, SettingsEntryContent,
+    SettingsError, Transaction,
 };
-use blockraft_txpool::{IncludeError, PoolError};
+use blockraft_txpool::{BlockInclusionError, PoolError};
 use std::sync::Arc;
 
 /// The result of applying a log entry, which is returned to its proposer.
 #[derive(Debug)]
-pub enum EntryResult {
+pub enum AppliedEntryResult {
     /// The entry took effect.
     Accepted {
         /// The entry's log index.
         index: u64,
     },
     /// The entry changed nothing.
-    Rejected(Rejection),
+    Rejected(EntryRejection),
     /// The pool's verdict on each transaction of an `Admit` entry.
     Admitted(Vec<Result<(), PoolError>>),
     /// The block of an `InstantBlock` entry was rejected, and its batch was offered to the pool.
@@ -26,20 +27,20 @@ pub enum EntryResult {
         /// The pool's verdict on each transaction.
         verdicts: Vec<Result<(), PoolError>>,
         /// The reason why the block was rejected.
-        rejection: Rejection,
+        rejection: EntryRejection,
     },
     /// The outcome of a test method's command.
-    Development(DevelopmentReply),
+    Development(DevelopmentCommandResponse),
 }
 
-impl EntryResult {
+impl AppliedEntryResult {
     /// Returns whether this is [`Self::Accepted`].
     pub fn is_accepted(&self) -> bool {
         matches!(self, Self::Accepted { .. })
     }
 
     /// Returns the reason why the entry or its block was rejected.
-    pub fn rejection(&self) -> Option<&Rejection> {
+    pub fn rejection(&self) -> Option<&EntryRejection> {
         match self {
             Self::Rejected(rejection) | Self::AdmittedWithoutBlock { rejection, .. } => {
                 Some(rejection)
@@ -60,63 +61,63 @@ impl EntryResult {
 /// The reason why a committed entry changes nothing. It follows from replicated state, so all
 /// members reject the same entries.
 #[derive(Debug, thiserror::Error)]
-pub enum Rejection {
+pub enum EntryRejection {
     /// No release can decode the entry.
     #[error("rejected an unreadable log entry: {0}")]
-    Malformed(EntryError),
+    Malformed(LogEntryDecodeError),
     /// The block was built before a test method or a change of settings was applied. Its leader
     /// builds it again.
     #[error(
         "skipped a stale block: it was built before a settings change or a client command changed the chain"
     )]
-    Stale,
+    StaleBlock,
     /// The block's parent is not the head, typically because its leader was deposed.
     #[error("skipped a block that does not build on the current head")]
-    NotOnHead,
+    ParentNotHead,
     /// The block is invalid, which indicates a fault of its leader.
     #[error("rejected an invalid block from the leader: {fault}")]
-    Invalid {
+    InvalidBlock {
         /// The leader that built the block.
-        origin: Option<Origin>,
+        proposer: Option<BlockProposer>,
         /// The rule that the block breaks.
-        fault: BlockFault,
+        fault: InvalidBlockReason,
     },
     /// A consensus client's payload or forkchoice update was proposed for a different head.
     #[error("skipped a payload or forkchoice update because the head has changed")]
-    OtherHead,
+    HeadChanged,
     /// The entry holds a local block while the cluster follows an upstream, or an upstream block
     /// after a take-over.
     #[error(
         "skipped a block from the wrong source: the cluster accepts only upstream blocks while it follows a chain, and \
          only its own after a take-over"
     )]
-    OtherSource,
+    WrongBlockSource,
     /// The settings are outdated or invalid.
     #[error("ignored a settings change in the Raft log: {0}")]
-    Settings(SettingsError),
+    InvalidSettings(SettingsError),
 }
 
-impl Rejection {
-    pub(crate) fn invalid(header: &Header, fault: BlockFault) -> Self {
-        Self::Invalid { origin: Origin::of(header), fault }
+impl EntryRejection {
+    pub(crate) fn invalid_block(header: &Header, fault: InvalidBlockReason) -> Self {
+        Self::InvalidBlock { proposer: BlockProposer::from_header(header), fault }
     }
 }
 
 /// A rule that a leader's block breaks.
 #[derive(Debug, thiserror::Error)]
-pub enum BlockFault {
+pub enum InvalidBlockReason {
     /// The block includes a transaction that does not fit the pool.
     #[error(transparent)]
-    Pool(IncludeError),
+    PoolMismatch(BlockInclusionError),
     /// The block of an `InstantBlock` entry does not consist of the entry's batch.
     #[error("the block's transactions do not match its batch")]
-    OtherTransactions,
+    BatchMismatch,
     /// The named header field violates the settings or the rules of the hardfork.
     #[error("the block's {0} does not match the active settings and forks")]
-    Header(&'static str),
+    InvalidHeaderField(&'static str),
     /// The block's changes do not produce the state root in its header.
     #[error("the block's state changes give the state root {got}, but its header has {expected}")]
-    WrongRoot {
+    StateRootMismatch {
         /// The state root computed from the block's changes.
         got: B256,
         /// The state root in the block's header.
@@ -128,7 +129,7 @@ pub enum BlockFault {
 #[derive(Debug)]
 pub enum ChainEvent {
     /// An `Admit` entry was applied.
-    Admitted {
+    TransactionsAdmitted {
         /// The transactions that entered the pool.
         entered: Vec<Transaction>,
         /// The transactions that became executable, including older ones whose nonce gap was
@@ -136,7 +137,7 @@ pub enum ChainEvent {
         executable: Vec<Transaction>,
     },
     /// A `MakeRoom` entry retired or removed this number of pool records.
-    Evicted(usize),
+    TransactionsEvicted(usize),
     /// A block became the head.
     BlockAdded(Arc<SealedBlock>),
     /// A block became the head, and its transactions were accepted with it. They were never in the
@@ -145,5 +146,5 @@ pub enum ChainEvent {
     /// Blocks were unwound. They are listed oldest first.
     BlocksRemoved(Vec<Arc<SealedBlock>>),
     /// The settings changed.
-    SettingsChanged(Box<SettingsContent>),
+    SettingsChanged(Box<SettingsEntryContent>),
 }

@@ -6,15 +6,15 @@
 //! payload. It is retained when it becomes the head, so that the chain can switch back to an
 //! abandoned branch.
 //!
-//! **Invariants**: a branch returned by [`Payloads::branch`] is connected from a committed block to
-//! the tip; the numbers of payloads, keys and bytes never exceed their limits.
+//! **Invariants**: a branch returned by [`Payloads::branch_to`] is connected from a committed block
+//! to the tip; the numbers of payloads, keys and bytes never exceed their limits.
 
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{
-    DiffIndex, PayloadEntry, body_memory_bytes,
+    PayloadEntry, StateDiffIndex, block_body_memory_bytes,
     limits::{
-        ENGINE_INVALID_COUNT_MAX, ENGINE_PAYLOAD_BYTES_MAX, ENGINE_PAYLOAD_COUNT_MAX,
+        ENGINE_INVALID_PAYLOAD_COUNT_MAX, ENGINE_PAYLOAD_BYTES_MAX, ENGINE_PAYLOAD_COUNT_MAX,
         ENGINE_PAYLOAD_KEY_COUNT_MAX, ENGINE_REORG_BLOCK_COUNT_MAX,
     },
 };
@@ -25,44 +25,44 @@ use std::{
 
 /// An execution payload that this member has executed and found valid.
 #[derive(Clone, Debug)]
-pub struct Candidate {
+pub struct ValidatedPayload {
     /// The payload's header and hash.
     pub header: Sealed<Header>,
     /// The log entry that makes the payload the head.
     pub entry: Arc<PayloadEntry>,
     /// An index of the entry's diff, for state reads.
-    pub index: Arc<DiffIndex>,
+    pub diff_index: Arc<StateDiffIndex>,
 }
 
 /// A payload that is invalid, or whose ancestor is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InvalidPayload {
     /// The hash of the payload's most recent valid ancestor.
-    pub latest_valid: B256,
+    pub latest_valid_hash: B256,
     /// The validation error.
     pub reason: String,
 }
 
 /// A path from a committed block to a payload.
 #[derive(Clone, Debug)]
-pub struct Branch {
+pub struct PayloadBranch {
     /// Height and hash of the committed block.
     pub ancestor: (u64, B256),
     /// The payloads on top of the committed block, oldest first.
-    pub payloads: Vec<Candidate>,
+    pub payloads: Vec<ValidatedPayload>,
 }
 
 /// The tree of valid payloads, and the hashes of invalid ones.
 #[derive(Debug, Default)]
-pub struct Payloads {
-    valid: B256Map<Candidate>,
+pub struct PayloadTree {
+    valid: B256Map<ValidatedPayload>,
     /// The key count and the bytes of each valid payload, by height, so that the lowest is evicted
     /// first.
     by_number: BTreeMap<(u64, B256), (usize, usize)>,
     /// Total number of changed keys in all valid payloads.
-    keys: usize,
+    total_key_count: usize,
     /// Total memory of the transactions and receipts of all valid payloads, in bytes.
-    bytes: usize,
+    total_bytes: usize,
     invalid: B256Map<InvalidPayload>,
     /// Hashes in `invalid`, oldest first.
     invalid_order: VecDeque<B256>,
@@ -70,31 +70,31 @@ pub struct Payloads {
 
 /// The decision on a forkchoice update: how to reach the requested head, or why that is impossible.
 #[derive(Clone, Debug)]
-pub enum HeadPlan {
+pub enum ForkchoicePlan {
     /// No known payloads connect the chain to the requested head.
-    Unknown,
+    UnknownHead,
     /// The requested head does not descend from the finalized block: the head stays, and no block
     /// is built.
-    Behind,
+    BelowFinalized,
     /// The reorganisation is deeper than the limit.
-    TooDeep {
+    ReorgTooDeep {
         /// The number of blocks above the common ancestor.
         depth: u64,
     },
     /// The safe or the finalized block is not in the chain of the requested head.
-    Inconsistent {
+    InconsistentFinality {
         /// The block tag that is inconsistent: `safe` or `finalized`.
-        which: &'static str,
+        tag: &'static str,
         /// The hash that the client gave for that tag.
         hash: B256,
     },
     /// Unwind any blocks above `ancestor` and apply these payloads, oldest first.
-    Move(Branch),
+    MoveHead(PayloadBranch),
 }
 
 /// The forkchoice state that a consensus client requests, and the current heights of the chain.
 #[derive(Clone, Copy, Debug)]
-pub struct HeadGoal {
+pub struct ForkchoiceTarget {
     /// Hash of the requested head.
     pub head: B256,
     /// Hash of the safe block; zero if the client gave none.
@@ -102,27 +102,29 @@ pub struct HeadGoal {
     /// Hash of the finalized block; zero if the client gave none.
     pub finalized: B256,
     /// Height of the current head.
-    pub head_now: u64,
+    pub current_head_height: u64,
     /// Height of the current finalized block; 0 if there is none.
-    pub finalized_now: u64,
+    pub current_finalized_height: u64,
 }
 
-impl Payloads {
+impl PayloadTree {
     /// Stores a valid payload. Beyond the limits, those with the lowest height are evicted.
-    pub fn insert(&mut self, candidate: Candidate) {
+    pub fn insert(&mut self, candidate: ValidatedPayload) {
         let hash = candidate.header.hash();
         let keys = candidate.entry.diff.key_count();
-        let bytes = body_memory_bytes(&candidate.entry.transactions, &candidate.entry.receipts);
+        let bytes =
+            block_body_memory_bytes(&candidate.entry.transactions, &candidate.entry.receipts);
         if self.by_number.insert((candidate.header.number, hash), (keys, bytes)).is_none() {
-            self.bytes += bytes;
-            self.keys += keys;
+            self.total_bytes += bytes;
+            self.total_key_count += keys;
         }
         self.valid.insert(hash, candidate);
         while self.by_number.len() > ENGINE_PAYLOAD_COUNT_MAX
-            || ((self.keys > ENGINE_PAYLOAD_KEY_COUNT_MAX || self.bytes > ENGINE_PAYLOAD_BYTES_MAX)
+            || ((self.total_key_count > ENGINE_PAYLOAD_KEY_COUNT_MAX
+                || self.total_bytes > ENGINE_PAYLOAD_BYTES_MAX)
                 && self.by_number.len() > 1)
         {
-            self.forget_oldest();
+            self.evict_lowest();
         }
     }
 
@@ -130,28 +132,28 @@ impl Payloads {
     pub fn prune(&mut self, head: u64) {
         let floor = head.saturating_sub(ENGINE_REORG_BLOCK_COUNT_MAX);
         while self.by_number.keys().next().is_some_and(|(number, _)| *number <= floor) {
-            self.forget_oldest();
+            self.evict_lowest();
         }
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_lowest(&mut self) {
         let Some(((_, hash), (keys, bytes))) = self.by_number.pop_first() else { return };
-        self.keys -= keys;
-        self.bytes -= bytes;
+        self.total_key_count -= keys;
+        self.total_bytes -= bytes;
         self.valid.remove(&hash);
     }
 
     /// Returns the valid payload with this block hash.
-    pub fn get(&self, hash: &B256) -> Option<&Candidate> {
+    pub fn get(&self, hash: &B256) -> Option<&ValidatedPayload> {
         self.valid.get(hash)
     }
 
     /// Records that the payload with this block hash is invalid.
-    pub fn reject(&mut self, hash: B256, invalid: InvalidPayload) {
+    pub fn mark_invalid(&mut self, hash: B256, invalid: InvalidPayload) {
         if self.invalid.insert(hash, invalid).is_none() {
             self.invalid_order.push_back(hash);
         }
-        if self.invalid_order.len() > ENGINE_INVALID_COUNT_MAX
+        if self.invalid_order.len() > ENGINE_INVALID_PAYLOAD_COUNT_MAX
             && let Some(oldest) = self.invalid_order.pop_front()
         {
             self.invalid.remove(&oldest);
@@ -165,17 +167,17 @@ impl Payloads {
 
     /// Returns the path from a committed block to `tip`, if there is one. `committed_height`
     /// returns the height of a block if it is in the chain.
-    pub fn branch<E>(
+    pub fn branch_to<E>(
         &self,
         tip: B256,
         mut committed_height: impl FnMut(&B256) -> Result<Option<u64>, E>,
-    ) -> Result<Option<Branch>, E> {
+    ) -> Result<Option<PayloadBranch>, E> {
         let mut payloads = Vec::new();
         let mut at = tip;
         loop {
             if let Some(number) = committed_height(&at)? {
                 payloads.reverse();
-                return Ok(Some(Branch { ancestor: (number, at), payloads }));
+                return Ok(Some(PayloadBranch { ancestor: (number, at), payloads }));
             }
             let Some(candidate) = self.valid.get(&at) else { return Ok(None) };
             payloads.push(candidate.clone());
@@ -186,29 +188,29 @@ impl Payloads {
 
 /// Decides how to move the head to a forkchoice target. `committed_height` returns the height of a
 /// block if it is in the chain.
-pub fn plan_head<E>(
-    payloads: &Payloads,
-    target: &HeadGoal,
+pub fn plan_forkchoice<E>(
+    payloads: &PayloadTree,
+    target: &ForkchoiceTarget,
     mut committed_height: impl FnMut(&B256) -> Result<Option<u64>, E>,
-) -> Result<HeadPlan, E> {
-    let Some(branch) = payloads.branch(target.head, &mut committed_height)? else {
-        return Ok(HeadPlan::Unknown);
+) -> Result<ForkchoicePlan, E> {
+    let Some(branch) = payloads.branch_to(target.head, &mut committed_height)? else {
+        return Ok(ForkchoicePlan::UnknownHead);
     };
-    for (which, hash) in [("finalized", target.finalized), ("safe", target.safe)] {
+    for (tag, hash) in [("finalized", target.finalized), ("safe", target.safe)] {
         let on_branch = || branch.payloads.iter().any(|payload| payload.header.hash() == hash);
         let below = committed_height(&hash)?.is_some_and(|number| number <= branch.ancestor.0);
         if !hash.is_zero() && !below && !on_branch() {
-            return Ok(HeadPlan::Inconsistent { which, hash });
+            return Ok(ForkchoicePlan::InconsistentFinality { tag, hash });
         }
     }
-    if branch.ancestor.0 < target.finalized_now {
-        return Ok(HeadPlan::Behind);
+    if branch.ancestor.0 < target.current_finalized_height {
+        return Ok(ForkchoicePlan::BelowFinalized);
     }
-    let depth = target.head_now.saturating_sub(branch.ancestor.0);
+    let depth = target.current_head_height.saturating_sub(branch.ancestor.0);
     if depth > ENGINE_REORG_BLOCK_COUNT_MAX {
-        return Ok(HeadPlan::TooDeep { depth });
+        return Ok(ForkchoicePlan::ReorgTooDeep { depth });
     }
-    Ok(HeadPlan::Move(branch))
+    Ok(ForkchoicePlan::MoveHead(branch))
 }
 
 #[cfg(test)]
@@ -227,7 +229,7 @@ mod tests {
         hash
     }
 
-    fn candidate(branch: u8, number: u64, parent: B256) -> Candidate {
+    fn candidate(branch: u8, number: u64, parent: B256) -> ValidatedPayload {
         let header = Header { number, parent_hash: parent, ..Header::default() };
         let entry = PayloadEntry {
             header: header.clone(),
@@ -238,9 +240,9 @@ mod tests {
             access_list: None,
             ommers: Vec::new(),
         };
-        Candidate {
+        ValidatedPayload {
             header: Sealed::new_unchecked(header, hash(branch, number)),
-            index: Arc::new(DiffIndex::new(&entry.diff)),
+            diff_index: Arc::new(StateDiffIndex::new(&entry.diff)),
             entry: Arc::new(entry),
         }
     }
@@ -250,19 +252,25 @@ mod tests {
         move |hash_: &B256| Ok((0..=head).find(|number| hash(0, *number) == *hash_))
     }
 
-    fn goal(head: B256, head_now: u64) -> HeadGoal {
-        HeadGoal { head, safe: B256::ZERO, finalized: B256::ZERO, head_now, finalized_now: 0 }
+    fn goal(head: B256, current_head_height: u64) -> ForkchoiceTarget {
+        ForkchoiceTarget {
+            head,
+            safe: B256::ZERO,
+            finalized: B256::ZERO,
+            current_head_height,
+            current_finalized_height: 0,
+        }
     }
 
     /// Plans a forkchoice update, and returns a short description of the plan.
-    fn plan(payloads: &Payloads, goal: &HeadGoal) -> String {
-        let Ok(plan) = plan_head(payloads, goal, chain(goal.head_now));
+    fn plan(payloads: &PayloadTree, goal: &ForkchoiceTarget) -> String {
+        let Ok(plan) = plan_forkchoice(payloads, goal, chain(goal.current_head_height));
         match plan {
-            HeadPlan::Unknown => "unknown".to_owned(),
-            HeadPlan::Behind => "behind".to_owned(),
-            HeadPlan::TooDeep { depth } => format!("too deep: {depth}"),
-            HeadPlan::Inconsistent { which, .. } => format!("inconsistent: {which}"),
-            HeadPlan::Move(branch) => {
+            ForkchoicePlan::UnknownHead => "unknown".to_owned(),
+            ForkchoicePlan::BelowFinalized => "behind".to_owned(),
+            ForkchoicePlan::ReorgTooDeep { depth } => format!("too deep: {depth}"),
+            ForkchoicePlan::InconsistentFinality { tag, .. } => format!("inconsistent: {tag}"),
+            ForkchoicePlan::MoveHead(branch) => {
                 let numbers: Vec<u64> = branch.payloads.iter().map(|p| p.header.number).collect();
                 format!("from {} apply {numbers:?}", branch.ancestor.0)
             }
@@ -270,8 +278,8 @@ mod tests {
     }
 
     /// Branch 1 forks off the chain after block 3 and has blocks 4 to 6.
-    fn forked_tree() -> Payloads {
-        let mut payloads = Payloads::default();
+    fn forked_tree() -> PayloadTree {
+        let mut payloads = PayloadTree::default();
         payloads.insert(candidate(1, 4, hash(0, 3)));
         payloads.insert(candidate(1, 5, hash(1, 4)));
         payloads.insert(candidate(1, 6, hash(1, 5)));
@@ -309,7 +317,7 @@ mod tests {
             (hash(0, 4), hash(0, 4), hash(0, 4), "from 4 apply []"),
         ];
         for (head, safe, finalized, expected) in rows {
-            let goal = HeadGoal { safe, finalized, ..goal(head, 5) };
+            let goal = ForkchoiceTarget { safe, finalized, ..goal(head, 5) };
             assert_eq!(plan(&payloads, &goal), expected, "{goal:?}");
         }
     }
@@ -317,7 +325,7 @@ mod tests {
     #[test]
     fn finalized_blocks_cannot_be_reorged() {
         let payloads = forked_tree();
-        let goal = |head| HeadGoal { finalized_now: 4, ..goal(head, 5) };
+        let goal = |head| ForkchoiceTarget { current_finalized_height: 4, ..goal(head, 5) };
         assert_eq!(plan(&payloads, &goal(hash(0, 3))), "behind");
         assert_eq!(plan(&payloads, &goal(hash(1, 6))), "behind");
         assert_eq!(plan(&payloads, &goal(hash(0, 4))), "from 4 apply []");
@@ -333,13 +341,13 @@ mod tests {
 
     #[test]
     fn oldest_payloads_are_evicted_first() {
-        let mut payloads = Payloads::default();
+        let mut payloads = PayloadTree::default();
         let count = ENGINE_PAYLOAD_COUNT_MAX as u64 + 2;
         for number in 1..=count {
             payloads.insert(candidate(0, number, hash(0, number - 1)));
-            payloads.reject(
+            payloads.mark_invalid(
                 hash(9, number),
-                InvalidPayload { latest_valid: B256::ZERO, reason: String::new() },
+                InvalidPayload { latest_valid_hash: B256::ZERO, reason: String::new() },
             );
         }
         assert!(payloads.get(&hash(0, 2)).is_none() && payloads.get(&hash(0, 3)).is_some());
@@ -360,7 +368,7 @@ mod tests {
     fn payloads_are_evicted_at_the_byte_limit() {
         let data = Bytes::from(vec![0; ENGINE_PAYLOAD_BYTES_MAX / 64]);
         let logs = vec![Log::new_unchecked(Address::ZERO, Vec::new(), data); 24];
-        let mut payloads = Payloads::default();
+        let mut payloads = PayloadTree::default();
         for number in 1..=4 {
             let mut large = candidate(0, number, hash(0, number - 1));
             let receipt = Receipt { logs: logs.clone(), ..Receipt::default() };

@@ -1,109 +1,118 @@
 //! Decides what a member proposes while it leads.
 //!
-//! [`Producer`] connects the [`Leader`] to the chain. It reports changes of the chain and the pool
-//! to the leader, keeps the blocks and submissions in flight, and turns the leader's commands into
-//! log entries, build requests and responses.
+//! [`BlockProducer`] connects the [`LeaderStateMachine`] to the chain. It reports changes of the
+//! chain and the pool to the leader, keeps the blocks and submissions in flight, and turns the
+//! leader's commands into log entries, build requests and responses.
 
 mod inputs_and_actions;
 mod instant;
 
-pub use inputs_and_actions::{Action, Input, PendingVerdicts, ProposalId, Verdicts};
+pub use inputs_and_actions::{
+    BatchAdmissionResponse, BlockProducerAction, BlockProducerInput, ProposedEntryId,
+    UnmergedAdmissionVerdicts,
+};
 
 use crate::{
-    AdmitId, BuildId, BuildOrder, ChainView, ClockReading, Command, EntryResult, Head, Leader,
-    LocalOptions, NextBlockContext, Origin, Proposal, ProposalFailure, Ticket, Tip, UnappliedBlock,
-    next_block::next_base_fee, view::applied_index,
+    AdmissionProposalId, AppliedEntryResult, BlockBuildId, BlockBuildRequest, BlockProposal,
+    BlockProposer, ChainTipSnapshot, ChainView, ClockReading, LeaderCommand, LeaderStateMachine,
+    LocalBlockOptions, NextBlockOptions, ParentBlockRef, ProposalFailure, SubmissionId,
+    UnappliedBlock, next_block::next_base_fee, view::applied_index_or_zero,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
 use alloy_primitives::Bytes;
 use blockraft_primitives::{
-    AdmitBatch, BlockEntry, BlockTiming, ClusterVersion, LogEntry, NodeId,
-    limits::{BLOCK_RUN_MS_MAX, BLOCK_RUN_MS_MIN},
+    AdmissionBatch, BlockEntry, BlockTiming, ClusterVersion, LogEntry, NodeId,
+    limits::{BLOCK_BUILD_BUDGET_MS_MAX, BLOCK_BUILD_BUDGET_MS_MIN},
 };
-use blockraft_scheduler::Distribution;
-use blockraft_txpool::{AdmissionTimes, PendingNonces, PoolError, PrecheckedBatch};
+use blockraft_scheduler::DistributionPolicy;
+use blockraft_txpool::{InFlightNonces, PoolError, PoolExpiryTracker, PrecheckedBatch};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The pool's verdicts on a proposed batch, or the reason why there are none.
-type AdmitOutcome = Result<Vec<Result<(), PoolError>>, ProposalFailure>;
+type AdmissionProposalOutcome = Result<Vec<Result<(), PoolError>>, ProposalFailure>;
 
 /// The state machine that admits transactions and produces blocks while its member leads.
 #[derive(Debug)]
-pub struct Producer<C> {
-    leader: Leader,
+pub struct BlockProducer<C> {
+    leader: LeaderStateMachine,
     /// This member's node number, which its blocks record.
-    proposer: NodeId,
-    local: LocalOptions,
+    member_number: NodeId,
+    local_options: LocalBlockOptions,
     /// Whether this member is configured to follow another chain.
     has_upstream: bool,
     /// Whether a block may be built from a batch that is not admitted yet.
-    builds_from_batches: bool,
+    allows_instant_blocks: bool,
     /// The wall clock at the start, in milliseconds since 1970.
-    started_ms: u64,
+    started_at_unix_ms: u64,
     /// The term in which this member leads, according to Raft.
     term: Option<u64>,
-    seen: SeenChain,
+    reported_chain: LastReportedChainState,
     /// The timestamp of the last hardfork that was activated since the start. Admission and gas
     /// estimates follow the head's rules, so an idle chain gets one block of that hardfork.
-    fork_time: Option<u64>,
+    hardfork_timestamp: Option<u64>,
     /// The block that was built last, until it is proposed or discarded.
-    built: Option<(BuildId, Proposal)>,
+    built_block: Option<(BlockBuildId, BlockProposal)>,
     /// The blocks that are proposed and not applied, oldest first.
-    proposed: Vec<(BuildId, Arc<UnappliedBlock>)>,
+    proposed_blocks: Vec<(BlockBuildId, Arc<UnappliedBlock>)>,
     /// The sender nonces that the proposed blocks use.
-    in_flight: Arc<PendingNonces>,
-    waiting: BTreeMap<Ticket, (C, PrecheckedBatch)>,
-    next_ticket: Ticket,
-    admission_times: AdmissionTimes,
+    in_flight_nonces: Arc<InFlightNonces>,
+    pending_submissions: BTreeMap<SubmissionId, (C, PrecheckedBatch)>,
+    next_submission_id: SubmissionId,
+    expiry_tracker: PoolExpiryTracker,
 }
 
-/// The chain as it was last reported to the [`Leader`].
+/// The chain as it was last reported to the [`LeaderStateMachine`].
 #[derive(Debug)]
-struct SeenChain {
-    head: Head,
-    command_index: u64,
-    requested_blocks: u64,
+struct LastReportedChainState {
+    head: ParentBlockRef,
+    last_command_index: u64,
+    requested_block_count: u64,
     /// The intervals between blocks, or `None` if blocks come from outside the cluster.
     timing: Option<BlockTiming>,
 }
 
 /// The chain, the time and the collected actions of one [`Producer::step`].
-struct Context<'a, V, C> {
+struct ProducerStepContext<'a, V, C> {
     chain: &'a V,
     now: ClockReading,
-    actions: Vec<Action<C>>,
+    actions: Vec<BlockProducerAction<C>>,
 }
 
-impl<C> Producer<C> {
+impl<C> BlockProducer<C> {
     /// Creates the producer of a member that starts at `now`. Unless `builds_blocks` is set, it
     /// only admits transactions.
     pub fn new(
         chain: &impl ChainView,
         now: ClockReading,
-        proposer: NodeId,
-        local: LocalOptions,
+        member_number: NodeId,
+        local_options: LocalBlockOptions,
         builds_blocks: bool,
     ) -> Self {
-        let head = head_of(&chain.head());
-        let leader = Leader::new(0, head).with_start_delay();
+        let head = parent_ref_of(&chain.head());
+        let leader = LeaderStateMachine::new(0, head).with_start_delay();
         let timing = builds_blocks.then(BlockTiming::default);
         Self {
-            leader: if builds_blocks { leader } else { leader.without_blocks() },
-            proposer,
-            local,
+            leader: if builds_blocks { leader } else { leader.without_block_production() },
+            member_number,
+            local_options,
             has_upstream: false,
-            builds_from_batches: true,
-            started_ms: now.unix_ms,
+            allows_instant_blocks: true,
+            started_at_unix_ms: now.unix_ms,
             term: None,
-            seen: SeenChain { head, command_index: 0, requested_blocks: 0, timing },
-            fork_time: None,
-            built: None,
-            proposed: Vec::new(),
-            in_flight: Arc::default(),
-            waiting: BTreeMap::new(),
-            next_ticket: 0,
-            admission_times: AdmissionTimes::default(),
+            reported_chain: LastReportedChainState {
+                head,
+                last_command_index: 0,
+                requested_block_count: 0,
+                timing,
+            },
+            hardfork_timestamp: None,
+            built_block: None,
+            proposed_blocks: Vec::new(),
+            in_flight_nonces: Arc::default(),
+            pending_submissions: BTreeMap::new(),
+            next_submission_id: 0,
+            expiry_tracker: PoolExpiryTracker::default(),
         }
     }
 
@@ -116,8 +125,8 @@ impl<C> Producer<C> {
     /// Sets how this member shares the execution of blocks. The owners of partitions take
     /// transactions from their own pools, so with [`Distribution::Always`] every batch is admitted
     /// before its block is built.
-    pub fn with_distribution(self, distribution: Distribution) -> Self {
-        Self { builds_from_batches: distribution != Distribution::Always, ..self }
+    pub fn with_distribution(self, distribution: DistributionPolicy) -> Self {
+        Self { allows_instant_blocks: distribution != DistributionPolicy::Always, ..self }
     }
 
     /// Returns the term in which this member leads and has passed its barrier.
@@ -126,15 +135,15 @@ impl<C> Producer<C> {
     }
 
     /// Returns the number of blocks that are proposed and not applied.
-    pub fn proposed_count(&self) -> usize {
-        self.proposed.len()
+    pub fn proposed_block_count(&self) -> usize {
+        self.proposed_blocks.len()
     }
 
     /// Removes the batches of expired gateways that have not been proposed yet, and returns those
     /// gateways.
-    pub fn withdraw(&mut self, is_expired: impl Fn(&C) -> bool) -> Vec<C> {
-        let withdrawn = self.waiting.extract_if(.., |submission_id, (client, _)| {
-            is_expired(client) && self.leader.withdraw(*submission_id)
+    pub fn withdraw_expired(&mut self, is_expired: impl Fn(&C) -> bool) -> Vec<C> {
+        let withdrawn = self.pending_submissions.extract_if(.., |submission_id, (client, _)| {
+            is_expired(client) && self.leader.withdraw_submission(*submission_id)
         });
         withdrawn.map(|(_, (client, _))| client).collect()
     }
@@ -144,58 +153,65 @@ impl<C> Producer<C> {
         &mut self,
         chain: &impl ChainView,
         now: ClockReading,
-        input: Input<C>,
-    ) -> Vec<Action<C>> {
-        let cx = &mut Context { chain, now, actions: Vec::new() };
+        input: BlockProducerInput<C>,
+    ) -> Vec<BlockProducerAction<C>> {
+        let cx = &mut ProducerStepContext { chain, now, actions: Vec::new() };
         match input {
-            Input::Role { term, leader } => self.on_role(cx, term, leader),
-            Input::CaughtUp { term, is_fit } => {
+            BlockProducerInput::RoleChanged { term, leader } => {
+                self.on_role_changed(cx, term, leader)
+            }
+            BlockProducerInput::CaughtUp { term, is_fit } => {
                 // The barrier may have applied the entry that begins following.
-                if chain.settings().is_following() {
-                    self.follow_chain(cx);
+                if chain.settings().is_following_upstream() {
+                    self.report_chain_changes(cx);
                 }
                 self.on_fitness(cx, is_fit);
                 self.leader.on_caught_up(term, now);
                 self.advance_leader(cx);
             }
-            Input::BarrierFailed { term, leader } => {
+            BlockProducerInput::BarrierFailed { term, leader } => {
                 self.leader.on_barrier_failed(term, leader);
                 self.advance_leader(cx);
             }
-            Input::Fitness { is_fit } => self.on_fitness(cx, is_fit),
-            Input::Serving => {
-                self.leader.on_serving(now);
+            BlockProducerInput::FitnessChecked { is_fit } => self.on_fitness(cx, is_fit),
+            BlockProducerInput::ServingClients => {
+                self.leader.on_serving_clients(now);
                 self.advance_leader(cx);
             }
-            Input::Applied => self.on_applied(cx),
-            Input::Submitted { client, batch, last_index: last_log_index } => {
+            BlockProducerInput::EntriesApplied => self.on_applied(cx),
+            BlockProducerInput::BatchSubmitted { client, batch, last_log_index } => {
                 self.on_submitted(cx, client, batch, last_log_index)
             }
-            Input::Built(build_id, proposal) => self.on_built(cx, build_id, proposal),
-            Input::Outcome(ProposalId::Admit(proposal_id), outcome) => {
-                self.on_admit(cx, proposal_id, admit_verdicts(outcome));
+            BlockProducerInput::BuildFinished(build_id, proposal) => {
+                self.on_build_finished(cx, build_id, proposal)
             }
-            Input::Outcome(ProposalId::Block(build_id), outcome) => {
-                self.on_block(cx, build_id, outcome)
-            }
-            Input::Outcome(
-                ProposalId::InstantBlock { admit: proposal_id, build: build_id, count },
+            BlockProducerInput::ProposalOutcome(
+                ProposedEntryId::Admission(proposal_id),
                 outcome,
             ) => {
-                self.on_instant_block(cx, proposal_id, count, build_id, outcome);
+                self.on_admission_outcome(cx, proposal_id, to_admission_outcome(outcome));
             }
-            Input::Timer => {
+            BlockProducerInput::ProposalOutcome(ProposedEntryId::Block(build_id), outcome) => {
+                self.on_block_outcome(cx, build_id, outcome)
+            }
+            BlockProducerInput::ProposalOutcome(
+                ProposedEntryId::InstantBlock { proposal_id, build_id, tx_count },
+                outcome,
+            ) => {
+                self.on_instant_block_outcome(cx, proposal_id, tx_count, build_id, outcome);
+            }
+            BlockProducerInput::TimerFired => {
                 self.leader.on_timer();
                 self.advance_leader(cx);
             }
-            Input::Tick => self.on_tick(cx),
+            BlockProducerInput::Tick => self.on_tick(cx),
         }
         std::mem::take(&mut cx.actions)
     }
 
-    fn on_role<V: ChainView>(
+    fn on_role_changed<V: ChainView>(
         &mut self,
-        cx: &mut Context<'_, V, C>,
+        cx: &mut ProducerStepContext<'_, V, C>,
         term: Option<u64>,
         leader: Option<NodeId>,
     ) {
@@ -209,33 +225,33 @@ impl<C> Producer<C> {
         self.advance_leader(cx);
     }
 
-    fn on_fitness<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, is_fit: bool) {
+    fn on_fitness<V: ChainView>(&mut self, cx: &mut ProducerStepContext<'_, V, C>, is_fit: bool) {
         self.leader.set_fitness(is_fit);
         self.advance_leader(cx);
     }
 
-    fn on_applied<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
-        self.follow_chain(cx);
-        if self.leading_term().is_some() && self.has_executable(cx.chain) {
-            self.leader.on_pool_ready();
+    fn on_applied<V: ChainView>(&mut self, cx: &mut ProducerStepContext<'_, V, C>) {
+        self.report_chain_changes(cx);
+        if self.leading_term().is_some() && self.has_executable_transactions(cx.chain) {
+            self.leader.on_executable_transactions();
             self.advance_leader(cx);
         }
-        self.check_room(cx);
+        self.request_eviction_if_needed(cx);
     }
 
     fn on_submitted<V: ChainView>(
         &mut self,
-        cx: &mut Context<'_, V, C>,
+        cx: &mut ProducerStepContext<'_, V, C>,
         client: C,
         batch: PrecheckedBatch,
         last_log_index: u64,
     ) {
-        self.check_room(cx);
-        let submission_id = self.next_ticket;
+        self.request_eviction_if_needed(cx);
+        let submission_id = self.next_submission_id;
         let transactions = batch.passed.clone();
-        self.next_ticket += 1;
-        self.waiting.insert(submission_id, (client, batch));
-        if self.is_instant(cx, &transactions, last_log_index) {
+        self.next_submission_id += 1;
+        self.pending_submissions.insert(submission_id, (client, batch));
+        if self.qualifies_for_instant_block(cx, &transactions, last_log_index) {
             self.leader.on_submitted_to_idle_pool(submission_id, transactions, cx.now);
         } else {
             self.leader.on_submitted(submission_id, transactions);
@@ -243,127 +259,142 @@ impl<C> Producer<C> {
         self.advance_leader(cx);
     }
 
-    fn on_built<V: ChainView>(
+    fn on_build_finished<V: ChainView>(
         &mut self,
-        cx: &mut Context<'_, V, C>,
-        build_id: BuildId,
-        proposal: Option<Proposal>,
+        cx: &mut ProducerStepContext<'_, V, C>,
+        build_id: BlockBuildId,
+        proposal: Option<BlockProposal>,
     ) {
-        self.follow_commands(cx);
+        self.report_development_commands(cx);
         let Some(mut proposal) = proposal else {
             self.leader.on_build_failed(build_id, cx.now);
             return self.advance_leader(cx);
         };
-        if self.leader.is_overdue(build_id) && !instant::bind_to_pool(cx.chain, &mut proposal) {
-            cx.actions.push(Action::Abandon(proposal.block.header.hash()));
+        if self.leader.is_instant_build_overdue(build_id)
+            && !instant::resolve_admission_ids(cx.chain, &mut proposal)
+        {
+            cx.actions.push(BlockProducerAction::DiscardBlock(proposal.block.header.hash()));
             self.leader.on_build_failed(build_id, cx.now);
             return self.advance_leader(cx);
         }
-        let head = head_of(&proposal.block.header);
+        let head = parent_ref_of(&proposal.block.header);
         let is_empty = proposal.is_empty;
-        self.built = Some((build_id, proposal));
+        self.built_block = Some((build_id, proposal));
         self.leader.on_block_built(build_id, head, is_empty, cx.now);
         self.advance_leader(cx);
     }
 
-    fn on_admit<V: ChainView>(
+    fn on_admission_outcome<V: ChainView>(
         &mut self,
-        cx: &mut Context<'_, V, C>,
-        proposal_id: AdmitId,
-        outcome: AdmitOutcome,
+        cx: &mut ProducerStepContext<'_, V, C>,
+        proposal_id: AdmissionProposalId,
+        outcome: AdmissionProposalOutcome,
     ) {
         match outcome {
-            Ok(verdicts) => self.leader.on_admit_applied(proposal_id, verdicts),
-            Err(failure) => self.leader.on_admit_failed(proposal_id, failure),
+            Ok(verdicts) => self.leader.on_admission_applied(proposal_id, verdicts),
+            Err(failure) => self.leader.on_admission_failed(proposal_id, failure),
         }
         self.advance_leader(cx);
     }
 
-    fn on_block<V: ChainView>(
+    fn on_block_outcome<V: ChainView>(
         &mut self,
-        cx: &mut Context<'_, V, C>,
-        build_id: BuildId,
-        outcome: Result<EntryResult, ProposalFailure>,
+        cx: &mut ProducerStepContext<'_, V, C>,
+        build_id: BlockBuildId,
+        outcome: Result<AppliedEntryResult, ProposalFailure>,
     ) {
         let failure = match outcome {
             // The leader learns of an accepted block from the change of the head.
-            Ok(EntryResult::Accepted { .. }) => return,
+            Ok(AppliedEntryResult::Accepted { .. }) => return,
             Err(failure) => failure,
             Ok(_) => ProposalFailure::NotProposed { leader: None },
         };
-        self.follow_commands(cx);
-        self.leader.on_proposal_failed(build_id, failure, cx.now);
+        self.report_development_commands(cx);
+        self.leader.on_block_proposal_failed(build_id, failure, cx.now);
         self.advance_leader(cx);
     }
 
-    fn on_tick<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
-        self.fork_time = self.activated_fork(cx.chain, cx.now.unix_ms);
+    fn on_tick<V: ChainView>(&mut self, cx: &mut ProducerStepContext<'_, V, C>) {
+        self.hardfork_timestamp = self.activated_hardfork_timestamp(cx.chain, cx.now.unix_ms);
         // On a forked chain, transactions that waited for base values may be executable now.
-        if cx.chain.is_fork() {
+        if cx.chain.is_forked_chain() {
             self.on_applied(cx)
         } else {
-            self.follow_chain(cx)
+            self.report_chain_changes(cx)
         }
-        let next_id = cx.chain.applied().next_admission;
-        if let Some(below) = self.admission_times.advance(cx.now.tick, next_id)
+        let next_id = cx.chain.applied_position().next_admission;
+        if let Some(below) = self.expiry_tracker.advance(cx.now.monotonic, next_id)
             && self.leading_term().is_some()
-            && cx.chain.settings().version() >= ClusterVersion::V2
-            && cx.chain.pool().has_expired(below)
+            && cx.chain.settings().cluster_version() >= ClusterVersion::V2
+            && cx.chain.pool().has_expired_transactions(below)
         {
             // If this entry is lost, the next sample produces another.
-            cx.actions.push(propose_untracked(LogEntry::Expire { below }));
+            cx.actions.push(propose_untracked(LogEntry::ExpireTransactions { below }));
         }
     }
 
     /// Returns the timestamp of the last hardfork that the wall clock has reached since the start.
     /// On a development chain, the chain's own clock must have reached it too, and blocks must be
     /// produced automatically.
-    fn activated_fork(&self, chain: &impl ChainView, now_ms: u64) -> Option<u64> {
-        let chain_time = chain.development().controls.timestamp(now_ms, &chain.head(), 0);
-        let elapsed = self.started_ms / 1000..=chain_time.min(now_ms / 1000);
-        let hardforks = chain.settings().forks().into_iter();
+    fn activated_hardfork_timestamp(&self, chain: &impl ChainView, now_ms: u64) -> Option<u64> {
+        let chain_time =
+            chain.development_state().controls.next_block_timestamp(now_ms, &chain.head(), 0);
+        let elapsed = self.started_at_unix_ms / 1000..=chain_time.min(now_ms / 1000);
+        let hardforks = chain.settings().hardfork_activations().into_iter();
         let hardforks = hardforks.filter(|(key, at)| key.ends_with("Time") && elapsed.contains(at));
-        let is_automatic = |_: &u64| !NextBlockContext::of(chain, &self.local).timing().on_demand;
+        let is_automatic =
+            |_: &u64| !NextBlockOptions::read(chain, &self.local_options).block_timing().on_demand;
         hardforks.map(|(_, at)| at).max().filter(is_automatic)
     }
 
     /// Reports a new command of a test method before the result of a build or a proposal. A block
     /// that the command has made stale must be neither proposed nor counted as a failure.
-    fn follow_commands<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
-        if Tip::of(cx.chain).command_index != self.seen.command_index {
-            self.follow_chain(cx);
+    fn report_development_commands<V: ChainView>(
+        &mut self,
+        cx: &mut ProducerStepContext<'_, V, C>,
+    ) {
+        if ChainTipSnapshot::read(cx.chain).last_command_index
+            != self.reported_chain.last_command_index
+        {
+            self.report_chain_changes(cx);
         }
     }
 
     /// Reports changes of the block intervals, the number of requested blocks and the head to the
     /// leader.
-    fn follow_chain<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
-        let tip = Tip::of(cx.chain);
-        let mut timing = NextBlockContext::of(cx.chain, &self.local).timing();
-        let needs_hardfork_block = self.fork_time > Some(tip.header.timestamp);
-        let head = head_of(&tip.header);
-        let mut requested = tip.requested_blocks.max(needs_hardfork_block.into());
-        if cx.chain.settings().expects_foreign_blocks(self.has_upstream) {
+    fn report_chain_changes<V: ChainView>(&mut self, cx: &mut ProducerStepContext<'_, V, C>) {
+        let tip = ChainTipSnapshot::read(cx.chain);
+        let mut timing = NextBlockOptions::read(cx.chain, &self.local_options).block_timing();
+        let needs_hardfork_block = self.hardfork_timestamp > Some(tip.header.timestamp);
+        let head = parent_ref_of(&tip.header);
+        let mut requested = tip.requested_block_count.max(needs_hardfork_block.into());
+        if cx.chain.settings().expects_upstream_blocks(self.has_upstream) {
             timing.on_demand = true;
             requested = 0;
         }
-        if self.seen.timing.is_some_and(|seen| seen != timing) {
-            self.seen.timing = Some(timing);
+        if self.reported_chain.timing.is_some_and(|seen| seen != timing) {
+            self.reported_chain.timing = Some(timing);
             self.leader.set_block_timing(timing, cx.now);
             self.advance_leader(cx);
         }
-        if self.seen.command_index != tip.command_index {
-            let command_index = tip.command_index;
-            self.seen = SeenChain { head, command_index, requested_blocks: requested, ..self.seen };
+        if self.reported_chain.last_command_index != tip.last_command_index {
+            let last_command_index = tip.last_command_index;
+            self.reported_chain = LastReportedChainState {
+                head,
+                last_command_index,
+                requested_block_count: requested,
+                ..self.reported_chain
+            };
             self.retain_proposed(|_, _| false);
-            self.leader.on_chain_edited(head, requested, cx.now);
+            self.leader.on_development_command(head, requested, cx.now);
             return self.advance_leader(cx);
         }
-        if std::mem::replace(&mut self.seen.requested_blocks, requested) != requested {
+        if std::mem::replace(&mut self.reported_chain.requested_block_count, requested) != requested
+        {
             self.leader.set_requested_blocks(requested);
             self.advance_leader(cx);
         }
-        if std::mem::replace(&mut self.seen.head, head) != head {
+        if std::mem::replace(&mut self.reported_chain.head, head) != head {
             self.retain_proposed(|_, block| block.header.number > head.number);
             self.leader.on_block_applied(head);
             self.advance_leader(cx);
@@ -372,93 +403,106 @@ impl<C> Producer<C> {
 
     /// Returns whether the pool may hold a transaction for the next block, or one that empty blocks
     /// would make includable.
-    fn has_executable(&self, chain: &impl ChainView) -> bool {
-        let base_fee = match self.proposed.last() {
+    fn has_executable_transactions(&self, chain: &impl ChainView) -> bool {
+        let base_fee = match self.proposed_blocks.last() {
             Some((_, block)) => next_base_fee(chain, &block.header),
             None => next_base_fee(chain, &chain.head()),
         };
         let reachable_fee = base_fee.unwrap_or(0).min(MIN_PROTOCOL_BASE_FEE);
-        let taken: usize = self.proposed.iter().map(|(_, block)| block.transactions.len()).sum();
+        let taken: usize =
+            self.proposed_blocks.iter().map(|(_, block)| block.transactions.len()).sum();
         let pool = chain.pool();
-        pool.status().0 > taken && pool.has_executable(reachable_fee.into())
+        pool.executable_and_queued_counts().0 > taken && pool.has_executable(reachable_fee.into())
     }
 
-    fn check_room<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
+    fn request_eviction_if_needed<V: ChainView>(&mut self, cx: &mut ProducerStepContext<'_, V, C>) {
         if self.leading_term().is_some() && cx.chain.pool().needs_eviction() {
-            self.leader.on_pool_crowded(cx.now);
+            self.leader.on_pool_needs_eviction(cx.now);
             self.advance_leader(cx);
         }
     }
 
     /// Turns the leader's commands into actions. It must be called after every event that is
     /// reported to the leader.
-    fn advance_leader<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
+    fn advance_leader<V: ChainView>(&mut self, cx: &mut ProducerStepContext<'_, V, C>) {
         for command in self.leader.advance(cx.now) {
             match command {
-                Command::Barrier { term } => cx.actions.push(Action::Barrier { term }),
-                Command::ProposeAdmit { admit: proposal_id, batch } => {
+                LeaderCommand::AwaitBarrier { term } => {
+                    cx.actions.push(BlockProducerAction::AwaitBarrier { term })
+                }
+                LeaderCommand::ProposeAdmission { proposal_id, batch } => {
                     self.propose_batch(cx, proposal_id, batch)
                 }
-                Command::BuildBlock { build: build_id, parent, timestamp } => {
-                    let request = self.order(cx.now, build_id, parent, timestamp);
-                    cx.actions.push(Action::Build(build_id, request));
+                LeaderCommand::BuildBlock { build_id, parent, timestamp } => {
+                    let request = self.build_request(cx.now, build_id, parent, timestamp);
+                    cx.actions.push(BlockProducerAction::BuildBlock(build_id, request));
                 }
-                Command::ProposeBlock { build: build_id } => self.propose_block(cx, build_id),
-                Command::BuildInstantBlock { build: build_id, parent, timestamp, transactions } => {
-                    let request = self.order(cx.now, build_id, parent, timestamp);
-                    let request = BuildOrder { batch: Some(transactions), ..request };
-                    cx.actions.push(Action::Build(build_id, request));
+                LeaderCommand::ProposeBlock { build_id } => self.propose_block(cx, build_id),
+                LeaderCommand::BuildInstantBlock { build_id, parent, timestamp, transactions } => {
+                    let request = self.build_request(cx.now, build_id, parent, timestamp);
+                    let request =
+                        BlockBuildRequest { instant_batch: Some(transactions), ..request };
+                    cx.actions.push(BlockProducerAction::BuildBlock(build_id, request));
                 }
-                Command::ProposeInstantBlock { admit: proposal_id, batch, build: build_id } => {
+                LeaderCommand::ProposeInstantBlock { proposal_id, batch, build_id } => {
                     self.propose_instant_block(cx, proposal_id, batch, build_id);
                 }
-                Command::DiscardBlock { build: build_id } => {
-                    cx.actions.extend(self.discard(build_id))
+                LeaderCommand::DiscardBlock { build_id } => {
+                    cx.actions.extend(self.discard_block(build_id))
                 }
-                Command::Reply { ticket: submission_id, verdicts } => {
-                    cx.actions.extend(self.waiting.remove(&submission_id).map(
+                LeaderCommand::Respond { submission_id, verdicts } => {
+                    cx.actions.extend(self.pending_submissions.remove(&submission_id).map(
                         |(client, batch)| {
-                            Action::Respond(client, PendingVerdicts { batch, proposed: verdicts })
+                            BlockProducerAction::Respond(
+                                client,
+                                UnmergedAdmissionVerdicts { batch, pool_verdicts: verdicts },
+                            )
                         },
                     ));
                 }
-                Command::Refuse { tickets, refusal } => {
-                    let refused = tickets
+                LeaderCommand::Refuse { submission_ids, refusal } => {
+                    let refused = submission_ids
                         .iter()
-                        .filter_map(|submission_id| self.waiting.remove(submission_id));
-                    cx.actions.extend(refused.map(|(client, _)| Action::Refuse(client, refusal)));
+                        .filter_map(|submission_id| self.pending_submissions.remove(submission_id));
+                    cx.actions.extend(
+                        refused.map(|(client, _)| BlockProducerAction::Refuse(client, refusal)),
+                    );
                 }
-                Command::Wake { at } => cx.actions.push(Action::Wake(at)),
-                Command::MakeRoom { is_idle } => {
+                LeaderCommand::SetTimer { at } => {
+                    cx.actions.push(BlockProducerAction::SetTimer(at))
+                }
+                LeaderCommand::EvictTransactions { is_idle } => {
                     // A block in flight may refer to any retired transaction, so none is discarded
                     // unless the leader is idle.
-                    let pool_index = if is_idle { applied_index(cx.chain) } else { 0 };
-                    cx.actions.push(propose_untracked(LogEntry::MakeRoom { pool_index }));
+                    let pool_index = if is_idle { applied_index_or_zero(cx.chain) } else { 0 };
+                    cx.actions.push(propose_untracked(LogEntry::EvictTransactions { pool_index }));
                 }
-                Command::StepDown { term } => cx.actions.push(Action::StepDown { term }),
+                LeaderCommand::StepDown { term } => {
+                    cx.actions.push(BlockProducerAction::StepDown { term })
+                }
             }
         }
     }
 
     fn propose_batch<V: ChainView>(
         &mut self,
-        cx: &mut Context<'_, V, C>,
-        proposal_id: AdmitId,
-        batch: AdmitBatch,
+        cx: &mut ProducerStepContext<'_, V, C>,
+        proposal_id: AdmissionProposalId,
+        batch: AdmissionBatch,
     ) {
         let bytes = batch.encode_entry();
-        let id = Some(ProposalId::Admit(proposal_id));
+        let id = Some(ProposedEntryId::Admission(proposal_id));
         let entry = LogEntry::Admit(batch);
-        cx.actions.push(Action::Propose { id, bytes, entry });
+        cx.actions.push(BlockProducerAction::ProposeEntry { id, bytes, entry });
     }
 
-    fn order(
+    fn build_request(
         &self,
         now: ClockReading,
-        build_id: BuildId,
-        parent: Head,
+        build_id: BlockBuildId,
+        parent: ParentBlockRef,
         timestamp: u64,
-    ) -> BuildOrder {
+    ) -> BlockBuildRequest {
         assert_eq!(
             self.leading_term(),
             Some(build_id.term),
@@ -466,79 +510,90 @@ impl<C> Producer<C> {
         );
         // A block that a client requested has no time limit, because it must include every
         // transaction that fits.
-        let timed =
-            self.seen.timing.filter(|timing| !timing.on_demand && self.seen.requested_blocks == 0);
-        let run_ms =
-            timed.map(|timing| timing.block_time_ms.clamp(BLOCK_RUN_MS_MIN, BLOCK_RUN_MS_MAX));
-        BuildOrder {
-            parent: parent.hash,
+        let timed = self
+            .reported_chain
+            .timing
+            .filter(|timing| !timing.on_demand && self.reported_chain.requested_block_count == 0);
+        let run_ms = timed.map(|timing| {
+            timing.block_time_ms.clamp(BLOCK_BUILD_BUDGET_MS_MIN, BLOCK_BUILD_BUDGET_MS_MAX)
+        });
+        BlockBuildRequest {
+            parent_hash: parent.hash,
             timestamp,
             now_ms: now.unix_ms,
-            origin: Origin { term: build_id.term, proposer: self.proposer },
-            local: self.local,
-            unapplied: self.proposed.iter().map(|(_, block)| block.clone()).collect(),
-            in_flight: self.in_flight.clone(),
-            command_index: self.seen.command_index,
-            time_max: run_ms.map(Duration::from_millis),
-            batch: None,
+            proposer: BlockProposer { term: build_id.term, member_number: self.member_number },
+            local_options: self.local_options,
+            unapplied_blocks: self.proposed_blocks.iter().map(|(_, block)| block.clone()).collect(),
+            in_flight_nonces: self.in_flight_nonces.clone(),
+            last_command_index: self.reported_chain.last_command_index,
+            execution_time_max: run_ms.map(Duration::from_millis),
+            instant_batch: None,
         }
     }
 
     /// Records the built block as proposed, and returns its encoded and its decoded entry.
-    fn mark_proposed(&mut self, build_id: BuildId) -> (Bytes, Box<BlockEntry>) {
-        let built = self.built.take_if(|(id, _)| *id == build_id);
-        let (_, Proposal { block, entry: bytes, content, .. }) =
+    fn mark_proposed(&mut self, build_id: BlockBuildId) -> (Bytes, Box<BlockEntry>) {
+        let built = self.built_block.take_if(|(id, _)| *id == build_id);
+        let (_, BlockProposal { block, encoded_entry: bytes, block_entry, .. }) =
             built.expect("the leader proposes a block in the step that reports it");
         let parent = block.header.parent_hash;
         assert!(
-            self.proposed.iter().all(|(_, other)| other.header.parent_hash != parent),
+            self.proposed_blocks.iter().all(|(_, other)| other.header.parent_hash != parent),
             "a second block is proposed on a parent only after the log has refused the first"
         );
-        self.proposed.push((build_id, block));
+        self.proposed_blocks.push((build_id, block));
         self.retain_proposed(|_, _| true);
-        (bytes, content)
+        (bytes, block_entry)
     }
 
-    fn propose_block<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, build_id: BuildId) {
+    fn propose_block<V: ChainView>(
+        &mut self,
+        cx: &mut ProducerStepContext<'_, V, C>,
+        build_id: BlockBuildId,
+    ) {
         let (bytes, content) = self.mark_proposed(build_id);
-        let id = Some(ProposalId::Block(build_id));
+        let id = Some(ProposedEntryId::Block(build_id));
         let entry = LogEntry::Block(content);
-        cx.actions.push(Action::Propose { id, bytes, entry });
+        cx.actions.push(BlockProducerAction::ProposeEntry { id, bytes, entry });
     }
 
     /// Discards a block that will not join the chain, whether or not it was proposed.
-    fn discard(&mut self, build_id: BuildId) -> Option<Action<C>> {
-        let built = self.built.take_if(|(id, _)| *id == build_id).map(|(_, built)| built.block);
-        let proposed = self.proposed.iter().find(|(id, _)| *id == build_id).map(|(_, block)| block);
+    fn discard_block(&mut self, build_id: BlockBuildId) -> Option<BlockProducerAction<C>> {
+        let built =
+            self.built_block.take_if(|(id, _)| *id == build_id).map(|(_, built)| built.block);
+        let proposed =
+            self.proposed_blocks.iter().find(|(id, _)| *id == build_id).map(|(_, block)| block);
         let hash = built.as_ref().or(proposed)?.header.hash();
         self.retain_proposed(|id, _| id != build_id);
-        Some(Action::Abandon(hash))
+        Some(BlockProducerAction::DiscardBlock(hash))
     }
 
     /// Removes proposed blocks, and recomputes the nonces of the remaining ones.
-    fn retain_proposed(&mut self, is_retained: impl Fn(BuildId, &UnappliedBlock) -> bool) {
-        self.proposed.retain(|(build_id, block)| is_retained(*build_id, block));
-        let mut in_flight = PendingNonces::new();
-        for (_, block) in &self.proposed {
-            in_flight.add(&block.transactions);
-            in_flight.add_dropped(&block.dropped);
+    fn retain_proposed(&mut self, is_retained: impl Fn(BlockBuildId, &UnappliedBlock) -> bool) {
+        self.proposed_blocks.retain(|(build_id, block)| is_retained(*build_id, block));
+        let mut in_flight = InFlightNonces::new();
+        for (_, block) in &self.proposed_blocks {
+            in_flight.add_included(&block.transactions);
+            in_flight.add_dropped(&block.dropped_transactions);
         }
-        self.in_flight = Arc::new(in_flight);
+        self.in_flight_nonces = Arc::new(in_flight);
     }
 }
 
 /// Returns the action that proposes an entry whose outcome is not needed.
-fn propose_untracked<C>(entry: LogEntry) -> Action<C> {
-    Action::Propose { id: None, bytes: entry.encode(), entry }
+fn propose_untracked<C>(entry: LogEntry) -> BlockProducerAction<C> {
+    BlockProducerAction::ProposeEntry { id: None, bytes: entry.encode(), entry }
 }
 
-fn admit_verdicts(outcome: Result<EntryResult, ProposalFailure>) -> AdmitOutcome {
+fn to_admission_outcome(
+    outcome: Result<AppliedEntryResult, ProposalFailure>,
+) -> AdmissionProposalOutcome {
     match outcome? {
-        EntryResult::Admitted(verdicts) => Ok(verdicts),
-        _ => Err(ProposalFailure::Unknown),
+        AppliedEntryResult::Admitted(verdicts) => Ok(verdicts),
+        _ => Err(ProposalFailure::OutcomeUnknown),
     }
 }
 
-fn head_of(header: &Sealed<Header>) -> Head {
-    Head { number: header.number, hash: header.hash(), timestamp: header.timestamp }
+fn parent_ref_of(header: &Sealed<Header>) -> ParentBlockRef {
+    ParentBlockRef { number: header.number, hash: header.hash(), timestamp: header.timestamp }
 }

@@ -1,33 +1,40 @@
 //! Applies a `Settings` entry.
 
-use crate::{ChainEvent, ChainView, Rejection, Update, step::PoolUpdate};
+use crate::{ChainEvent, ChainView, EntryRejection, StateUpdateStep, step::TxPoolUpdate};
 use blockraft_primitives::{
-    LogEntry, LogPosition, SettingsContent, SettingsEntry, SettingsError, SourceChange,
+    BlockSourceChange, LogEntry, LogPosition, SettingsEntry, SettingsEntryContent, SettingsError,
 };
 use std::sync::Arc;
 
 /// Returns the step of a `Settings` entry.
-pub(crate) fn step(chain: &impl ChainView, position: LogPosition, entry: SettingsEntry) -> Update {
-    if let SettingsContent::Source(SourceChange::TakeOver(last)) = &entry.content
+pub(crate) fn settings_entry_step(
+    chain: &impl ChainView,
+    position: LogPosition,
+    entry: SettingsEntry,
+) -> StateUpdateStep {
+    if let SettingsEntryContent::Source(BlockSourceChange::TakeOver(last)) = &entry.content
         && last.hash != chain.head().hash()
     {
-        return Update::rejection(position, Rejection::Settings(SettingsError::OtherHead));
+        return StateUpdateStep::rejected(
+            position,
+            EntryRejection::InvalidSettings(SettingsError::TakeOverNotAtHead),
+        );
     }
-    match chain.settings().apply(&entry, position.index, &chain.head()) {
+    match chain.settings().apply_entry(&entry, position.index, &chain.head()) {
         Ok(settings) => {
             let mut record = settings.record().clone();
             let encoded = LogEntry::Settings(Box::new(entry.clone())).encode();
-            record.leaderships.record_settings(position.index, &encoded);
-            Update {
-                pool: match &record.allowlists {
-                    allowlists if allowlists.is_open() => PoolUpdate::None,
-                    allowlists => PoolUpdate::RemoveUnauthorized(allowlists.clone()),
+            record.leaderships.record_settings_entry(position.index, &encoded);
+            StateUpdateStep {
+                pool_update: match &record.allowlists {
+                    allowlists if allowlists.allows_all_accounts() => TxPoolUpdate::None,
+                    allowlists => TxPoolUpdate::RemoveUnauthorized(allowlists.clone()),
                 },
                 settings: Some(Arc::new(record)),
                 event: Some(ChainEvent::SettingsChanged(Box::new(entry.content))),
-                ..Update::accepted(position)
+                ..StateUpdateStep::accepted(position)
             }
         }
-        Err(reason) => Update::rejection(position, Rejection::Settings(reason)),
+        Err(reason) => StateUpdateStep::rejected(position, EntryRejection::InvalidSettings(reason)),
     }
 }

@@ -1,12 +1,14 @@
 //! Turns a committed log entry into the steps that apply it.
 
 use crate::{
-    ChainView, Rejection, ReplicaError, Step, Update, admission, block,
-    development::{self, CommandSteps},
+    ChainView, EntryRejection, LogEntryStep, ReplicaError, StateUpdateStep, admission, block,
+    development::{self, DevelopmentEntrySteps},
     instant, payload, restore, settings,
-    step::PoolUpdate,
+    step::TxPoolUpdate,
 };
-use blockraft_primitives::{BaseValue, EntryError, Finality, LogEntry, LogPosition, RestoredBlock};
+use blockraft_primitives::{
+    FinalityHashes, ForkBaseValue, LogEntry, LogEntryDecodeError, LogPosition, SavedStateBlock,
+};
 use std::{collections::VecDeque, sync::Arc};
 
 /// The steps of one log entry that remain to be applied.
@@ -14,26 +16,32 @@ use std::{collections::VecDeque, sync::Arc};
 /// The caller takes a step with [`Self::next_step`], stores its result, and repeats until a step
 /// returns the entry's result.
 #[derive(Debug)]
-pub struct Transition {
+pub struct LogEntryTransition {
     position: LogPosition,
-    steps: VecDeque<Step>,
+    steps: VecDeque<LogEntryStep>,
     /// Blocks of a saved state. Each becomes a step only when its parent is the head, because its
     /// changes depend on that state.
-    restored: VecDeque<RestoredBlock>,
-    finality: Option<Finality>,
+    saved_blocks: VecDeque<SavedStateBlock>,
+    finality: Option<FinalityHashes>,
 }
 
-impl Transition {
+impl LogEntryTransition {
     /// Returns the transition of an entry that failed to decode.
     ///
     /// # Errors
-    /// [`ReplicaError::Entry`] if a newer release may be able to decode the entry. Skipping it
-    /// would make members diverge.
-    pub fn undecodable(position: LogPosition, error: EntryError) -> Result<Self, ReplicaError> {
+    /// [`ReplicaError::UndecodableEntry`] if a newer release may be able to decode the entry.
+    /// Skipping it would make members diverge.
+    pub fn for_undecodable_entry(
+        position: LogPosition,
+        error: LogEntryDecodeError,
+    ) -> Result<Self, ReplicaError> {
         match error {
-            EntryError::Empty | EntryError::Malformed(_) | EntryError::Rlp(_) => {
-                Ok(Self::of(position, [Update::rejection(position, Rejection::Malformed(error))]))
-            }
+            LogEntryDecodeError::Empty
+            | LogEntryDecodeError::Malformed(_)
+            | LogEntryDecodeError::Rlp(_) => Ok(Self::from_steps(
+                position,
+                [StateUpdateStep::rejected(position, EntryRejection::Malformed(error))],
+            )),
             error => Err(error.into()),
         }
     }
@@ -52,90 +60,124 @@ impl Transition {
     ) -> Result<Self, ReplicaError> {
         let applied = chain.applied_index();
         assert!(applied < Some(position.index), "entries are applied once, in log order");
-        let accepted = || Update::accepted(position);
-        let update_pool = |pool| Self::of(position, [Update { pool, ..accepted() }]);
-        if !fits_source(chain, &entry) {
-            return Ok(Self::of(position, [Update::rejection(position, Rejection::OtherSource)]));
+        let accepted = || StateUpdateStep::accepted(position);
+        let update_pool = |pool_update| {
+            Self::from_steps(position, [StateUpdateStep { pool_update, ..accepted() }])
+        };
+        if !is_allowed_by_block_source(chain, &entry) {
+            return Ok(Self::from_steps(
+                position,
+                [StateUpdateStep::rejected(position, EntryRejection::WrongBlockSource)],
+            ));
         }
         Ok(match entry {
-            LogEntry::Admit(batch) => update_pool(admission::prepare(chain, batch)?),
-            LogEntry::MakeRoom { pool_index } => update_pool(PoolUpdate::Evict { pool_index }),
-            LogEntry::Expire { below } => update_pool(PoolUpdate::Expire { below }),
-            LogEntry::Block(entry) => Self::of(position, [block::step(chain, position, entry)?]),
-            LogEntry::InstantBlock(entry) => {
-                Self::of(position, [instant::step(chain, position, entry)?])
+            LogEntry::Admit(batch) => update_pool(admission::prepare_pool_admission(chain, batch)?),
+            LogEntry::EvictTransactions { pool_index } => {
+                update_pool(TxPoolUpdate::Evict { pool_index })
             }
+            LogEntry::ExpireTransactions { below } => update_pool(TxPoolUpdate::Expire { below }),
+            LogEntry::Block(entry) => {
+                Self::from_steps(position, [block::block_entry_step(chain, position, entry)?])
+            }
+            LogEntry::InstantBlock(entry) => Self::from_steps(
+                position,
+                [instant::instant_block_entry_step(chain, position, entry)?],
+            ),
             LogEntry::Settings(entry) => {
-                Self::of(position, [settings::step(chain, position, *entry)])
+                Self::from_steps(position, [settings::settings_entry_step(chain, position, *entry)])
             }
             LogEntry::Leadership { id } => {
                 // The record keeps its index, so that blocks and settings in flight stay valid.
                 let mut record = chain.settings().record().clone();
-                record.leaderships.record(chain.applied().position, position, id);
-                record.leaderships.record_state(position.index, state_checksum(chain));
-                Self::of(position, [Update { settings: Some(Arc::new(record)), ..accepted() }])
+                record.leaderships.record_leadership(
+                    chain.applied_position().position,
+                    position,
+                    id,
+                );
+                record
+                    .leaderships
+                    .record_state_checksum(position.index, replicated_state_checksum(chain));
+                Self::from_steps(
+                    position,
+                    [StateUpdateStep { settings: Some(Arc::new(record)), ..accepted() }],
+                )
             }
-            LogEntry::BaseValues(values) => Self::base_values(position, values),
-            LogEntry::NamedPayload(payload) => {
-                Self::of(position, [Step::Payload(payload), accepted().into()])
+            LogEntry::BaseValues(values) => Self::for_base_values(position, values),
+            LogEntry::SubmittedPayload(payload) => {
+                Self::from_steps(position, [LogEntryStep::StorePayload(payload), accepted().into()])
             }
             LogEntry::NewHead(entry) => {
-                Self::of(position, payload::new_head(chain, position, *entry)?)
+                Self::from_steps(position, payload::new_head_entry_steps(chain, position, *entry)?)
             }
-            LogEntry::Payload(entry) => {
-                Self::of(position, [payload::single_payload(chain, position, entry)])
+            LogEntry::Payload(entry) => Self::from_steps(
+                position,
+                [payload::legacy_payload_entry_step(chain, position, entry)],
+            ),
+            LogEntry::Forkchoice(entry) => Self::from_steps(
+                position,
+                payload::legacy_forkchoice_entry_steps(chain, position, &entry)?,
+            ),
+            LogEntry::Development(entry) => {
+                match development::development_entry_steps(chain, position, *entry)? {
+                    DevelopmentEntrySteps::Single(step) => Self::from_steps(position, [step]),
+                    DevelopmentEntrySteps::RestoreSavedBlocks(blocks) => {
+                        Self::for_saved_blocks(position, blocks)
+                    }
+                }
             }
-            LogEntry::Forkchoice(entry) => {
-                Self::of(position, payload::forkchoice(chain, position, &entry)?)
-            }
-            LogEntry::Development(entry) => match development::steps(chain, position, *entry)? {
-                CommandSteps::Single(step) => Self::of(position, [step]),
-                CommandSteps::Restore(blocks) => Self::restoring(position, blocks),
-            },
         })
     }
 
-    fn of<S: Into<Step>>(position: LogPosition, steps: impl IntoIterator<Item = S>) -> Self {
-        let steps: VecDeque<Step> = steps.into_iter().map(Into::into).collect();
+    fn from_steps<S: Into<LogEntryStep>>(
+        position: LogPosition,
+        steps: impl IntoIterator<Item = S>,
+    ) -> Self {
+        let steps: VecDeque<LogEntryStep> = steps.into_iter().map(Into::into).collect();
         let finality = steps.iter().find_map(|step| match step {
-            Step::Finality(finality) => Some(*finality),
+            LogEntryStep::SetFinality(finality) => Some(*finality),
             _ => None,
         });
-        Self { position, steps, restored: VecDeque::new(), finality }
+        Self { position, steps, saved_blocks: VecDeque::new(), finality }
     }
 
     /// Creates the transition that appends the blocks of a saved state.
-    fn restoring(position: LogPosition, blocks: Vec<RestoredBlock>) -> Self {
-        Self { position, steps: VecDeque::new(), restored: blocks.into(), finality: None }
+    fn for_saved_blocks(position: LogPosition, blocks: Vec<SavedStateBlock>) -> Self {
+        Self { position, steps: VecDeque::new(), saved_blocks: blocks.into(), finality: None }
     }
 
-    fn base_values(position: LogPosition, values: Vec<BaseValue>) -> Self {
-        Self::of(position, [Step::BaseValues(values), Update::accepted(position).into()])
+    fn for_base_values(position: LogPosition, values: Vec<ForkBaseValue>) -> Self {
+        Self::from_steps(
+            position,
+            [LogEntryStep::StoreBaseValues(values), StateUpdateStep::accepted(position).into()],
+        )
     }
 
     /// Returns whether the entry replaces blocks or appends several. Clients must not read the
     /// chain between its steps.
-    pub fn is_reorganization(&self) -> bool {
-        let appends = self.steps.iter().filter(|step| matches!(step, Step::Append(_))).count();
+    pub fn is_reorg(&self) -> bool {
+        let appends =
+            self.steps.iter().filter(|step| matches!(step, LogEntryStep::AppendBlock(_))).count();
         appends > 1 || self.removes_blocks()
     }
 
     /// Returns whether the entry unwinds the chain, or replaces its genesis.
     pub fn removes_blocks(&self) -> bool {
-        self.steps.iter().any(|step| matches!(step, Step::Unwind(_) | Step::Restart(_)))
+        self.steps
+            .iter()
+            .any(|step| matches!(step, LogEntryStep::Unwind(_) | LogEntryStep::ReplaceChain(_)))
     }
 
     /// Returns the safe and finalized blocks that the entry sets. Clients are notified of them
     /// after the last step.
-    pub fn finality(&self) -> Option<Finality> {
+    pub fn finality(&self) -> Option<FinalityHashes> {
         self.finality
     }
 
     /// Returns the next step. `chain` must show all earlier steps.
-    pub fn next_step(&mut self, chain: &impl ChainView) -> Result<Step, ReplicaError> {
+    pub fn next_step(&mut self, chain: &impl ChainView) -> Result<LogEntryStep, ReplicaError> {
         match self.steps.pop_front() {
             Some(step) => Ok(step),
-            None => restore::next_step(chain, self.position, &mut self.restored),
+            None => restore::next_restore_step(chain, self.position, &mut self.saved_blocks),
         }
     }
 }
@@ -145,11 +187,11 @@ impl Transition {
 ///
 /// It omits what precedes the oldest recorded leadership, because earlier releases may have applied
 /// that.
-fn state_checksum(chain: &impl ChainView) -> u64 {
+fn replicated_state_checksum(chain: &impl ChainView) -> u64 {
     let since = chain.settings().record().leaderships.first().map_or(u64::MAX, |it| it.first_index);
-    let command_index = Some(chain.development().index).filter(|index| *index > since);
+    let command_index = Some(chain.development_state().log_index).filter(|index| *index > since);
     let pool = chain.pool();
-    let records = pool.records().filter(|record| record.admitted_at > since);
+    let records = pool.records().filter(|record| record.admitted_at_index > since);
     records.fold(command_index.unwrap_or_default(), |sum, record| {
         let hash = record.transaction.tx_hash();
         let prefix = u64::from_be_bytes(std::array::from_fn(|at| hash[at]));
@@ -158,9 +200,9 @@ fn state_checksum(chain: &impl ChainView) -> u64 {
 }
 
 /// Returns whether an entry may change a chain with this source of blocks.
-fn fits_source(chain: &impl ChainView, entry: &LogEntry) -> bool {
+fn is_allowed_by_block_source(chain: &impl ChainView, entry: &LogEntry) -> bool {
     match entry {
-        LogEntry::Block(_) | LogEntry::Development(_) => !chain.settings().is_following(),
+        LogEntry::Block(_) | LogEntry::Development(_) => !chain.settings().is_following_upstream(),
         LogEntry::NewHead(_) => chain.settings().taken_over_at().is_none(),
         _ => true,
     }

@@ -3,7 +3,7 @@
 use crate::ReplicaError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
-use blockraft_primitives::{DiffIndex, DiffLayer, LayeredState, StateDiff, Transaction};
+use blockraft_primitives::{BlockDiffLayer, LayeredState, StateDiff, StateDiffIndex, Transaction};
 use std::sync::{Arc, OnceLock};
 
 /// A block that the leader has built and not yet applied.
@@ -14,17 +14,18 @@ pub struct UnappliedBlock {
     /// The included transactions.
     pub transactions: Vec<Transaction>,
     /// The transactions that the block removes from the pool without including them.
-    pub dropped: Vec<Transaction>,
+    pub dropped_transactions: Vec<Transaction>,
     /// The block's state changes.
     pub diff: Arc<StateDiff>,
     /// The index of `diff`, built on first use.
-    pub(crate) index: OnceLock<Arc<DiffIndex>>,
+    pub(crate) diff_index: OnceLock<Arc<StateDiffIndex>>,
 }
 
 impl UnappliedBlock {
-    fn layer(&self) -> DiffLayer {
-        let diff = self.index.get_or_init(|| Arc::new(DiffIndex::new(&self.diff))).clone();
-        DiffLayer { diff, block: (self.header.number, self.header.hash()) }
+    fn diff_layer(&self) -> BlockDiffLayer {
+        let diff =
+            self.diff_index.get_or_init(|| Arc::new(StateDiffIndex::new(&self.diff))).clone();
+        BlockDiffLayer { diff, block: (self.header.number, self.header.hash()) }
     }
 }
 
@@ -32,7 +33,7 @@ impl UnappliedBlock {
 ///
 /// # Errors
 /// [`ReplicaError::HeadMoved`] if that part does not lead from the head to `parent`.
-pub fn above_head<'a>(
+pub fn unapplied_above_head<'a>(
     blocks: &'a [Arc<UnappliedBlock>],
     head: &Sealed<Header>,
     parent: B256,
@@ -48,6 +49,6 @@ pub fn above_head<'a>(
 }
 
 /// Returns the state after `blocks`. `base` is the state after the parent of the first.
-pub fn state_after<S>(base: S, blocks: &[Arc<UnappliedBlock>]) -> LayeredState<S> {
-    LayeredState { base, layers: blocks.iter().map(|block| block.layer()).collect() }
+pub fn state_after_unapplied<S>(base: S, blocks: &[Arc<UnappliedBlock>]) -> LayeredState<S> {
+    LayeredState { base, layers: blocks.iter().map(|block| block.diff_layer()).collect() }
 }

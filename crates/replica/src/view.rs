@@ -3,24 +3,24 @@
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::{
-    Account, AppliedPosition, ClusterGenesis, Development, DiffIndex, SealedBlock, Settings,
-    StateDiff, StateError, StateReader, localize,
+    Account, AppliedPosition, ClusterGenesis, DevelopmentChainState, ReplicatedSettings,
+    SealedBlock, StateDiff, StateDiffIndex, StateReadError, StateReader, to_fork_local_diff,
 };
-use blockraft_txpool::{Pool, PoolWorkers};
+use blockraft_txpool::{PoolTaskRunner, TransactionPool};
 use std::{ops::Deref, sync::Arc};
 
 /// A stage of transaction processing that holds the pool's lock. The node measures the time of
 /// each.
 #[derive(Clone, Copy, Debug)]
-pub enum SerialStage {
+pub enum PoolLockStage {
     /// The leader checks a batch before it proposes it.
     Precheck,
     /// An entry without a block is applied.
     Admit,
     /// The leader selects the candidates of a block.
-    Cut,
+    SelectCandidates,
     /// A block is checked against the pool, or applied.
-    Include,
+    IncludeBlock,
 }
 
 /// Read access to a member's chain, as of the last step that it has stored.
@@ -29,88 +29,95 @@ pub trait ChainView {
     type State: StateReader;
 
     /// Returns the position of the last applied log entry, and the next admission id.
-    fn applied(&self) -> AppliedPosition;
+    fn applied_position(&self) -> AppliedPosition;
 
     /// Returns the index of the last applied entry.
     fn applied_index(&self) -> Option<u64> {
-        self.applied().position.map(|position| position.index)
+        self.applied_position().position.map(|position| position.index)
     }
 
     /// Returns the genesis. Its accounts may be omitted.
     fn genesis(&self) -> Arc<ClusterGenesis>;
 
     /// Returns the replicated settings.
-    fn settings(&self) -> Arc<Settings>;
+    fn settings(&self) -> Arc<ReplicatedSettings>;
 
     /// Returns the state that test methods have set. It is empty on a production chain.
-    fn development(&self) -> Arc<Development>;
+    fn development_state(&self) -> Arc<DevelopmentChainState>;
 
     /// Returns the header of the last block.
     fn head(&self) -> Arc<Sealed<Header>>;
 
     /// Returns a header of the chain, or `None` if there is no block at this height.
-    fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StateError>;
+    fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StateReadError>;
 
     /// Returns a block of the chain, or `None` if there is no block at this height.
-    fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StateError>;
+    fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StateReadError>;
 
     /// Returns whether a block of the chain contains the transaction.
-    fn is_included(&self, hash: &B256) -> bool;
+    fn is_transaction_included(&self, hash: &B256) -> bool;
 
     /// Returns the state after a block, with `edits` on top. It reports the storage of every
     /// account, whatever the chain's rules.
     ///
     /// # Errors
     /// [`StateError::Pruned`] if this member no longer has that state.
-    fn state(&self, number: u64, edits: Option<Arc<DiffIndex>>) -> Result<Self::State, StateError>;
+    fn state_at(
+        &self,
+        number: u64,
+        edits: Option<Arc<StateDiffIndex>>,
+    ) -> Result<Self::State, StateReadError>;
 
     /// Locks the pool for reading. Steps are stored under the write lock, so while the guard
     /// exists, the pool, the head, the settings and the development state belong to one log index.
-    fn pool(&self) -> impl Deref<Target = Pool>;
+    fn pool(&self) -> impl Deref<Target = TransactionPool>;
 
     /// Locks the pool like [`Self::pool`], and attributes the time for which the lock is held to a
     /// stage.
-    fn pool_for(&self, _stage: SerialStage) -> impl Deref<Target = Pool> {
+    fn pool_for_stage(&self, _stage: PoolLockStage) -> impl Deref<Target = TransactionPool> {
         self.pool()
     }
 
     /// Returns the threads that apply an entry with this number of transactions to the pool, or
     /// `None` for the calling thread.
-    fn pool_workers(&self, _tx_count: usize) -> Option<&dyn PoolWorkers> {
+    fn pool_workers(&self, _tx_count: usize) -> Option<&dyn PoolTaskRunner> {
         None
     }
 
     /// Returns whether this chain was forked from another chain, whose state it continues.
-    fn is_fork(&self) -> bool;
+    fn is_forked_chain(&self) -> bool;
 }
 
 /// Returns the index of the last applied entry, or 0 before the first.
-pub(crate) fn applied_index(chain: &impl ChainView) -> u64 {
+pub(crate) fn applied_index_or_zero(chain: &impl ChainView) -> u64 {
     chain.applied_index().unwrap_or(0)
 }
 
 /// Returns the state after the head, with the edits of test methods.
-pub(crate) fn head_state<C: ChainView>(chain: &C) -> Result<C::State, StateError> {
+pub(crate) fn head_state<C: ChainView>(chain: &C) -> Result<C::State, StateReadError> {
     let number = chain.head().number;
-    chain.state(number, chain.development().edits_on(number).map(|edits| edits.index.clone()))
+    chain.state_at(
+        number,
+        chain.development_state().edits_on_block(number).map(|edits| edits.diff_index.clone()),
+    )
 }
 
 /// Converts a block's changes to the form that the chain stores. A forked chain adds tombstones for
 /// the keys that hide a base value.
-pub(crate) fn stored_changes(
+pub(crate) fn to_stored_diff(
     chain: &impl ChainView,
     diff: StateDiff,
     before: &impl StateReader,
-) -> Result<StateDiff, StateError> {
-    if chain.is_fork() { localize(diff, before) } else { Ok(diff) }
+) -> Result<StateDiff, StateReadError> {
+    if chain.is_forked_chain() { to_fork_local_diff(diff, before) } else { Ok(diff) }
 }
 
 /// Calls `run` with the infallible account reader that the pool requires. Fails afterwards if any
 /// read has failed.
-pub(crate) fn with_accounts<T>(
+pub(crate) fn with_account_reader<T>(
     state: &impl StateReader,
     run: impl FnOnce(&mut dyn FnMut(Address) -> Account) -> T,
-) -> Result<T, StateError> {
+) -> Result<T, StateReadError> {
     let mut failure = None;
     let value = run(&mut |address| {
         state.account(address).map(Option::unwrap_or_default).unwrap_or_else(|error| {

@@ -2,12 +2,12 @@
 
 use crate::{AdminKey, CertificateSource, JwtSecret};
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_api::{ActivityLine, AllowlistBackend, EngineCall};
+use blockraft_api::{ActivityLogLine, AllowlistBackend, EngineCall};
 use blockraft_primitives::{
-    Finality,
+    FinalityHashes,
     limits::{
-        RPC_BATCH_TIMEOUT_MS, RPC_CONNECTION_COUNT_MAX, RPC_IDLE_MS, RPC_REQUEST_READ_MS,
-        RPC_STALL_MS,
+        RPC_BATCH_TIMEOUT_MS, RPC_CONNECTION_COUNT_MAX, RPC_IDLE_TIMEOUT_MS,
+        RPC_REQUEST_READ_TIMEOUT_MS, RPC_WRITE_STALL_TIMEOUT_MS,
     },
 };
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
@@ -28,7 +28,7 @@ pub struct RpcConfig {
     /// machine.
     pub cors_origins: Vec<String>,
     /// Host names that clients may use in addition to the local ones. `*` allows any.
-    pub hosts: Vec<String>,
+    pub allowed_hosts: Vec<String>,
     /// The certificate for TLS; without it the port speaks plain HTTP.
     pub certificate: Option<CertificateSource>,
     /// Namespaces of the methods that are served; all when empty.
@@ -39,7 +39,7 @@ pub struct RpcConfig {
     /// caller's runtime has only one thread.
     pub runtime: Option<Handle>,
     /// Timeouts of client connections and batches.
-    pub timeouts: Timeouts,
+    pub timeouts: RpcTimeouts,
     /// The result of `web3_clientVersion`.
     pub client_version: String,
     /// The first eight digits of the commit that the program was built from; empty if they are not
@@ -52,10 +52,10 @@ pub struct RpcConfig {
     /// Renders `GET /metrics`; `None` disables that endpoint.
     pub metrics: Option<Arc<MetricsSource>>,
     /// Whether to serve the cluster's web UI at `/`, and its event stream.
-    pub ui: bool,
+    pub serves_ui: bool,
     /// The safe and finalized blocks from a consensus client's last forkchoice update; `None` if
     /// every committed block is final.
-    pub finality: Option<watch::Receiver<Finality>>,
+    pub finality: Option<watch::Receiver<FinalityHashes>>,
     /// Keys that the node signs with for its clients: those of a development chain's accounts.
     /// Without keys there are no signing methods.
     pub signers: Vec<PrivateKeySigner>,
@@ -66,17 +66,17 @@ pub struct RpcConfig {
     pub test_key: Option<crate::TestKey>,
     /// The configuration of the `perm_` methods; `None` disables them.
     pub admin: Option<AdminConfig>,
-    /// A program that runs [`host_scripts`](crate::host_scripts) when its first argument is
+    /// A program that runs [`run_script_host`](crate::run_script_host) when its first argument is
     /// `host-scripts`. JavaScript tracers are not available without it.
     pub script_host: Option<PathBuf>,
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub trace_timeout: Option<Duration>,
     /// Receives a line for each transaction and block, see
-    /// [`RunningRpc::tell_activity`](crate::RunningRpc::tell_activity).
-    pub activity: Option<mpsc::Sender<ActivityLine>>,
+    /// [`RunningRpc::report_activity`](crate::RpcServerHandle::report_activity).
+    pub activity_sender: Option<mpsc::Sender<ActivityLogLine>>,
     /// Whether the public port delays serving clients until the call of
-    /// [`RunningRpc::admit_clients`](crate::RunningRpc::admit_clients).
-    pub holds_clients: bool,
+    /// [`RunningRpc::start_serving`](crate::RpcServerHandle::start_serving).
+    pub delays_serving: bool,
     /// The configuration of the Engine API, which has a separate port; `None` disables it.
     pub engine: Option<EngineConfig>,
 }
@@ -93,18 +93,18 @@ impl RpcConfig {
         Self {
             listen,
             cors_origins: Vec::new(),
-            hosts: Vec::new(),
+            allowed_hosts: Vec::new(),
             certificate: None,
             namespaces: Vec::new(),
             connection_count_max: RPC_CONNECTION_COUNT_MAX,
             runtime: None,
-            timeouts: Timeouts::default(),
+            timeouts: RpcTimeouts::default(),
             client_version: concat!("blockraft/v", env!("CARGO_PKG_VERSION")).to_owned(),
             commit: String::new(),
             read_worker_count: 8,
             call_worker_count: 4,
             metrics: None,
-            ui: false,
+            serves_ui: false,
             finality: None,
             signers: Vec::new(),
             builds_test_blocks: false,
@@ -112,8 +112,8 @@ impl RpcConfig {
             admin: None,
             script_host: None,
             trace_timeout: None,
-            activity: None,
-            holds_clients: false,
+            activity_sender: None,
+            delays_serving: false,
             engine: None,
         }
     }
@@ -136,23 +136,23 @@ impl fmt::Debug for AdminConfig {
 
 /// The timeouts of an RPC port.
 #[derive(Clone, Copy, Debug)]
-pub struct Timeouts {
+pub struct RpcTimeouts {
     /// Maximum time from the end of one request to the end of the next request's headers.
     pub idle: Duration,
     /// Maximum time to receive a request body.
     pub request_body: Duration,
     /// Maximum time for which a client may read none of its pending responses.
-    pub stall: Duration,
+    pub write_stall: Duration,
     /// Maximum time to execute a whole JSON-RPC batch.
     pub batch: Duration,
 }
 
-impl Default for Timeouts {
+impl Default for RpcTimeouts {
     fn default() -> Self {
         Self {
-            idle: Duration::from_millis(RPC_IDLE_MS),
-            request_body: Duration::from_millis(RPC_REQUEST_READ_MS),
-            stall: Duration::from_millis(RPC_STALL_MS),
+            idle: Duration::from_millis(RPC_IDLE_TIMEOUT_MS),
+            request_body: Duration::from_millis(RPC_REQUEST_READ_TIMEOUT_MS),
+            write_stall: Duration::from_millis(RPC_WRITE_STALL_TIMEOUT_MS),
             batch: Duration::from_millis(RPC_BATCH_TIMEOUT_MS),
         }
     }
@@ -169,7 +169,7 @@ pub struct EngineConfig {
     /// The JWT secret that node and consensus client share.
     pub secret: JwtSecret,
     /// Host names that clients may use in addition to the local ones. `*` allows any.
-    pub hosts: Vec<String>,
+    pub allowed_hosts: Vec<String>,
     /// The clock against which the age of a token is checked.
     pub clock: Arc<UnixClock>,
     /// Receives the Engine API calls in their order of arrival.
@@ -183,7 +183,7 @@ impl fmt::Debug for EngineConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EngineConfig")
             .field("listen", &self.listen)
-            .field("hosts", &self.hosts)
+            .field("hosts", &self.allowed_hosts)
             .finish_non_exhaustive()
     }
 }

@@ -21,34 +21,34 @@ pub(crate) mod repeatable;
 mod routes;
 mod service;
 
-pub use members::MemberCalls;
+pub use members::MemberCallHandler;
 
-use self::metrics::Metrics;
+use self::metrics::MetricsLayer;
 use crate::{
-    context::{api::Api, connections::Connection, session::Message},
+    context::{api::RpcApi, connections::ClientConnection, session::MessageContext},
     error::RpcError,
-    methods::module::Module,
+    methods::module::MethodRegistry,
 };
-use batches::Batches;
-use fork::Fork;
-use ids::into_text;
+use batches::BatchLayer;
+use fork::ForkRoutingLayer;
+use ids::into_response_text;
 use jsonrpsee::{
     MethodResponse,
     core::middleware::{Batch, BatchEntry, BatchEntryErr, Notification, RpcServiceT},
     types::{Id, Request},
 };
-use parse::Parsed;
-use read_permits::ReadPermits;
-use routes::Routes;
+use parse::ParsedRequest;
+use read_permits::ReadPermitLayer;
+use routes::MethodRoutes;
 use service::MethodService;
 use std::{sync::Arc, time::Duration};
 
 /// A call, a notification, or an invalid request.
-type Entry<'a> = Result<BatchEntry<'a>, BatchEntryErr<'a>>;
+type RequestEntry<'a> = Result<BatchEntry<'a>, BatchEntryErr<'a>>;
 
-/// A middleware layer or service below [`Batches`]. Its `batch` gets calls that may run together,
-/// and returns one response for each, in order.
-trait Service:
+/// A middleware layer or service below [`BatchLayer`]. Its `batch` gets calls that may run
+/// together, and returns one response for each, in order.
+trait InnerRpcService:
     RpcServiceT<
         MethodResponse = MethodResponse,
         NotificationResponse = (),
@@ -61,20 +61,25 @@ trait Service:
 }
 
 /// The methods of one port, behind their middleware.
-pub(crate) struct Dispatcher {
-    service: Batches<Metrics<ReadPermits<Fork<MethodService>>>>,
-    api: Arc<Api>,
-    routes: Arc<Routes>,
+pub(crate) struct RpcDispatcher {
+    service: BatchLayer<MetricsLayer<ReadPermitLayer<ForkRoutingLayer<MethodService>>>>,
+    api: Arc<RpcApi>,
+    routes: Arc<MethodRoutes>,
 }
 
-impl Dispatcher {
-    pub(crate) fn new(module: Module, response_bytes_max: usize, batch_timeout: Duration) -> Self {
+impl RpcDispatcher {
+    pub(crate) fn new(
+        module: MethodRegistry,
+        response_bytes_max: usize,
+        batch_timeout: Duration,
+    ) -> Self {
         let api = module.api().clone();
-        let routes = Arc::new(routes::routes(&module, response_bytes_max));
+        let routes = Arc::new(routes::build_method_routes(&module, response_bytes_max));
         let service = MethodService::new(api.clone(), routes.clone(), response_bytes_max);
-        let service = Fork::new(service, api.clone(), routes.clone(), response_bytes_max);
-        let service = Metrics::new(ReadPermits::new(service, routes.clone()), &routes);
-        let service = Batches::new(service, routes.clone(), response_bytes_max, batch_timeout);
+        let service =
+            ForkRoutingLayer::new(service, api.clone(), routes.clone(), response_bytes_max);
+        let service = MetricsLayer::new(ReadPermitLayer::new(service, routes.clone()), &routes);
+        let service = BatchLayer::new(service, routes.clone(), response_bytes_max, batch_timeout);
         Self { service, api, routes }
     }
 
@@ -85,50 +90,54 @@ impl Dispatcher {
     pub(crate) async fn respond(
         &self,
         text: &[u8],
-        connection: Option<&Arc<Connection>>,
-        message: Option<&Arc<Message>>,
+        connection: Option<&Arc<ClientConnection>>,
+        message: Option<&Arc<MessageContext>>,
     ) -> Option<String> {
-        let mut parsed = parse::parse(text, message);
+        let mut parsed = parse::parse_request(text, message);
         if let Some(normalize) = self.api.rules.normalize_params {
-            parsed.normalize(normalize);
+            parsed.normalize_params(normalize);
         }
-        if pool_reads::must_catch_up(&self.api, &self.routes, &parsed) {
+        if pool_reads::must_apply_pending_admissions(&self.api, &self.routes, &parsed) {
             self.api.backend.apply_logged_entries().await;
         }
         match parsed {
-            Parsed::Single(Ok(BatchEntry::Call(request))) => {
-                Some(into_text(self.service.call(request).await))
+            ParsedRequest::Single(Ok(BatchEntry::Call(request))) => {
+                Some(into_response_text(self.service.call(request).await))
             }
             // The other futures are boxed: every single call would move them otherwise.
-            Parsed::Single(Ok(BatchEntry::Notification(notification))) => {
+            ParsedRequest::Single(Ok(BatchEntry::Notification(notification))) => {
                 Box::pin(self.service.notification(notification)).await;
                 None
             }
-            Parsed::Single(Err(invalid)) => Some(into_text(reject(invalid))),
-            Parsed::Batch(entries) => {
+            ParsedRequest::Single(Err(invalid)) => {
+                Some(into_response_text(invalid_request_response(invalid)))
+            }
+            ParsedRequest::Batch(entries) => {
                 let mut batch = Batch::from(entries);
                 if let Some(connection) = connection {
                     batch.extensions_mut().insert(connection.clone());
                 }
                 Box::pin(self.service.batch(batch)).await
             }
-            Parsed::BatchTooLarge(invalid) => Some(format!("[{}]", into_text(reject(invalid)))),
+            ParsedRequest::BatchTooLarge(invalid) => {
+                Some(format!("[{}]", into_response_text(invalid_request_response(invalid))))
+            }
         }
     }
 }
 
 /// Returns an error response with a null id, for a request whose id is not known.
-pub(crate) fn error_response(error: RpcError) -> String {
-    into_text(MethodResponse::error(Id::Null, error))
+pub(crate) fn null_id_error_response(error: RpcError) -> String {
+    into_response_text(MethodResponse::error(Id::Null, error))
 }
 
-fn reject(invalid: BatchEntryErr<'_>) -> MethodResponse {
+fn invalid_request_response(invalid: BatchEntryErr<'_>) -> MethodResponse {
     let (error, id) = invalid.into_parts();
     MethodResponse::error(id, error)
 }
 
 /// Converts a notification to a call with a null id, so that it can be executed.
-fn as_call(notification: Notification<'_>) -> Request<'_> {
+fn notification_to_call(notification: Notification<'_>) -> Request<'_> {
     let Notification { jsonrpc, method, params, extensions } = notification;
     Request { jsonrpc, id: Id::Null, method, params, extensions }
 }

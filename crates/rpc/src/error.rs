@@ -1,13 +1,13 @@
 //! JSON-RPC errors with the codes and texts of geth, which client libraries look for.
 
-pub(crate) use crate::error_kind::ErrorKind;
+pub(crate) use crate::error_kind::RpcErrorKind;
 
 use alloy_primitives::{B256, Bytes, hex};
-use blockraft_api::{ProofError, SubmitError};
-use blockraft_primitives::StateError;
+use blockraft_api::{ProofError, TxSubmitError};
+use blockraft_primitives::StateReadError;
 use blockraft_storage::StorageError;
 use blockraft_txpool::PoolError;
-use blockraft_upstream::ForkError;
+use blockraft_upstream::UpstreamError;
 use jsonrpsee::{
     MethodResponse,
     types::{ErrorObject, ErrorObjectOwned, Id},
@@ -19,61 +19,61 @@ use std::fmt;
 pub(crate) type RpcResult<T> = Result<T, RpcError>;
 
 /// geth's default error code, for errors that have no specific one.
-pub(crate) const SERVER: i32 = -32000;
+pub(crate) const SERVER_ERROR_CODE: i32 = -32000;
 /// EIP-1474: the requested resource does not exist.
-pub(crate) const RESOURCE_NOT_FOUND: i32 = -32001;
+pub(crate) const RESOURCE_NOT_FOUND_CODE: i32 = -32001;
 /// The requested data has been pruned.
-pub(crate) const PRUNED_HISTORY: i32 = 4444;
+pub(crate) const PRUNED_HISTORY_CODE: i32 = 4444;
 /// No leader, or the outcome is not known: the request may be sent again.
-pub(crate) const UNAVAILABLE: i32 = -32002;
+pub(crate) const UNAVAILABLE_CODE: i32 = -32002;
 /// The response would exceed the size limit.
-pub(crate) const RESPONSE_TOO_LARGE: i32 = -32003;
+pub(crate) const RESPONSE_TOO_LARGE_CODE: i32 = -32003;
 /// The connection has reached its subscription limit.
-pub(crate) const TOO_MANY_SUBSCRIPTIONS: i32 = -32006;
+pub(crate) const TOO_MANY_SUBSCRIPTIONS_CODE: i32 = -32006;
 /// The request exceeds the size limit.
-pub(crate) const REQUEST_TOO_BIG: i32 = -32007;
+pub(crate) const OVERSIZED_REQUEST_CODE: i32 = -32007;
 /// Besu: the sender is not in the allowlist.
-const SENDER_NOT_AUTHORIZED: i32 = -32007;
+const SENDER_NOT_AUTHORIZED_CODE: i32 = -32007;
 /// Besu: the request lacks the key that its method requires.
-pub(crate) const UNAUTHORIZED: i32 = -40100;
+pub(crate) const UNAUTHORIZED_CODE: i32 = -40100;
 /// The request is not valid JSON.
-pub(crate) const PARSE_ERROR: i32 = -32700;
+pub(crate) const PARSE_ERROR_CODE: i32 = -32700;
 /// The JSON is not a valid request.
-pub(crate) const INVALID_REQUEST: i32 = -32600;
+pub(crate) const INVALID_REQUEST_CODE: i32 = -32600;
 /// The method does not exist or is not served.
-pub(crate) const METHOD_NOT_FOUND: i32 = -32601;
+pub(crate) const METHOD_NOT_FOUND_CODE: i32 = -32601;
 /// The parameters are invalid.
-pub(crate) const INVALID_PARAMS: i32 = -32602;
+pub(crate) const INVALID_PARAMS_CODE: i32 = -32602;
 /// An internal error of the node, which the request did not cause.
-pub(crate) const INTERNAL: i32 = -32603;
+pub(crate) const INTERNAL_ERROR_CODE: i32 = -32603;
 /// A reverted call; `data` is what it returned.
-pub(crate) const REVERT: i32 = 3;
+pub(crate) const EXECUTION_REVERTED_CODE: i32 = 3;
 /// A simulated call halted with an EVM error other than a revert.
-pub(crate) const VM_ERROR: i32 = -32015;
+pub(crate) const VM_ERROR_CODE: i32 = -32015;
 /// `eth_simulateV1`: the nonce has already been used.
-pub(crate) const NONCE_TOO_LOW: i32 = -38010;
+pub(crate) const NONCE_TOO_LOW_CODE: i32 = -38010;
 /// `eth_simulateV1`: the nonce leaves a gap.
-pub(crate) const NONCE_TOO_HIGH: i32 = -38011;
+pub(crate) const NONCE_TOO_HIGH_CODE: i32 = -38011;
 /// `eth_simulateV1`: the price is below the base fee.
-pub(crate) const BASE_FEE_TOO_LOW: i32 = -38012;
+pub(crate) const BASE_FEE_TOO_LOW_CODE: i32 = -38012;
 /// `eth_simulateV1`: the gas limit is below the intrinsic gas.
-pub(crate) const INTRINSIC_GAS: i32 = -38013;
+pub(crate) const INTRINSIC_GAS_TOO_LOW_CODE: i32 = -38013;
 /// `eth_simulateV1`: the sender's balance does not cover gas and value.
-pub(crate) const INSUFFICIENT_FUNDS: i32 = -38014;
+pub(crate) const INSUFFICIENT_FUNDS_CODE: i32 = -38014;
 /// `eth_simulateV1`: a call's gas limit exceeds the gas left in the block.
-pub(crate) const BLOCK_GAS_LIMIT: i32 = -38015;
+pub(crate) const BLOCK_GAS_LIMIT_EXCEEDED_CODE: i32 = -38015;
 /// `eth_simulateV1`: a block's number is not above the one before.
-pub(crate) const BLOCK_NUMBER_ORDER: i32 = -38020;
+pub(crate) const INVALID_BLOCK_NUMBER_CODE: i32 = -38020;
 /// `eth_simulateV1`: a block's time is not after the one before.
-pub(crate) const BLOCK_TIME_ORDER: i32 = -38021;
+pub(crate) const INVALID_BLOCK_TIMESTAMP_CODE: i32 = -38021;
 /// `eth_simulateV1`: the init code exceeds the size limit.
-pub(crate) const INIT_CODE_SIZE: i32 = -38025;
+pub(crate) const INIT_CODE_TOO_LARGE_CODE: i32 = -38025;
 /// `eth_simulateV1`: the request has too many blocks or calls.
-pub(crate) const REQUEST_TOO_LARGE: i32 = -38026;
+pub(crate) const CLIENT_LIMIT_EXCEEDED_CODE: i32 = -38026;
 /// EIP-7966: no receipt arrived before the timeout; `data` is the hash.
-pub(crate) const SYNC_TIMEOUT: i32 = 4;
+pub(crate) const SEND_SYNC_TIMEOUT_CODE: i32 = 4;
 /// EIP-7966: the transaction cannot be included now; `data` is the hash.
-pub(crate) const SYNC_NOT_READY: i32 = 5;
+pub(crate) const SEND_SYNC_NOT_READY_CODE: i32 = 5;
 
 /// A method's error: its cause, and geth's code, text and data for it. `methods/anvil/errors.rs`
 /// renders the cause as anvil does.
@@ -82,7 +82,7 @@ pub(crate) const SYNC_NOT_READY: i32 = 5;
 pub(crate) struct RpcError {
     object: ErrorObjectOwned,
     #[serde(skip)]
-    kind: ErrorKind,
+    kind: RpcErrorKind,
 }
 
 impl From<RpcError> for ErrorObject<'_> {
@@ -98,42 +98,48 @@ impl RpcError {
 
     /// Returns an error with geth's default code.
     pub(crate) fn server(message: impl fmt::Display) -> Self {
-        Self::new(SERVER, message.to_string())
+        Self::new(SERVER_ERROR_CODE, message.to_string())
     }
 
     /// Returns the error for a failure of the node, which the request did not cause.
     pub(crate) fn internal(message: impl fmt::Display) -> Self {
-        Self::new(INTERNAL, message.to_string())
+        Self::new(INTERNAL_ERROR_CODE, message.to_string())
     }
 
     pub(crate) fn invalid_params(message: impl fmt::Display) -> Self {
-        Self::new(INVALID_PARAMS, message.to_string())
+        Self::new(INVALID_PARAMS_CODE, message.to_string())
     }
 
     pub(crate) fn invalid_argument(index: usize, problem: impl std::fmt::Display) -> Self {
-        Self::new(INVALID_PARAMS, format!("invalid argument {index}: {problem}"))
+        Self::new(INVALID_PARAMS_CODE, format!("invalid argument {index}: {problem}"))
     }
 
     pub(crate) fn missing_argument(index: usize) -> Self {
-        Self::new(INVALID_PARAMS, format!("missing value for required argument {index}"))
+        Self::new(INVALID_PARAMS_CODE, format!("missing value for required argument {index}"))
     }
 
     pub(crate) fn method_not_found(method: &str) -> Self {
         let message = format!("the method {method} does not exist/is not available");
-        Self::new(METHOD_NOT_FOUND, message)
+        Self::new(METHOD_NOT_FOUND_CODE, message)
     }
 
     pub(crate) fn response_too_large(bytes_max: usize) -> Self {
-        Self::new(RESPONSE_TOO_LARGE, format!("response too large: more than {bytes_max} bytes"))
+        Self::new(
+            RESPONSE_TOO_LARGE_CODE,
+            format!("response too large: more than {bytes_max} bytes"),
+        )
     }
 
     pub(crate) fn request_too_big(bytes_max: usize) -> Self {
-        Self::new(REQUEST_TOO_BIG, format!("request is too big: more than {bytes_max} bytes"))
+        Self::new(
+            OVERSIZED_REQUEST_CODE,
+            format!("request is too big: more than {bytes_max} bytes"),
+        )
     }
 
     /// Returns the error for a subscription request over HTTP, which cannot carry notifications.
-    pub(crate) fn no_notifications() -> Self {
-        Self::new(METHOD_NOT_FOUND, "notifications not supported")
+    pub(crate) fn subscriptions_unsupported() -> Self {
+        Self::new(METHOD_NOT_FOUND_CODE, "notifications not supported")
     }
 
     /// geth's error for the header or state of an unknown block.
@@ -143,12 +149,12 @@ impl RpcError {
 
     /// geth's error for an account whose key the node lacks.
     pub(crate) fn unknown_account() -> Self {
-        Self::server("unknown account").with_kind(ErrorKind::UnknownSigner)
+        Self::server("unknown account").with_kind(RpcErrorKind::UnknownSigner)
     }
 
     /// geth's error for an estimate whose sender cannot afford the value.
-    pub(crate) fn unaffordable_transfer() -> Self {
-        Self::server("insufficient funds for transfer").with_kind(ErrorKind::InsufficientFunds)
+    pub(crate) fn insufficient_funds_for_transfer() -> Self {
+        Self::server("insufficient funds for transfer").with_kind(RpcErrorKind::InsufficientFunds)
     }
 
     /// anvil's error for a block beyond the head.
@@ -166,14 +172,14 @@ impl RpcError {
     /// Returns the error for a reverted call, with code 3, the decoded reason, and the returned
     /// bytes.
     pub(crate) fn revert(output: &Bytes) -> Self {
-        Self::new(REVERT, revert_text(output))
+        Self::new(EXECUTION_REVERTED_CODE, revert_message(output))
             .with_data(&hex::encode_prefixed(output))
-            .with_kind(ErrorKind::Revert(output.clone()))
+            .with_kind(RpcErrorKind::Revert(output.clone()))
     }
 
     /// Returns the error's code and message, for comparison in tests.
     #[cfg(test)]
-    pub(crate) fn parts(&self) -> (i32, &str) {
+    pub(crate) fn code_and_message(&self) -> (i32, &str) {
         (self.object.code(), self.object.message())
     }
 
@@ -184,11 +190,11 @@ impl RpcError {
         }
     }
 
-    pub(crate) fn with_kind(self, kind: impl Into<ErrorKind>) -> Self {
+    pub(crate) fn with_kind(self, kind: impl Into<RpcErrorKind>) -> Self {
         Self { kind: kind.into(), ..self }
     }
 
-    pub(crate) fn kind(&self) -> &ErrorKind {
+    pub(crate) fn kind(&self) -> &RpcErrorKind {
         &self.kind
     }
 
@@ -209,27 +215,27 @@ impl fmt::Display for RpcError {
 
 impl std::error::Error for RpcError {}
 
-impl From<StateError> for RpcError {
-    fn from(error: StateError) -> Self {
+impl From<StateReadError> for RpcError {
+    fn from(error: StateReadError) -> Self {
         match error {
-            StateError::Pruned { .. } | StateError::UnknownBlock(_) | StateError::Remote(_) => {
-                Self::server(error)
-            }
-            StateError::Database(_) | StateError::Corrupt { .. } => Self::internal(error),
+            StateReadError::Pruned { .. }
+            | StateReadError::UnknownBlock(_)
+            | StateReadError::Remote(_) => Self::server(error),
+            StateReadError::Database(_) | StateReadError::Corrupt { .. } => Self::internal(error),
         }
     }
 }
 
 impl From<ErrorObjectOwned> for RpcError {
     fn from(error: ErrorObjectOwned) -> Self {
-        Self { object: error, kind: ErrorKind::Other }
+        Self { object: error, kind: RpcErrorKind::Other }
     }
 }
 
 /// The upstream's own errors are passed on with their code and data.
-impl From<ForkError> for RpcError {
-    fn from(error: ForkError) -> Self {
-        match error.remote() {
+impl From<UpstreamError> for RpcError {
+    fn from(error: UpstreamError) -> Self {
+        match error.rpc_error() {
             Some(remote) => {
                 Self::from(ErrorObject::owned(remote.code, &*remote.message, remote.data.as_ref()))
             }
@@ -242,10 +248,10 @@ impl From<StorageError> for RpcError {
     fn from(error: StorageError) -> Self {
         match error {
             StorageError::BlockPruned { .. } => {
-                Self::new(PRUNED_HISTORY, "pruned history unavailable")
+                Self::new(PRUNED_HISTORY_CODE, "pruned history unavailable")
             }
             StorageError::IndexIncomplete => Self::server(error),
-            _ => Self::internal(error.without_directories()),
+            _ => Self::internal(error.redact_directories()),
         }
     }
 }
@@ -253,54 +259,54 @@ impl From<StorageError> for RpcError {
 impl From<ProofError> for RpcError {
     fn from(error: ProofError) -> Self {
         match error {
-            ProofError::TooOld { .. } => Self::server(error),
+            ProofError::BlockTooOld { .. } => Self::server(error),
             ProofError::State(error) => error.into(),
         }
     }
 }
 
-impl From<SubmitError> for RpcError {
-    fn from(error: SubmitError) -> Self {
+impl From<TxSubmitError> for RpcError {
+    fn from(error: TxSubmitError) -> Self {
         let message = error.to_string();
         match error {
-            SubmitError::Pool(PoolError::SenderNotAuthorized) => {
-                Self::new(SENDER_NOT_AUTHORIZED, message)
+            TxSubmitError::Pool(PoolError::SenderNotAuthorized) => {
+                Self::new(SENDER_NOT_AUTHORIZED_CODE, message)
             }
-            SubmitError::Pool(error) => Self::server(message).with_kind(&error),
-            SubmitError::ReadOnly
-            | SubmitError::Upstream(_)
-            | SubmitError::NoUpstream
-            | SubmitError::NeedsKey => Self::server(message),
-            SubmitError::Remote(remote) => {
+            TxSubmitError::Pool(error) => Self::server(message).with_kind(&error),
+            TxSubmitError::ReadOnly
+            | TxSubmitError::ForkReadFailed(_)
+            | TxSubmitError::UpstreamUnreachable
+            | TxSubmitError::TestKeyRequired => Self::server(message),
+            TxSubmitError::RefusedByUpstream(remote) => {
                 Self::from(ErrorObject::owned(remote.code, message, remote.data))
             }
-            SubmitError::NoLeader { term, last_leader, retry_after_ms } => {
-                Self::new(UNAVAILABLE, message).with_data(&NoLeaderData {
+            TxSubmitError::NoLeader { term, last_leader, retry_after_ms } => {
+                Self::new(UNAVAILABLE_CODE, message).with_data(&NoLeaderErrorData {
                     term,
                     last_leader,
                     retry_after_ms,
                 })
             }
-            SubmitError::OutcomeUnknown { hash } | SubmitError::Behind { hash } => {
-                Self::new(UNAVAILABLE, message).with_data(&serde_json::json!({ "hash": hash }))
+            TxSubmitError::OutcomeUnknown { hash } | TxSubmitError::NotAppliedInTime { hash } => {
+                Self::new(UNAVAILABLE_CODE, message).with_data(&serde_json::json!({ "hash": hash }))
             }
-            SubmitError::Busy | SubmitError::StateRead | SubmitError::ShuttingDown => {
-                Self::new(UNAVAILABLE, message)
-            }
+            TxSubmitError::QueueFull
+            | TxSubmitError::StateReadFailed
+            | TxSubmitError::ShuttingDown => Self::new(UNAVAILABLE_CODE, message),
         }
     }
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct NoLeaderData {
+struct NoLeaderErrorData {
     term: u64,
     last_leader: Option<u64>,
     retry_after_ms: u64,
 }
 
 /// geth's text for a call that reverted with this output.
-pub(crate) fn revert_text(output: &[u8]) -> String {
+pub(crate) fn revert_message(output: &[u8]) -> String {
     match revert_reason(output) {
         Some(reason) => format!("execution reverted: {reason}"),
         None => "execution reverted".to_owned(),
@@ -320,7 +326,7 @@ pub(crate) fn revert_reason(output: &[u8]) -> Option<String> {
             let text = arguments.get(start..start.checked_add(length)?)?;
             Some(String::from_utf8_lossy(text).into_owned())
         }
-        PANIC => Some(panic_text(word_as_usize(arguments, 0)?)),
+        PANIC => Some(solidity_panic_message(word_as_usize(arguments, 0)?)),
         _ => None,
     }
 }
@@ -335,7 +341,7 @@ fn word_as_usize(bytes: &[u8], offset: usize) -> Option<usize> {
     usize::try_from(u64::from_be_bytes(*low)).ok()
 }
 
-fn panic_text(code: usize) -> String {
+fn solidity_panic_message(code: usize) -> String {
     let known = match code {
         0x00 => "generic panic",
         0x01 => "assert(false)",
@@ -357,7 +363,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn check(output: &str, expected: serde_json::Value) {
+    fn assert_revert_json(output: &str, expected: serde_json::Value) {
         let output: Bytes = output.parse().expect("hex");
         assert_eq!(serde_json::to_value(RpcError::revert(&output)).expect("json"), expected);
     }
@@ -383,7 +389,7 @@ mod tests {
             ),
         ];
         for (output, message) in rows {
-            check(output, json!({"code": 3, "message": message, "data": output}));
+            assert_revert_json(output, json!({"code": 3, "message": message, "data": output}));
         }
     }
 }

@@ -8,7 +8,7 @@ use revm::context::result::{HaltReason, InvalidTransaction};
 
 /// The cause of an [`RpcError`](crate::error::RpcError).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ErrorKind {
+pub(crate) enum RpcErrorKind {
     /// A cause that no caller distinguishes, or an error that another server has already rendered.
     #[default]
     Other,
@@ -17,9 +17,9 @@ pub(crate) enum ErrorKind {
     /// The call halted exceptionally.
     Halt(HaltReason),
     /// The raw transaction cannot be decoded.
-    Undecodable,
+    UndecodableTransaction,
     /// The hardfork that introduces this transaction type is not active.
-    InactiveType(TxType),
+    InactiveTxType(TxType),
     WrongChainId,
     AlreadyKnown,
     NonceTooLow,
@@ -38,7 +38,7 @@ pub(crate) enum ErrorKind {
     CallGasBelowFloor,
     GasAboveBlockLimit,
     /// An estimate succeeds only with more gas than a block has.
-    NeedsLargerBlock,
+    EstimateAboveBlockLimit,
     /// The gas limit exceeds the cap for one transaction (EIP-7825).
     GasAboveTxCap,
     /// The node has no key for the account.
@@ -47,17 +47,17 @@ pub(crate) enum ErrorKind {
     /// This timestamp, requested for the next block, is below its parent's.
     TimestampTooLow(u64),
     /// A development command is committed, but this node has not applied it in time.
-    NotApplied,
+    CommandNotApplied,
 }
 
-impl From<&PoolError> for ErrorKind {
+impl From<&PoolError> for RpcErrorKind {
     fn from(error: &PoolError) -> Self {
         match error {
             PoolError::TooShort
             | PoolError::Rlp(_)
-            | PoolError::Blob(BlobError::MissingSidecar) => Self::Undecodable,
+            | PoolError::Blob(BlobError::MissingSidecar) => Self::UndecodableTransaction,
             PoolError::TypeBeforeFork { tx_type, .. } => {
-                TxType::try_from(*tx_type).map_or(Self::Other, Self::InactiveType)
+                TxType::try_from(*tx_type).map_or(Self::Other, Self::InactiveTxType)
             }
             PoolError::ChainId { .. } => Self::WrongChainId,
             PoolError::AlreadyKnown => Self::AlreadyKnown,
@@ -80,7 +80,7 @@ impl From<&PoolError> for ErrorKind {
     }
 }
 
-impl From<&InvalidTransaction> for ErrorKind {
+impl From<&InvalidTransaction> for RpcErrorKind {
     fn from(invalid: &InvalidTransaction) -> Self {
         match invalid {
             InvalidTransaction::NonceTooLow { .. } => Self::NonceTooLow,
@@ -96,7 +96,7 @@ impl From<&InvalidTransaction> for ErrorKind {
     }
 }
 
-impl From<&EthTxEnvError> for ErrorKind {
+impl From<&EthTxEnvError> for RpcErrorKind {
     fn from(error: &EthTxEnvError) -> Self {
         match error {
             EthTxEnvError::CallFees(CallFeesError::FeeCapTooLow) => Self::FeeCapBelowBaseFee,

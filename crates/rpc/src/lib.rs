@@ -1,8 +1,8 @@
 //! Ethereum JSON-RPC over HTTP and WebSocket, on one port.
 //!
 //! **Public API**: [`RpcServer::start`] starts the servers for the node that is given as an
-//! [`RpcContext`](blockraft_api::RpcContext). [`forward`] serves one address in front of several
-//! such nodes. [`declared_methods`] lists the methods with their properties.
+//! [`RpcContext`](blockraft_api::RpcContext). [`run_forwarder`] serves one address in front of
+//! several such nodes. [`declared_methods`] lists the methods with their properties.
 //!
 //! **Invariants**: this crate makes no decision about the chain. Reads come from committed blocks
 //! and the replicated pool; writes go to the node's gateway as a
@@ -24,22 +24,23 @@ mod methods;
 mod pages;
 mod transport;
 
-pub use config::{AdminConfig, EngineConfig, MetricsSource, RpcConfig, Timeouts, UnixClock};
+pub use config::{AdminConfig, EngineConfig, MetricsSource, RpcConfig, RpcTimeouts, UnixClock};
 pub use context::{admin_key::AdminKey, guests::TestKey};
-pub use dispatch::MemberCalls;
+pub use dispatch::MemberCallHandler;
 pub use methods::{
     DeclaredMethod,
     declaration::{
-        Access, BlockParam, Declaration, Effect, ExplorerBlock, ExplorerTrace, FollowerRoute,
-        ForkRoute, PoolRead, RangeRoute, ResponseLimit, SearchDirection,
+        BlockParamLocation, BlockRangeQuery, FollowerRoute, ForkRoute, MethodAccess,
+        MethodDeclaration, MethodEffect, OtterscanBlockQuery, OtterscanSearchDirection,
+        OtterscanTraceQuery, PoolReadCondition, ResponseSizeLimit,
     },
     declared_methods,
-    development::{state_files::SavedStates, state_index::IndexedState},
-    lists::ListLimit,
-    trace::{SCRIPT_SECONDS_VARIABLE, host_scripts},
+    development::{state_files::StateFileHandle, state_index::IndexedStateDump},
+    lists::ParamListLimit,
+    trace::{SCRIPT_CPU_SECONDS_ENV_VAR, run_script_host},
 };
-pub use pages::drain::Drain;
+pub use pages::drain::DrainPolicy;
 pub use transport::{
-    Certificate, CertificateError, CertificateSource, JwtSecret, JwtSecretError, RpcServer,
-    RpcServerError, RunningRpc, forward,
+    CertificateError, CertificateSource, JwtSecret, JwtSecretError, RpcServer, RpcServerError,
+    RpcServerHandle, TlsCertificate, run_forwarder,
 };

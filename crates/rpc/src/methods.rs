@@ -26,20 +26,20 @@ pub(crate) mod wallet;
 pub(crate) mod witness;
 
 use crate::RpcConfig;
-use crate::context::api::Api;
-use declaration::Declaration;
+use crate::context::api::RpcApi;
+use declaration::MethodDeclaration;
 use filters::ClusterFilters;
-use module::{MethodTable, Module};
+use module::{MethodRegistry, MethodTable};
 use std::sync::{Arc, LazyLock};
 
 /// Every method that any kind of node serves.
 pub(crate) static ALL_METHODS: LazyLock<MethodTable> = LazyLock::new(|| {
-    let mut module = Module::default();
-    register_standard(&mut module);
+    let mut module = MethodRegistry::default();
+    register_standard_methods(&mut module);
     wallet::register(&mut module);
     testing::register(&mut module);
     development::register(&mut module);
-    anvil::register_public(&mut module);
+    anvil::register_public_methods(&mut module);
     anvil::register_test_methods(&mut module);
     perm::register_methods(&mut module);
     engine::register_methods(&mut module);
@@ -52,7 +52,7 @@ pub struct DeclaredMethod {
     /// The name by which clients call it.
     pub name: &'static str,
     /// The method's declared properties.
-    pub declaration: Declaration,
+    pub declaration: MethodDeclaration,
     /// The Rust type of the method's parameters, as the compiler prints it.
     pub params_type: &'static str,
 }
@@ -68,17 +68,22 @@ pub fn declared_methods() -> impl Iterator<Item = DeclaredMethod> {
 
 /// Returns a registry of this node's methods, except those of the Engine API and of `perm_`, which
 /// have their own keys.
-pub(crate) fn register(api: Arc<Api>, filters: &Arc<ClusterFilters>, config: &RpcConfig) -> Module {
+pub(crate) fn register(
+    api: Arc<RpcApi>,
+    filters: &Arc<ClusterFilters>,
+    config: &RpcConfig,
+) -> MethodRegistry {
     let has_test_methods = api.has_test_methods();
     let has_keys = !api.wallet.addresses().is_empty() || has_test_methods;
     // A development chain that is read-only or follows a consensus client has no other test
     // methods.
-    let builds_test_blocks =
-        config.builds_test_blocks || has_test_methods || api.store.settings().is_development();
-    let mut module = Module::default();
-    module.provide(api);
-    module.provide(filters.clone());
-    register_standard(&mut module);
+    let builds_test_blocks = config.builds_test_blocks
+        || has_test_methods
+        || api.store.settings().is_development_in_local_view();
+    let mut module = MethodRegistry::default();
+    module.provide_service(api);
+    module.provide_service(filters.clone());
+    register_standard_methods(&mut module);
     if has_keys {
         wallet::register(&mut module);
     }
@@ -92,8 +97,8 @@ pub(crate) fn register(api: Arc<Api>, filters: &Arc<ClusterFilters>, config: &Rp
 }
 
 /// Adds the methods that every node serves.
-fn register_standard(module: &mut Module) {
-    wallet::register_filling(module);
+fn register_standard_methods(module: &mut MethodRegistry) {
+    wallet::register_fill_transaction(module);
     admin::register(module);
     bad_blocks::register(module);
     blockraft::register(module);
@@ -125,7 +130,7 @@ fn register_standard(module: &mut Module) {
 #[cfg(test)]
 mod tests {
     use super::{
-        declaration::{Access, BlockParam, Effect, ForkRoute},
+        declaration::{BlockParamLocation, ForkRoute, MethodAccess, MethodEffect},
         *,
     };
 
@@ -144,11 +149,11 @@ mod tests {
         let mut count = 0;
         for method in declared_methods() {
             let DeclaredMethod { name, declaration, .. } = method;
-            let declared = match declaration.block {
-                BlockParam::None => None,
-                BlockParam::At(index) | BlockParam::Field(index, _) | BlockParam::Range(index) => {
-                    Some(index)
-                }
+            let declared = match declaration.block_param {
+                BlockParamLocation::None => None,
+                BlockParamLocation::Index(index)
+                | BlockParamLocation::Field(index, _)
+                | BlockParamLocation::Range(index) => Some(index),
             };
             let block_types = ["::BlockId", "NumberOr", "::StateContext", "Filter"];
             let names_block = |param: &&str| block_types.iter().any(|part| param.contains(part));
@@ -156,7 +161,7 @@ mod tests {
                 assert_eq!(declared, Some(index), "{name}");
                 count += 1;
             }
-            assert!(declared.is_none() || declaration.fork != ForkRoute::Local, "{name}");
+            assert!(declared.is_none() || declaration.fork_route != ForkRoute::Local, "{name}");
         }
         assert!(count > 40, "types are recognised");
     }
@@ -164,10 +169,13 @@ mod tests {
     #[test]
     fn methods_that_change_the_chain_need_a_key_and_never_reach_an_upstream() {
         for DeclaredMethod { name, declaration, .. } in declared_methods() {
-            let Declaration { access, effect, fork, .. } = declaration;
-            assert!(effect != Effect::Change || access != Access::Public, "{name}");
-            assert!(effect == Effect::Read || fork == ForkRoute::Local, "{name}");
-            if let ForkRoute::BlockAs(standard) = fork {
+            let MethodDeclaration { access, effect, fork_route, .. } = declaration;
+            assert!(
+                effect != MethodEffect::ChangeChain || access != MethodAccess::Public,
+                "{name}"
+            );
+            assert!(effect == MethodEffect::Read || fork_route == ForkRoute::Local, "{name}");
+            if let ForkRoute::BlockAlias(standard) = fork_route {
                 assert!(ALL_METHODS.get(standard).is_some(), "{name}");
             }
         }
@@ -175,10 +183,10 @@ mod tests {
 
     #[test]
     fn standard_methods_are_public_and_repeatable() {
-        let mut module = Module::default();
-        register_standard(&mut module);
+        let mut module = MethodRegistry::default();
+        register_standard_methods(&mut module);
         for (name, method) in module.methods.iter() {
-            assert_eq!(method.declaration.access, Access::Public, "{name}");
+            assert_eq!(method.declaration.access, MethodAccess::Public, "{name}");
             assert!(method.declaration.is_repeatable(), "{name}");
         }
     }

@@ -15,41 +15,41 @@ mod stream;
 mod tls;
 mod websocket;
 
-pub use forwarder::forward;
+pub use forwarder::run_forwarder;
 pub use jwt::{JwtSecret, JwtSecretError};
-pub use tls::{Certificate, CertificateError, CertificateSource};
+pub use tls::{CertificateError, CertificateSource, TlsCertificate};
 
 use crate::{
-    config::{RpcConfig, Timeouts},
+    config::{RpcConfig, RpcTimeouts},
     context::{
-        admin_key::AdminKey, api::Api, connections::Connections, guests::Guests,
-        head_event::CursorRelay, retry::stamp::Deadlines,
+        admin_key::AdminKey, api::RpcApi, connections::PortConnections, guests::TestKeyAuth,
+        head_event::ResumableHeadRelay, retry::stamp::RequestDeadlines,
     },
-    dispatch::{Dispatcher, MemberCalls},
+    dispatch::{MemberCallHandler, RpcDispatcher},
     methods::{
         self,
-        anvil::{self, Blobs},
-        development::state_files::SavedStates,
+        anvil::{self, RecentBlobCache},
+        development::state_files::StateFileHandle,
         engine,
         filters::ClusterFilters,
-        module::Module,
+        module::MethodRegistry,
     },
     pages::{
-        drain::{Drain, Probes},
-        ui::Ui,
+        drain::{DrainPolicy, DrainState},
+        ui::WebUi,
     },
 };
-use auth::TokenCheck;
+use auth::EngineJwtAuth;
 use blockraft_api::RpcContext;
 use blockraft_primitives::limits;
-use filter::{BLOCK, HttpFilter, ROLE, TERM};
+use filter::{HEAD_BLOCK_HEADER, HttpFilter, RAFT_ROLE_HEADER, RAFT_TERM_HEADER};
 use futures::future::{BoxFuture, OptionFuture};
 use hosts::is_allowed_origin;
 use http::{HeaderValue, Method};
-use placement::Placement;
-use port::{Port, ShutdownTokens};
+use placement::RuntimeSelector;
+use port::{RpcPort, ShutdownTokens};
 use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
-use tls::Tls;
+use tls::ReloadingTlsAcceptor;
 use tokio::{net::TcpListener, sync::Notify, time::Instant};
 use tokio_util::task::TaskTracker;
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
@@ -95,76 +95,77 @@ impl RpcServer {
     pub async fn start(
         config: RpcConfig,
         context: RpcContext,
-    ) -> Result<RunningRpc, RpcServerError> {
-        let cors = cors(&config.cors_origins)?;
-        let tls = config.certificate.clone().map(Tls::new).transpose()?.map(Arc::new);
-        let rules = anvil::rules(&context.store);
-        let api = Arc::new(Api::new(&config, context, rules));
+    ) -> Result<RpcServerHandle, RpcServerError> {
+        let cors = build_cors_layer(&config.cors_origins)?;
+        let tls =
+            config.certificate.clone().map(ReloadingTlsAcceptor::new).transpose()?.map(Arc::new);
+        let rules = anvil::rpc_rules_for_chain(&context.store);
+        let api = Arc::new(RpcApi::new(&config, context, rules));
         let filters = Arc::new(ClusterFilters::new(api.clone()));
-        let drain_state = Arc::new(Probes::default());
+        let drain_state = Arc::new(DrainState::default());
         let mut module = methods::register(api.clone(), &filters, &config);
         let recorders = anvil::install(&mut module);
         if let Some(admin) = &config.admin {
             methods::perm::register(&mut module, &admin.allowlists);
         }
-        let cursor_relay = Arc::new(CursorRelay::of(api.backend.head_history()));
-        let public = PortServer::start(PortConfig {
+        let cursor_relay = Arc::new(ResumableHeadRelay::from_history(api.backend.head_history()));
+        let public = PortHandle::start(PortConfig {
             listen: config.listen,
             filter: HttpFilter {
                 api: api.clone(),
-                probes: drain_state.clone(),
-                hosts: config.hosts,
-                origins: config.cors_origins,
+                drain_state: drain_state.clone(),
+                allowed_hosts: config.allowed_hosts,
+                allowed_origins: config.cors_origins,
                 metrics: config.metrics,
-                ui: config.ui.then(|| Ui::new(api.clone())),
-                deadlines: Deadlines::default(),
+                ui: config.serves_ui.then(|| WebUi::new(api.clone())),
+                deadlines: RequestDeadlines::default(),
                 cursor_relay: cursor_relay.clone(),
             },
             cors: Some(cors),
-            auth: None,
-            guests: config.test_key.map(Guests::new),
+            engine_auth: None,
+            test_key_auth: config.test_key.map(TestKeyAuth::new),
             admin_key: config.admin.map(|admin| admin.key),
             blobs: recorders.as_ref().map(|(blobs, _)| blobs.clone()),
             tls,
-            module: module.served(),
+            module: module.with_enabled_namespaces(),
             filters: filters.clone(),
             request_bytes_max: api.rules.request_bytes_max,
             response_bytes_max: api.rules.response_bytes_max,
             connection_count_max: config.connection_count_max,
             runtime: config.runtime.clone(),
             timeouts: config.timeouts,
-            compresses: true,
-            holds_clients: config.holds_clients,
+            compresses_responses: true,
+            delays_serving: config.delays_serving,
         });
         let public = public.await?;
-        public.tasks.spawn(public.stop.close_after(filters.clone().maintain()));
+        public.tasks.spawn(public.shutdown.run_critical(filters.clone().run_maintenance()));
         if let Some((blobs, wall_time)) = recorders {
-            public.tasks.spawn(public.stop.close_after(wall_time.keep_current(api.clone())));
-            public.tasks.spawn(public.stop.close_after(blobs.keep_current()));
+            public.tasks.spawn(public.shutdown.run_critical(wall_time.run(api.clone())));
+            public.tasks.spawn(public.shutdown.run_critical(blobs.run()));
         }
-        public.tasks.spawn(public.stop.close_after(api.clone().run_relays()));
+        public.tasks.spawn(public.shutdown.run_critical(api.clone().run_relays()));
         let relay = cursor_relay.clone();
-        public.tasks.spawn(public.stop.close_after(async move { relay.run().await }));
+        public.tasks.spawn(public.shutdown.run_critical(async move { relay.run().await }));
         let Some(config) = config.engine else {
-            return Ok(RunningRpc { api, probes: drain_state, public, engine: None });
+            return Ok(RpcServerHandle { api, drain_state, public, engine: None });
         };
         engine::register(&mut module, &config);
         // This port has a single, trusted consensus client, which sends large blocks.
-        let engine = PortServer::start(PortConfig {
+        let engine = PortHandle::start(PortConfig {
             listen: config.listen,
             filter: HttpFilter {
                 api: api.clone(),
-                probes: drain_state.clone(),
-                hosts: config.hosts,
-                origins: Vec::new(),
+                drain_state: drain_state.clone(),
+                allowed_hosts: config.allowed_hosts,
+                allowed_origins: Vec::new(),
                 metrics: None,
                 ui: None,
-                deadlines: Deadlines::default(),
+                deadlines: RequestDeadlines::default(),
                 cursor_relay: cursor_relay.clone(),
             },
             cors: None,
-            auth: Some(TokenCheck { secret: config.secret, clock: config.clock }),
-            guests: None,
+            engine_auth: Some(EngineJwtAuth { secret: config.secret, clock: config.clock }),
+            test_key_auth: None,
             admin_key: None,
             blobs: None,
             tls: None,
@@ -174,11 +175,11 @@ impl RpcServer {
             response_bytes_max: limits::ENGINE_RESPONSE_BYTES_MAX,
             connection_count_max: limits::ENGINE_CONNECTION_COUNT_MAX,
             runtime: None,
-            timeouts: Timeouts::default(),
-            compresses: false,
-            holds_clients: false,
+            timeouts: RpcTimeouts::default(),
+            compresses_responses: false,
+            delays_serving: false,
         });
-        Ok(RunningRpc { api, probes: drain_state, public, engine: Some(engine.await?) })
+        Ok(RpcServerHandle { api, drain_state, public, engine: Some(engine.await?) })
     }
 }
 
@@ -187,35 +188,35 @@ struct PortConfig {
     listen: SocketAddr,
     filter: HttpFilter,
     cors: Option<CorsLayer>,
-    auth: Option<TokenCheck>,
-    guests: Option<Guests>,
+    engine_auth: Option<EngineJwtAuth>,
+    test_key_auth: Option<TestKeyAuth>,
     admin_key: Option<AdminKey>,
-    blobs: Option<Arc<Blobs>>,
-    tls: Option<Arc<Tls>>,
-    module: Module,
+    blobs: Option<Arc<RecentBlobCache>>,
+    tls: Option<Arc<ReloadingTlsAcceptor>>,
+    module: MethodRegistry,
     filters: Arc<ClusterFilters>,
     request_bytes_max: u32,
     response_bytes_max: u32,
     connection_count_max: usize,
     runtime: Option<tokio::runtime::Handle>,
-    timeouts: Timeouts,
-    compresses: bool,
-    holds_clients: bool,
+    timeouts: RpcTimeouts,
+    compresses_responses: bool,
+    delays_serving: bool,
 }
 
 /// A handle to one listening port. Dropping it closes the port's connections.
 #[derive(Debug)]
-struct PortServer {
+struct PortHandle {
     local_addr: SocketAddr,
-    calls: MemberCalls,
+    member_call_handler: MemberCallHandler,
     method_names: BTreeSet<&'static str>,
     /// Notifies a port that is holding back its clients to start serving them.
-    admit: Arc<Notify>,
+    start_signal: Arc<Notify>,
     tasks: TaskTracker,
-    stop: ShutdownTokens,
+    shutdown: ShutdownTokens,
 }
 
-impl PortServer {
+impl PortHandle {
     async fn start(config: PortConfig) -> Result<Self, RpcServerError> {
         let addr = config.listen;
         let listen = |source: io::Error| match source.kind() {
@@ -226,96 +227,92 @@ impl PortServer {
         let local_addr = listener.local_addr().map_err(listen)?;
         let method_names = config.module.methods.method_names().collect();
         let tasks = TaskTracker::new();
-        let stop = ShutdownTokens::new();
-        let dispatcher = Arc::new(Dispatcher::new(
+        let shutdown = ShutdownTokens::new();
+        let dispatcher = Arc::new(RpcDispatcher::new(
             config.module,
             config.response_bytes_max as usize,
             config.timeouts.batch,
         ));
-        let member_call_handler = MemberCalls::new(&dispatcher, &config.filters);
+        let member_call_handler = MemberCallHandler::new(&dispatcher, &config.filters);
         let request_bytes_max = config.request_bytes_max as usize;
-        let port = Arc::new(Port {
+        let port = Arc::new(RpcPort {
             filter: config.filter,
-            auth: config.auth,
-            guests: config.guests,
+            engine_auth: config.engine_auth,
+            test_key_auth: config.test_key_auth,
             admin_key: config.admin_key,
             blobs: config.blobs,
             tls: config.tls,
             dispatcher,
             request_bytes_max,
             timeouts: config.timeouts,
-            compresses: config.compresses,
+            compresses_responses: config.compresses_responses,
             cors: config.cors,
-            connections: Connections::new(config.connection_count_max, stop.connections.clone()),
-            placement: Placement::new(config.runtime),
+            connections: PortConnections::new(
+                config.connection_count_max,
+                shutdown.connections.clone(),
+            ),
+            runtime_selector: RuntimeSelector::new(config.runtime),
             tasks: tasks.clone(),
-            stop: stop.clone(),
+            shutdown: shutdown.clone(),
         });
         if let Some(tls) = port.tls.clone() {
-            tasks.spawn(stop.close_after(tls.keep_renewed()));
+            tasks.spawn(shutdown.run_critical(tls.reload_periodically()));
         }
         let start_signal = Arc::new(Notify::new());
-        let start_notified = config.holds_clients.then(|| start_signal.clone().notified_owned());
-        tasks.spawn(stop.close_after(async move {
+        let start_notified = config.delays_serving.then(|| start_signal.clone().notified_owned());
+        tasks.spawn(shutdown.run_critical(async move {
             OptionFuture::from(start_notified).await;
             port.listen(listener).await;
         }));
         tasks.close();
-        Ok(Self {
-            local_addr,
-            calls: member_call_handler,
-            method_names,
-            admit: start_signal,
-            tasks,
-            stop,
-        })
+        Ok(Self { local_addr, member_call_handler, method_names, start_signal, tasks, shutdown })
     }
 }
 
-impl Drop for PortServer {
+impl Drop for PortHandle {
     fn drop(&mut self) {
-        self.stop.connections.cancel();
+        self.shutdown.connections.cancel();
     }
 }
 
 /// A handle to a running RPC server. Dropping it stops the server.
-pub struct RunningRpc {
-    api: Arc<Api>,
-    probes: Arc<Probes>,
-    public: PortServer,
-    engine: Option<PortServer>,
+pub struct RpcServerHandle {
+    api: Arc<RpcApi>,
+    drain_state: Arc<DrainState>,
+    public: PortHandle,
+    engine: Option<PortHandle>,
 }
 
-impl fmt::Debug for RunningRpc {
+impl fmt::Debug for RpcServerHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RunningRpc").field("public", &self.public).finish_non_exhaustive()
+        f.debug_struct("RpcServerHandle").field("public", &self.public).finish_non_exhaustive()
     }
 }
 
-impl RunningRpc {
+impl RpcServerHandle {
     /// The listening address, with the chosen port if the configured one was 0.
     pub fn local_addr(&self) -> SocketAddr {
         self.public.local_addr
     }
 
-    /// Starts serving clients, if [`RpcConfig::holds_clients`] has delayed that.
-    pub fn admit_clients(&self) {
-        self.public.admit.notify_one();
+    /// Starts serving clients, if [`RpcConfig::delays_serving`] has delayed that.
+    pub fn start_serving(&self) {
+        self.public.start_signal.notify_one();
     }
 
     /// Sends a line for every block to the configured terminal, for as long as it is polled.
-    pub fn tell_activity(&self) -> BoxFuture<'static, ()> {
-        Box::pin(self.api.clone().tell_activity())
+    pub fn report_activity(&self) -> BoxFuture<'static, ()> {
+        Box::pin(self.api.clone().print_block_activity())
     }
 
     /// Returns a handle for calls that other members forward, and for calls within this process.
-    pub fn member_calls(&self) -> MemberCalls {
-        self.public.calls.clone()
+    pub fn member_call_handler(&self) -> MemberCallHandler {
+        self.public.member_call_handler.clone()
     }
 
     /// Returns a handle that saves and loads states without the limits of a request.
-    pub fn saved_states(&self) -> SavedStates {
-        SavedStates::new(self.api.clone())
+    pub fn saved_states(&self) -> StateFileHandle {
+        StateFileHandle::new(self.api.clone())
     }
 
     /// Returns the names of the methods served on the public port.
@@ -331,9 +328,9 @@ impl RunningRpc {
     /// Reports on `/readyz` that the node is stopping, and returns once load balancers have had
     /// time to notice. Requests are served until then. WebSockets are then closed with code 1012,
     /// which makes clients reconnect to another node.
-    pub async fn drain(&self, drain: Drain) {
-        tokio::time::sleep(self.probes.begin_drain(drain, Instant::now())).await;
-        self.public.stop.sockets.cancel();
+    pub async fn drain(&self, drain: DrainPolicy) {
+        tokio::time::sleep(self.drain_state.start_drain(drain, Instant::now())).await;
+        self.public.shutdown.websockets.cancel();
     }
 
     /// Closes the Engine API port and drops its connections without responding to running calls. A
@@ -341,7 +338,7 @@ impl RunningRpc {
     /// receives an error.
     pub fn stop_engine(&self) {
         if let Some(engine) = &self.engine {
-            engine.stop.connections.cancel();
+            engine.shutdown.connections.cancel();
         }
     }
 
@@ -350,15 +347,15 @@ impl RunningRpc {
     pub async fn closed(&self) {
         let engine = self.engine.as_ref().unwrap_or(&self.public);
         tokio::select! {
-            () = self.public.stop.requests.cancelled() => {}
-            () = engine.stop.requests.cancelled() => {}
+            () = self.public.shutdown.requests.cancelled() => {}
+            () = engine.shutdown.requests.cancelled() => {}
         }
     }
 
     /// Stops accepting requests and lets running ones finish. This is idempotent.
     pub fn stop(&self) {
         self.stop_engine();
-        self.public.stop.requests.cancel();
+        self.public.shutdown.requests.cancel();
     }
 
     /// Resolves when the last connection is closed. It has no timeout, so callers that need one
@@ -371,7 +368,7 @@ impl RunningRpc {
     }
 }
 
-fn cors(origins: &[String]) -> Result<CorsLayer, RpcServerError> {
+fn build_cors_layer(origins: &[String]) -> Result<CorsLayer, RpcServerError> {
     if let Some(origin) = origins.iter().find(|origin| HeaderValue::from_str(origin).is_err()) {
         return Err(RpcServerError::CorsOrigin { origin: origin.clone() });
     }
@@ -389,5 +386,5 @@ fn cors(origins: &[String]) -> Result<CorsLayer, RpcServerError> {
         // A wildcard would not cover `Authorization`.
         .allow_headers(AllowHeaders::mirror_request())
         .max_age(PREFLIGHT_MAX_AGE)
-        .expose_headers([BLOCK, TERM, ROLE]))
+        .expose_headers([HEAD_BLOCK_HEADER, RAFT_TERM_HEADER, RAFT_ROLE_HEADER]))
 }

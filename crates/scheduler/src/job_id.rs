@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct JobId(pub u64);
+pub struct ExecutionJobId(pub u64);
 
-impl JobId {
+impl ExecutionJobId {
     /// The bit that marks the id of a probe job. Earlier releases echo a job's id without
     /// interpreting it.
     pub(crate) const PROBE_BIT: u64 = 1 << 63;

@@ -1,9 +1,10 @@
 //! Decides which member and which thread executes each transaction of a block.
 //!
-//! **Public API**: a [`Planner`] groups transactions by their predicted conflicts and assigns the
-//! groups by the [`PartitionMap`]. A [`JobTracker`] sends them to other members, where a
-//! [`UnitGuard`] decides which work units may run. A [`RecoveryBalancer`] chooses the members that
-//! recover a gateway's senders. Members exchange this work in [`Request`]s and [`Response`]s.
+//! **Public API**: a [`ExecutionPlanner`] groups transactions by their predicted conflicts and
+//! assigns the groups by the [`PartitionMap`]. A [`JobTracker`] sends them to other members, where
+//! a [`WorkUnitGuard`] decides which work units may run. A [`SenderRecoveryBalancer`] chooses the
+//! members that recover a gateway's senders. Members exchange this work in [`PeerRequest`]s and
+//! [`PeerResponse`]s.
 //!
 //! **Invariants**: the same events give the same commands. An outcome counts only if it belongs to
 //! a work unit of this term and this parent, and comes from that work unit's assignee. No hash map
@@ -17,19 +18,23 @@ mod plan;
 mod recovery;
 mod units;
 
-pub use job_id::JobId;
+pub use job_id::ExecutionJobId;
 pub use jobs::{
-    Evidence, JobCommand, JobCounters, JobEvent, JobTracker, Micros,
-    execution::{BlockSource, BlockWork, PoolBlock},
+    ExecutionJobCounters, JobCommand, JobEvent, JobTracker, MismatchEvidence, MonotonicMicros,
+    execution::{BlockToExecute, JobBlockSource, PoolBlockParams},
 };
-pub use message::{NodeStatus, Request, Response, WIRE_VERSION, WireError};
+pub use message::{
+    PEER_MESSAGE_VERSION, PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse,
+};
 pub use partition::{PARTITION_COUNT, PartitionId, PartitionMap};
 pub use plan::{
-    BlockFeedback, Distribution, LocalPlan, LocalReason, Plan, PlanMode, PlanOptions, Planner,
-    RunTime, Share, TxGroup, Worker, Write,
+    AvailableWorker, DistributionPlan, DistributionPolicy, ExecutionFeedback, ExecutionPlanner,
+    ExecutionShare, ExecutionTime, LocalExecutionPlan, LocalExecutionReason, ObservedWrite,
+    PlacementMode, PlannerOptions, TxGroupSummary,
 };
-pub use recovery::{RecoveryBalancer, RecoveryPolicy, signed_hash};
+pub use recovery::{SenderRecoveryBalancer, SenderRecoveryPolicy, sender_recovery_input};
 pub use units::{
-    ExecutorPosition, Fence, PayloadWork, PoolWork, SubtrieWork, Unit, UnitAnswer, UnitDecision,
-    UnitGuard, UnitId, UnitRefusal, UnitRefusalReply, UnitWork,
+    ExecutorSyncState, PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, SubtrieHashTask,
+    WorkUnit, WorkUnitDecision, WorkUnitFence, WorkUnitGuard, WorkUnitId, WorkUnitRefusal,
+    WorkUnitResult, WorkUnitTask,
 };

@@ -16,7 +16,7 @@ pub struct PartitionId(pub u8);
 
 impl PartitionId {
     /// Returns the partition that holds an account.
-    pub fn of(address: Address) -> Self {
+    pub fn of_address(address: Address) -> Self {
         Self(keccak256(address)[0])
     }
 }
@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn account_partition_is_the_first_byte_of_the_hashed_address() {
         let address = Address::repeat_byte(0x11);
-        assert_eq!(PartitionId::of(address).0, keccak256(address).0[0]);
+        assert_eq!(PartitionId::of_address(address).0, keccak256(address).0[0]);
     }
 
     #[test]

@@ -20,27 +20,27 @@ mod writes;
 
 use crate::partition::{PartitionId, PartitionMap};
 use alloy_primitives::{Address, U256};
-use anchors::{Anchors, repeated_senders};
+use anchors::{GroupAnchorResolver, repeated_senders};
 use blockraft_primitives::{ClusterVersion, NodeId, Transaction};
-use costs::{Cost, CostModel};
-use place::{Placement, Placer};
-use writes::WriteModel;
+use costs::{PredictedTxCost, TxCostModel};
+use place::{GroupPlacer, TimedPlacement};
+use writes::WritePredictor;
 
 /// Minimum predicted work for distributing a block, in nanoseconds.
-const WORK_NS_MIN: u64 = 1_000_000;
+const DISTRIBUTED_WORK_NS_MIN: u64 = 1_000_000;
 /// Minimum CPU time of a call that is worth planning, in nanoseconds.
-const CALL_NS_MIN: u64 = 20_000;
+const HEAVY_CALL_NS_MIN: u64 = 20_000;
 /// The leader's time to receive, decode and validate the outcome of a transaction that another
 /// member executed, in nanoseconds.
-const REMOTE_OUTCOME_NS: u64 = 4_000;
+const REMOTE_OUTCOME_COST_NS: u64 = 4_000;
 /// The leader's time per transaction besides executing it (admission, log, trie), in nanoseconds.
 /// Other members cannot take this work over.
-const LEADER_NS: u64 = 6_000;
-/// If a block must be distributed, the leader's other work counts as at most 1 / `LEADER_PART` of
-/// the block's.
-const LEADER_PART: u64 = 32;
+const LEADER_OVERHEAD_PER_TX_NS: u64 = 6_000;
+/// If a block must be distributed, the leader's other work counts as at most 1 /
+/// `LEADER_OVERHEAD_DIVISOR` of the block's.
+const LEADER_OVERHEAD_DIVISOR: u64 = 32;
 /// Minimum time saving for distributing a block or cutting a group, in percent.
-const GAIN_PERCENT_MIN: u64 = 10;
+const TIME_SAVING_PERCENT_MIN: u64 = 10;
 /// Maximum critical path of a distributed block, in percent of its execution time on the leader.
 /// The rest pays for recording reads and writes, which the leader alone would not do.
 const CRITICAL_PATH_PERCENT_MAX: u64 = 80;
@@ -49,11 +49,11 @@ const CRITICAL_PATH_PERCENT_MAX: u64 = 80;
 const TXS_PER_THREAD_MIN: usize = 16;
 /// Local execution time that must pass for each transaction whose writes were recorded, which
 /// bounds the overhead of learning.
-const RECORDING_INTERVAL_NS: u64 = 100_000;
+const WRITE_RECORDING_INTERVAL_NS: u64 = 100_000;
 
 /// A member that may get work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Worker {
+pub struct AvailableWorker {
     /// The member's node id.
     pub node: NodeId,
     /// The member's run time relative to this node's; 1000 is the same.
@@ -62,16 +62,16 @@ pub struct Worker {
     pub overhead_ns: u64,
 }
 
-impl Worker {
+impl AvailableWorker {
     /// Returns a worker that is as fast as this node and has no round trip.
-    pub const fn equal(node: NodeId) -> Self {
+    pub const fn at_local_speed(node: NodeId) -> Self {
         Self { node, slowness_permille: 1000, overhead_ns: 0 }
     }
 }
 
 /// A part of a block that one thread runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Share {
+pub struct ExecutionShare {
     /// The member that the share is assigned to.
     pub node: NodeId,
     /// Indices of the share's transactions in the block, ascending.
@@ -82,7 +82,7 @@ pub struct Share {
 
 /// The policy for distributing blocks across members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Distribution {
+pub enum DistributionPolicy {
     /// Never distribute execution.
     Off,
     /// Distribute a block if that is predicted to save time.
@@ -93,7 +93,7 @@ pub enum Distribution {
     Always,
 }
 
-impl Distribution {
+impl DistributionPolicy {
     /// Returns the value as flags and configuration files spell it.
     pub const fn name(self) -> &'static str {
         match self {
@@ -106,44 +106,50 @@ impl Distribution {
 
 /// The reason why a node executes a block without other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LocalReason {
+pub enum LocalExecutionReason {
     /// Distribution is switched off.
-    Off,
+    DistributionOff,
     /// No other member is available and fast enough.
-    Alone,
+    NoPeerAvailable,
     /// The block has too little work to be worth distributing.
-    Light,
+    TooLittleWork,
     /// The shares would conflict too much, or the round trips are too long.
-    NoGain,
+    NoSpeedup,
     /// This node does not lead in the term that the block is built in.
-    Deposed,
+    NotLeader,
     /// Every group of transactions is anchored in a partition that this node owns.
-    OwnPartition,
+    AllPartitionsLocal,
 }
 
-impl LocalReason {
+impl LocalExecutionReason {
     /// Every reason for local execution.
-    pub const ALL: [Self; 6] =
-        [Self::Off, Self::Alone, Self::Light, Self::NoGain, Self::Deposed, Self::OwnPartition];
+    pub const ALL: [Self; 6] = [
+        Self::DistributionOff,
+        Self::NoPeerAvailable,
+        Self::TooLittleWork,
+        Self::NoSpeedup,
+        Self::NotLeader,
+        Self::AllPartitionsLocal,
+    ];
 
     /// Returns the reason's metric label.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Off => "off",
-            Self::Alone => "alone",
-            Self::Light => "light",
-            Self::NoGain => "no_gain",
-            Self::Deposed => "deposed",
-            Self::OwnPartition => "own_partition",
+            Self::DistributionOff => "off",
+            Self::NoPeerAvailable => "alone",
+            Self::TooLittleWork => "light",
+            Self::NoSpeedup => "no_gain",
+            Self::NotLeader => "deposed",
+            Self::AllPartitionsLocal => "own_partition",
         }
     }
 }
 
 /// The rule by which a block is distributed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PlanMode {
+pub enum PlacementMode {
     /// Every group goes to the owner of its anchor's partition.
-    Binding,
+    ByPartition,
     /// A group goes to another worker if its owners are much busier.
     Balanced,
     /// As [`Self::Balanced`], but only if distributing the block is predicted to save time.
@@ -152,15 +158,15 @@ pub enum PlanMode {
 
 /// The inputs for planning a block: the available members, and the rules for using them.
 #[derive(Clone, Copy, Debug)]
-pub struct PlanOptions<'a> {
+pub struct PlannerOptions<'a> {
     /// The owners of the partitions.
-    pub map: &'a PartitionMap,
+    pub partition_map: &'a PartitionMap,
     /// The available members, beginning with this node.
-    pub workers: &'a [Worker],
+    pub workers: &'a [AvailableWorker],
     /// Number of threads on each member.
     pub threads: usize,
     /// The rule for distributing the block.
-    pub mode: PlanMode,
+    pub mode: PlacementMode,
     /// The cluster version, which selects the outcomes that the members return.
     pub version: ClusterVersion,
 }
@@ -182,28 +188,28 @@ enum OutcomeFormat {
 /// The distribution of a block across members. With legacy outcomes, the fee recipient's
 /// transactions are in no share and no group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct DistributionPlan {
     /// Non-empty shares, in the order of the workers.
-    pub shares: Vec<Share>,
+    pub shares: Vec<ExecutionShare>,
     /// The group of each transaction.
-    pub groups: Vec<Option<TxGroup>>,
+    pub groups: Vec<Option<TxGroupSummary>>,
 }
 
 /// The group that a transaction was planned in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TxGroup {
+pub struct TxGroupSummary {
     /// Number of transactions in the group.
     pub size: u32,
     /// The partition that determined the group's member; `None` if the group was placed on a member
     /// that owns none of its accounts.
-    pub anchor: Option<PartitionId>,
+    pub anchor_partition: Option<PartitionId>,
 }
 
 /// Instructions for this node's execution engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LocalPlan {
+pub struct LocalExecutionPlan {
     /// The thread of each transaction. The engine chooses one for a transaction without an entry.
-    pub threads: Vec<Option<usize>>,
+    pub thread_by_tx: Vec<Option<usize>>,
     /// Whether the block is one chain of conflicts, so that further threads would only repeat work.
     pub is_serial: bool,
     /// Whether the planner needs [`BlockFeedback::writes`].
@@ -212,11 +218,11 @@ pub struct LocalPlan {
 
 /// A transaction's index in its block, and a location that it wrote: a storage slot, or `None` for
 /// the account itself.
-pub type Write = (usize, Address, Option<U256>);
+pub type ObservedWrite = (usize, Address, Option<U256>);
 
 /// The duration of an execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RunTime {
+pub struct ExecutionTime {
     /// Elapsed time, in nanoseconds.
     pub wall_ns: u64,
     /// The process's CPU time relative to the elapsed time. It is below 1000 under a CPU quota or
@@ -226,13 +232,13 @@ pub struct RunTime {
 
 /// The measurements of an executed block. Transactions are identified by their indices.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct BlockFeedback {
+pub struct ExecutionFeedback {
     /// The gas used by some or all transactions.
     pub gas_used: Vec<(usize, u64)>,
     /// The writes of the successful transactions in block order, if they were recorded.
-    pub writes: Vec<Write>,
+    pub writes: Vec<ObservedWrite>,
     /// The shares that this node ran, and how long each took one thread.
-    pub own: Vec<(Vec<usize>, RunTime)>,
+    pub local_runs: Vec<(Vec<usize>, ExecutionTime)>,
     /// The transactions that ran in shares, and whether each outcome passed validation. Empty for a
     /// local block.
     pub outcomes: Vec<(usize, bool)>,
@@ -240,38 +246,39 @@ pub struct BlockFeedback {
 
 /// Plans blocks and learns from their execution.
 #[derive(Clone, Debug, Default)]
-pub struct Planner {
-    costs: CostModel,
-    writes: WriteModel,
+pub struct ExecutionPlanner {
+    costs: TxCostModel,
+    writes: WritePredictor,
     /// Local execution time that remains until writes are recorded again.
-    recording_pause_ns: u64,
+    recording_delay_ns: u64,
 }
 
-impl Planner {
+impl ExecutionPlanner {
     /// Distributes a block across members, or returns the reason to run it locally.
     pub fn plan(
         &self,
         transactions: &[Transaction],
         fee_recipient: Address,
-        options: PlanOptions<'_>,
-    ) -> Result<Plan, LocalReason> {
+        options: PlannerOptions<'_>,
+    ) -> Result<DistributionPlan, LocalExecutionReason> {
         let mode = options.mode;
         let threads = options.threads.max(1) as u64;
         if options.workers.len() < 2 {
-            return Err(LocalReason::Alone);
+            return Err(LocalExecutionReason::NoPeerAvailable);
         }
         if transactions.is_empty() {
-            return Err(LocalReason::Light);
+            return Err(LocalExecutionReason::TooLittleWork);
         }
-        let costs: Vec<Cost> = transactions.iter().map(|tx| self.costs.predict(tx)).collect();
-        let estimate = Estimate::new(&costs, threads);
+        let costs: Vec<PredictedTxCost> =
+            transactions.iter().map(|tx| self.costs.predict(tx)).collect();
+        let estimate = BlockTimeEstimate::new(&costs, threads);
         let mut workers = options.workers.to_vec();
-        let mut reserved_ns = estimate.leader_ns;
-        if mode == PlanMode::IfFaster {
-            estimate.check_potential()?;
+        let mut reserved_ns = estimate.leader_overhead_ns;
+        if mode == PlacementMode::IfFaster {
+            estimate.check_speedup_possible()?;
         } else {
             workers.iter_mut().for_each(|worker| worker.overhead_ns = 0);
-            reserved_ns = reserved_ns.min(estimate.work_ns / threads / LEADER_PART);
+            reserved_ns = reserved_ns.min(estimate.work_ns / threads / LEADER_OVERHEAD_DIVISOR);
         }
         let costs_ns = costs.iter().map(|cost| cost.run_ns).collect();
         let format = if has_legacy_outcomes(options.version) {
@@ -279,22 +286,25 @@ impl Planner {
         } else {
             OutcomeFormat::Current
         };
-        let conflicts = self.writes.conflicts(transactions, costs_ns, format);
-        let anchors = Anchors::new(transactions, options.map, options.workers);
-        let is_by_partition = mode == PlanMode::Binding;
-        let placer = Placer {
+        let conflicts = self.writes.predict_conflicts(transactions, costs_ns, format);
+        let anchors =
+            GroupAnchorResolver::new(transactions, options.partition_map, options.workers);
+        let is_by_partition = mode == PlacementMode::ByPartition;
+        let placer = GroupPlacer {
             workers: &workers,
             threads,
             reserved_ns,
             anchors: Some(&anchors),
-            is_binding: is_by_partition,
+            is_by_partition,
         };
         let placement = placer.place(&conflicts);
         let is_useful = match mode {
-            PlanMode::IfFaster => estimate.is_improved_by(&placement, workers[0].node),
-            PlanMode::Binding | PlanMode::Balanced => !placement.plan.shares.is_empty(),
+            PlacementMode::IfFaster => estimate.is_improved_by(&placement, workers[0].node),
+            PlacementMode::ByPartition | PlacementMode::Balanced => {
+                !placement.plan.shares.is_empty()
+            }
         };
-        if is_useful { Ok(placement.plan) } else { Err(LocalReason::NoGain) }
+        if is_useful { Ok(placement.plan) } else { Err(LocalExecutionReason::NoSpeedup) }
     }
 
     /// Plans a block that this node executes locally on `threads` threads. `distribution` is the
@@ -302,35 +312,37 @@ impl Planner {
     pub(crate) fn plan_local(
         &mut self,
         transactions: &[Transaction],
-        distribution: Distribution,
+        distribution: DistributionPolicy,
         threads: usize,
-    ) -> LocalPlan {
+    ) -> LocalExecutionPlan {
         let threads = threads.min(transactions.len() / TXS_PER_THREAD_MIN);
-        let mut plan = LocalPlan::default();
-        if distribution == Distribution::Off && threads < 2 {
+        let mut plan = LocalExecutionPlan::default();
+        if distribution == DistributionPolicy::Off && threads < 2 {
             return plan;
         }
-        plan.record_writes = distribution == Distribution::Always
+        plan.record_writes = distribution == DistributionPolicy::Always
             && transactions.iter().any(|tx| hints::callee(tx).is_some());
         let count = transactions.len() as u64;
         let work_ns = self.costs.heavy_work_ns(transactions);
-        if work_ns < WORK_NS_MIN {
+        if work_ns < DISTRIBUTED_WORK_NS_MIN {
             return plan;
         }
         // The engine's dynamic assignment is better for light calls, and for diverse ones whose
         // costs are uncertain.
-        let is_planned =
-            threads > 1 && work_ns >= count * CALL_NS_MIN && costs::has_few_kinds(transactions);
+        let is_planned = threads > 1
+            && work_ns >= count * HEAVY_CALL_NS_MIN
+            && costs::has_few_call_kinds(transactions);
         if is_planned {
             match self.assign_threads(transactions, threads) {
-                Some(assigned) => plan.threads = assigned,
+                Some(assigned) => plan.thread_by_tx = assigned,
                 None => plan.is_serial = true,
             }
         }
-        self.recording_pause_ns = self.recording_pause_ns.saturating_sub(work_ns);
-        if self.recording_pause_ns == 0 && (is_planned || distribution == Distribution::Auto) {
+        self.recording_delay_ns = self.recording_delay_ns.saturating_sub(work_ns);
+        if self.recording_delay_ns == 0 && (is_planned || distribution == DistributionPolicy::Auto)
+        {
             plan.record_writes = true;
-            self.recording_pause_ns = count * RECORDING_INTERVAL_NS;
+            self.recording_delay_ns = count * WRITE_RECORDING_INTERVAL_NS;
         }
         plan
     }
@@ -344,17 +356,22 @@ impl Planner {
     ) -> Option<Vec<Option<usize>>> {
         let costs_ns: Vec<u64> = transactions.iter().map(|tx| self.cost_ns(tx)).collect();
         let work_ns = costs_ns.iter().sum();
-        let workers = &Vec::from_iter((0..threads as u64).map(Worker::equal));
-        let placer =
-            Placer { workers, threads: 1, reserved_ns: 0, anchors: None, is_binding: true };
-        let Placement { plan, finish_ns, stale_ns, .. } =
-            placer.place(&self.writes.conflicts(transactions, costs_ns, OutcomeFormat::Current));
-        if !is_gain(finish_ns + stale_ns, work_ns) {
+        let workers = &Vec::from_iter((0..threads as u64).map(AvailableWorker::at_local_speed));
+        let placer = GroupPlacer {
+            workers,
+            threads: 1,
+            reserved_ns: 0,
+            anchors: None,
+            is_by_partition: true,
+        };
+        let TimedPlacement { plan, finish_ns, stale_ns, .. } = placer
+            .place(&self.writes.predict_conflicts(transactions, costs_ns, OutcomeFormat::Current));
+        if !saves_enough_time(finish_ns + stale_ns, work_ns) {
             return None;
         }
         let repeated_senders = repeated_senders(transactions);
         let mut assigned = vec![None; transactions.len()];
-        for Share { node, indices, .. } in plan.shares {
+        for ExecutionShare { node, indices, .. } in plan.shares {
             for index in indices {
                 let is_grouped = plan.groups[index].is_some_and(|group| group.size > 1);
                 let is_repeated = repeated_senders.contains(&transactions[index].signer());
@@ -370,8 +387,8 @@ impl Planner {
     }
 
     /// Updates the predictions with an executed block.
-    pub fn learn(&mut self, transactions: &[Transaction], feedback: &BlockFeedback) {
-        let BlockFeedback { gas_used, writes, own: local_runs, outcomes } = feedback;
+    pub fn learn_from_block(&mut self, transactions: &[Transaction], feedback: &ExecutionFeedback) {
+        let ExecutionFeedback { gas_used, writes, local_runs, outcomes } = feedback;
         // This precedes the creation of new kinds' profiles: a first block says nothing about the
         // quality of learned predictions.
         let ran = outcomes
@@ -394,18 +411,18 @@ impl Planner {
 }
 
 /// Returns whether `duration_ns` is sufficiently shorter than `baseline_ns`.
-const fn is_gain(duration_ns: u64, baseline_ns: u64) -> bool {
-    duration_ns <= baseline_ns / 100 * (100 - GAIN_PERCENT_MIN)
+const fn saves_enough_time(duration_ns: u64, baseline_ns: u64) -> bool {
+    duration_ns <= baseline_ns / 100 * (100 - TIME_SAVING_PERCENT_MIN)
 }
 
 /// Predicted times of a block, in nanoseconds.
-struct Estimate {
+struct BlockTimeEstimate {
     /// One thread's time to run everything.
     work_ns: u64,
     /// The leader's work besides running transactions.
-    leader_ns: u64,
+    leader_overhead_ns: u64,
     /// The leader's time if it executes the whole block locally.
-    alone_ns: u64,
+    local_ns: u64,
     /// The leader's gain if other members ran all heavy calls, at no cost but its own work on their
     /// outcomes.
     saved_ns_max: u64,
@@ -413,48 +430,50 @@ struct Estimate {
     stale_ns: u64,
 }
 
-impl Estimate {
-    fn new(costs: &[Cost], threads: u64) -> Self {
+impl BlockTimeEstimate {
+    fn new(costs: &[PredictedTxCost], threads: u64) -> Self {
         let work_ns: u64 = costs.iter().map(|cost| cost.run_ns).sum();
-        let leader_ns = costs.len() as u64 * LEADER_NS;
+        let leader_overhead_ns = costs.len() as u64 * LEADER_OVERHEAD_PER_TX_NS;
         let heavy = costs.iter().filter(|cost| cost.is_heavy);
-        let saved = heavy.map(|cost| (cost.run_ns / threads).saturating_sub(REMOTE_OUTCOME_NS));
+        let saved =
+            heavy.map(|cost| (cost.run_ns / threads).saturating_sub(REMOTE_OUTCOME_COST_NS));
         let stale_ns = costs.iter().map(|cost| cost.stale_ns).sum();
-        let local_ns = work_ns / threads + leader_ns;
-        Self { work_ns, leader_ns, alone_ns: local_ns, saved_ns_max: saved.sum(), stale_ns }
+        let local_ns = work_ns / threads + leader_overhead_ns;
+        Self { work_ns, leader_overhead_ns, local_ns, saved_ns_max: saved.sum(), stale_ns }
     }
 
     /// Rejects a block that no placement could make faster, before its conflicts are predicted.
-    const fn check_potential(&self) -> Result<(), LocalReason> {
-        if self.work_ns < WORK_NS_MIN {
-            Err(LocalReason::Light)
-        } else if is_gain(self.alone_ns - self.saved_ns_max, self.alone_ns) {
+    const fn check_speedup_possible(&self) -> Result<(), LocalExecutionReason> {
+        if self.work_ns < DISTRIBUTED_WORK_NS_MIN {
+            Err(LocalExecutionReason::TooLittleWork)
+        } else if saves_enough_time(self.local_ns - self.saved_ns_max, self.local_ns) {
             Ok(())
         } else {
-            Err(LocalReason::NoGain)
+            Err(LocalExecutionReason::NoSpeedup)
         }
     }
 
     /// Returns whether a placement is sufficiently faster than running the block on `leader` alone.
-    fn is_improved_by(&self, placement: &Placement, leader: NodeId) -> bool {
-        let Placement {
-            plan: Plan { shares, .. },
+    fn is_improved_by(&self, placement: &TimedPlacement, leader: NodeId) -> bool {
+        let TimedPlacement {
+            plan: DistributionPlan { shares, .. },
             finish_ns,
-            own_finish_ns: local_finish_ns,
+            local_finish_ns,
             stale_ns,
         } = placement;
         let remote = shares.iter().filter(|share| share.node != leader);
         let remote_count: u64 = remote.map(|share| share.indices.len() as u64).sum();
-        let parallel_ns = (local_finish_ns + remote_count * REMOTE_OUTCOME_NS).max(*finish_ns);
+        let parallel_ns = (local_finish_ns + remote_count * REMOTE_OUTCOME_COST_NS).max(*finish_ns);
         let unplaced_ns = self.work_ns - shares.iter().map(|share| share.cost_ns).sum::<u64>();
         let serial_ns = unplaced_ns + self.stale_ns.max(*stale_ns);
         // The commit follows the longest share, whatever else the leader does while it waits.
         let longest_ns = shares.iter().map(|share| share.cost_ns).max().unwrap_or_default();
-        let path_ns = longest_ns + remote_count * REMOTE_OUTCOME_NS + serial_ns;
-        let path_ns_max = (self.alone_ns - self.leader_ns) / 100 * CRITICAL_PATH_PERCENT_MAX;
+        let path_ns = longest_ns + remote_count * REMOTE_OUTCOME_COST_NS + serial_ns;
+        let path_ns_max =
+            (self.local_ns - self.leader_overhead_ns) / 100 * CRITICAL_PATH_PERCENT_MAX;
         shares.len() > 1
             && path_ns <= path_ns_max
-            && is_gain(parallel_ns + serial_ns, self.alone_ns)
+            && saves_enough_time(parallel_ns + serial_ns, self.local_ns)
     }
 }
 

@@ -2,33 +2,33 @@
 //! a value transfer and needs only hash and signature, so a leader leaves it to the other members
 //! ([`RecoveryPolicy::Auto`]).
 
-use crate::Micros;
+use crate::MonotonicMicros;
 use alloy_consensus::TxEnvelope;
 use alloy_primitives::{Address, B256, U256};
 use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
     NodeId,
-    limits::{RECOVERY_IN_FLIGHT_MAX, RECOVERY_PAUSE_US},
+    limits::{SENDER_RECOVERY_BACKOFF_US, SENDER_RECOVERY_IN_FLIGHT_MAX},
 };
-use blockraft_txpool::{AdmissionRules, PoolError, rejects_high_s, unsigned_sender};
+use blockraft_txpool::{AdmissionRules, PoolError, allowed_impersonated_sender, rejects_high_s};
 use std::collections::BTreeMap;
 
 /// Minimum size of a batch whose sender recovery is delegated. For a smaller one, the round trip to
 /// another member would take longer than recovering locally.
-const BATCH_LEN_MIN: usize = 16;
+const DELEGATED_BATCH_LEN_MIN: usize = 16;
 /// Encoded size of a [`SignedHash`] in a peer message, in bytes.
 const SIGNED_HASH_BYTES: usize = 32 + 65;
 /// Offset of the recovery id in Ethereum's signatures.
-const ID_OFFSET: u8 = 27;
+const RECOVERY_ID_OFFSET: u8 = 27;
 /// Encoded size of a recovered sender in a peer message, in bytes.
-const SENDER_BYTES: usize = 1 + 20;
+const ENCODED_SENDER_BYTES: usize = 1 + 20;
 
 /// Maximum number of times that a peer's backoff doubles after repeated failures.
-const PAUSE_DOUBLINGS_MAX: u32 = 5;
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
 /// Which member recovers senders.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum RecoveryPolicy {
+pub enum SenderRecoveryPolicy {
     /// The member that received the transactions recovers their senders, but a leader delegates to
     /// other members as long as they keep up.
     #[default]
@@ -41,25 +41,28 @@ pub enum RecoveryPolicy {
 
 /// Returns the signature and hash from which the sender is recovered. From Homestead on a high s is
 /// invalid (EIP-2); this is checked here, so that sender recovery does not depend on the hardfork.
-pub fn signed_hash(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<SignedHash, PoolError> {
+pub fn sender_recovery_input(
+    tx: &TxEnvelope,
+    rules: &AdmissionRules,
+) -> Result<SignedHash, PoolError> {
     let signature = tx.signature();
-    let is_signed = unsigned_sender(tx, rules).is_none();
+    let is_signed = allowed_impersonated_sender(tx, rules).is_none();
     if is_signed && rejects_high_s(rules) && signature.normalize_s().is_some() {
         return Err(PoolError::Signature);
     }
     Ok(SignedHash::new(signature, tx.signature_hash()))
 }
 
-pub(crate) fn encode_signed(signed_hashes: &[SignedHash]) -> Vec<u8> {
+pub(crate) fn encode_signed_hashes(signed_hashes: &[SignedHash]) -> Vec<u8> {
     let encode = |signed: &SignedHash| {
         let [r, s] = [signed.r, signed.s].map(|number| number.to_be_bytes::<32>());
-        [&signed.hash[..], &r, &s, &[signed.recovery_id.wrapping_add(ID_OFFSET)]].concat()
+        [&signed.hash[..], &r, &s, &[signed.recovery_id.wrapping_add(RECOVERY_ID_OFFSET)]].concat()
     };
     signed_hashes.iter().flat_map(encode).collect()
 }
 
 /// Decodes a list of signed hashes; `None` if the length is not a multiple of the item size.
-pub(crate) fn decode_signed(bytes: &[u8]) -> Option<Vec<SignedHash>> {
+pub(crate) fn decode_signed_hashes(bytes: &[u8]) -> Option<Vec<SignedHash>> {
     let (chunks, []) = bytes.as_chunks::<SIGNED_HASH_BYTES>() else { return None };
     let decode = |chunk: &[u8; SIGNED_HASH_BYTES]| {
         let number = |at: usize| U256::from_be_slice(&chunk[at..at + 32]);
@@ -68,7 +71,7 @@ pub(crate) fn decode_signed(bytes: &[u8]) -> Option<Vec<SignedHash>> {
             r: number(32),
             s: number(64),
             // Any other byte becomes an id that has no sender.
-            recovery_id: chunk[96].wrapping_sub(ID_OFFSET),
+            recovery_id: chunk[96].wrapping_sub(RECOVERY_ID_OFFSET),
         }
     };
     Some(chunks.iter().map(decode).collect())
@@ -84,8 +87,8 @@ pub(crate) fn encode_senders(senders: &[Option<Address>]) -> Vec<u8> {
 
 /// Decodes a list of recovered senders; `None` if the length is not a multiple of the item size.
 pub(crate) fn decode_senders(bytes: &[u8]) -> Option<Vec<Option<Address>>> {
-    let (chunks, []) = bytes.as_chunks::<SENDER_BYTES>() else { return None };
-    let decode = |[has_sender, address @ ..]: &[u8; SENDER_BYTES]| match has_sender {
+    let (chunks, []) = bytes.as_chunks::<ENCODED_SENDER_BYTES>() else { return None };
+    let decode = |[has_sender, address @ ..]: &[u8; ENCODED_SENDER_BYTES]| match has_sender {
         0 => Some(None),
         1 => Some(Some(Address::from_slice(address))),
         _ => None,
@@ -95,73 +98,73 @@ pub(crate) fn decode_senders(bytes: &[u8]) -> Option<Vec<Option<Address>>> {
 
 /// Chooses the member that recovers the senders of a node's next batch of transactions.
 #[derive(Clone, Debug, Default)]
-pub struct RecoveryBalancer {
-    recover_at: RecoveryPolicy,
-    peers: BTreeMap<NodeId, Peer>,
-    batches: u64,
+pub struct SenderRecoveryBalancer {
+    policy: SenderRecoveryPolicy,
+    peers: BTreeMap<NodeId, SenderRecoveryPeer>,
+    batch_count: u64,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Peer {
+struct SenderRecoveryPeer {
     /// Number of batches sent to the peer that have had no response.
     in_flight: usize,
     /// Sequence number of the last batch that was sent to the peer.
-    last: u64,
+    last_batch: u64,
     /// Number of consecutive failures.
     failures: u32,
     /// The end of the backoff after the last failure.
-    avoided_until: Micros,
+    backoff_until: MonotonicMicros,
 }
 
-impl RecoveryBalancer {
+impl SenderRecoveryBalancer {
     /// Creates a balancer with no batches in flight.
-    pub fn new(policy: RecoveryPolicy) -> Self {
-        Self { recover_at: policy, ..Self::default() }
+    pub fn new(policy: SenderRecoveryPolicy) -> Self {
+        Self { policy, ..Self::default() }
     }
 
     /// Chooses the member that recovers the senders of `count` transactions; `None` for this node.
     /// The caller reports the result with [`Self::record_result`]. `voters` are the candidates,
     /// among which `node` itself is ignored.
-    pub fn choose(
+    pub fn choose_peer(
         &mut self,
-        now: Micros,
+        now: MonotonicMicros,
         node: NodeId,
         leader: Option<NodeId>,
         voters: impl IntoIterator<Item = NodeId>,
         count: usize,
     ) -> Option<NodeId> {
         let is_leader = leader == Some(node);
-        let is_allowed = |peer: &NodeId| match self.recover_at {
-            RecoveryPolicy::Auto => is_leader && count >= BATCH_LEN_MIN,
-            RecoveryPolicy::Gateway => false,
-            RecoveryPolicy::Leader => leader == Some(*peer),
+        let is_allowed = |peer: &NodeId| match self.policy {
+            SenderRecoveryPolicy::Auto => is_leader && count >= DELEGATED_BATCH_LEN_MIN,
+            SenderRecoveryPolicy::Gateway => false,
+            SenderRecoveryPolicy::Leader => leader == Some(*peer),
         };
         let is_free = |peer: &NodeId| {
             self.peers.get(peer).is_none_or(|known| {
-                known.in_flight < RECOVERY_IN_FLIGHT_MAX && known.avoided_until <= now
+                known.in_flight < SENDER_RECOVERY_IN_FLIGHT_MAX && known.backoff_until <= now
             })
         };
         let free =
             voters.into_iter().filter(|peer| *peer != node && is_allowed(peer) && is_free(peer));
-        let load = |peer: &NodeId| self.peers.get(peer).map(|p| (p.in_flight, p.last));
+        let load = |peer: &NodeId| self.peers.get(peer).map(|p| (p.in_flight, p.last_batch));
         let chosen = free.min_by_key(load)?;
-        self.batches += 1;
+        self.batch_count += 1;
         let peer = self.peers.entry(chosen).or_default();
         peer.in_flight += 1;
-        peer.last = self.batches;
+        peer.last_batch = self.batch_count;
         Some(chosen)
     }
 
     /// Records that a peer has recovered a batch, or failed to.
-    pub fn record_result(&mut self, now: Micros, peer: NodeId, recovered: bool) {
+    pub fn record_result(&mut self, now: MonotonicMicros, peer: NodeId, recovered: bool) {
         let Some(peer) = self.peers.get_mut(&peer) else { return };
         peer.in_flight = peer.in_flight.saturating_sub(1);
         if recovered {
             peer.failures = 0;
-        } else if peer.avoided_until <= now {
+        } else if peer.backoff_until <= now {
             // Batches that were in flight together count as one failure.
-            peer.avoided_until = now.after(RECOVERY_PAUSE_US << peer.failures);
-            peer.failures = (peer.failures + 1).min(PAUSE_DOUBLINGS_MAX);
+            peer.backoff_until = now.add_micros(SENDER_RECOVERY_BACKOFF_US << peer.failures);
+            peer.failures = (peer.failures + 1).min(BACKOFF_DOUBLINGS_MAX);
         }
     }
 }
@@ -173,28 +176,29 @@ mod tests {
         Header, SignableTransaction, TxEip1559, TxLegacy, transaction::SignerRecoverable,
     };
     use alloy_primitives::Signature;
-    use blockraft_primitives::{ChainSpec, ClusterOptions, network};
-    use blockraft_test_support::CHAIN_ID;
+    use blockraft_primitives::{ChainSpec, ClusterOptions, fixture_network_config};
+    use blockraft_test_support::TEST_CHAIN_ID;
 
-    const NOW: Micros = Micros(5);
+    const NOW: MonotonicMicros = MonotonicMicros(5);
 
-    fn choose(balancer: &mut RecoveryBalancer, node: NodeId, count: usize) -> Option<NodeId> {
-        balancer.choose(NOW, node, Some(1), [1, 2, 3], count)
+    fn choose(balancer: &mut SenderRecoveryBalancer, node: NodeId, count: usize) -> Option<NodeId> {
+        balancer.choose_peer(NOW, node, Some(1), [1, 2, 3], count)
     }
 
     fn rules() -> AdmissionRules {
-        let spec = ChainSpec::new(&network("Osaka", CHAIN_ID).unwrap()).unwrap();
-        AdmissionRules::at(&spec, &Header::default(), &ClusterOptions::default())
+        let spec =
+            ChainSpec::new(&fixture_network_config("Osaka", TEST_CHAIN_ID).unwrap()).unwrap();
+        AdmissionRules::after_head(&spec, &Header::default(), &ClusterOptions::default())
     }
 
     #[test]
     fn sender_recovery_batches_are_assigned_round_robin_within_capacity() {
-        let mut balancer = RecoveryBalancer::new(RecoveryPolicy::Auto);
+        let mut balancer = SenderRecoveryBalancer::new(SenderRecoveryPolicy::Auto);
         let mut assigned = Vec::new();
         while let Some(peer) = choose(&mut balancer, 1, 50) {
             assigned.push(peer);
         }
-        assert_eq!(assigned, [2, 3].repeat(RECOVERY_IN_FLIGHT_MAX));
+        assert_eq!(assigned, [2, 3].repeat(SENDER_RECOVERY_IN_FLIGHT_MAX));
         balancer.record_result(NOW, 3, true);
         assert_eq!(choose(&mut balancer, 1, 50), Some(3));
         assert_eq!(choose(&mut balancer, 1, 50), None);
@@ -202,48 +206,50 @@ mod tests {
 
     #[test]
     fn failed_recovery_worker_is_skipped_during_backoff() {
-        let mut balancer = RecoveryBalancer::new(RecoveryPolicy::Auto);
+        let mut balancer = SenderRecoveryBalancer::new(SenderRecoveryPolicy::Auto);
         assert_eq!(choose(&mut balancer, 1, 50), Some(2));
         balancer.record_result(NOW, 2, false);
         assert_eq!(choose(&mut balancer, 1, 50), Some(3));
         assert_eq!(choose(&mut balancer, 1, 50), Some(3));
-        let later = NOW.after(RECOVERY_PAUSE_US);
-        assert_eq!(balancer.choose(later, 1, Some(1), [2, 3], 50), Some(2));
+        let later = NOW.add_micros(SENDER_RECOVERY_BACKOFF_US);
+        assert_eq!(balancer.choose_peer(later, 1, Some(1), [2, 3], 50), Some(2));
     }
 
     #[test]
     fn repeated_failures_of_a_sender_recovery_worker_increase_its_backoff() {
-        let mut balancer = RecoveryBalancer::new(RecoveryPolicy::Auto);
-        let choose =
-            |balancer: &mut RecoveryBalancer, at: Micros| balancer.choose(at, 1, Some(1), [2], 50);
+        let mut balancer = SenderRecoveryBalancer::new(SenderRecoveryPolicy::Auto);
+        let choose = |balancer: &mut SenderRecoveryBalancer, at: MonotonicMicros| {
+            balancer.choose_peer(at, 1, Some(1), [2], 50)
+        };
         let mut now = NOW;
         for backoff_factor in [1, 2, 4, 8, 16, 32, 32] {
             // Two batches are in flight when the peer stops, and fail one after the other.
             assert_eq!(choose(&mut balancer, now), Some(2));
             assert_eq!(choose(&mut balancer, now), Some(2));
             balancer.record_result(now, 2, false);
-            balancer.record_result(now.after(1), 2, false);
-            let until = now.after(RECOVERY_PAUSE_US * backoff_factor);
-            assert_eq!(choose(&mut balancer, Micros(until.0 - 1)), None);
+            balancer.record_result(now.add_micros(1), 2, false);
+            let until = now.add_micros(SENDER_RECOVERY_BACKOFF_US * backoff_factor);
+            assert_eq!(choose(&mut balancer, MonotonicMicros(until.0 - 1)), None);
             now = until;
         }
         assert_eq!(choose(&mut balancer, now), Some(2));
         balancer.record_result(now, 2, true);
         assert_eq!(choose(&mut balancer, now), Some(2));
         balancer.record_result(now, 2, false);
-        assert_eq!(choose(&mut balancer, now.after(RECOVERY_PAUSE_US)), Some(2));
+        assert_eq!(choose(&mut balancer, now.add_micros(SENDER_RECOVERY_BACKOFF_US)), Some(2));
     }
 
     #[test]
     fn config_and_leadership_decide_whether_senders_are_recovered_locally_or_remotely() {
-        let chosen = |policy, node, count| choose(&mut RecoveryBalancer::new(policy), node, count);
-        assert_eq!(chosen(RecoveryPolicy::Auto, 1, 1), None, "too few");
-        assert_eq!(chosen(RecoveryPolicy::Auto, 2, 50), None, "a gateway that does not lead");
-        assert_eq!(chosen(RecoveryPolicy::Gateway, 1, 50), None);
-        assert_eq!(chosen(RecoveryPolicy::Leader, 1, 50), None, "it is the leader");
-        assert_eq!(chosen(RecoveryPolicy::Leader, 2, 1), Some(1));
-        let mut balancer = RecoveryBalancer::new(RecoveryPolicy::Leader);
-        assert_eq!(balancer.choose(NOW, 2, None, [1, 3], 50), None, "nobody leads");
+        let chosen =
+            |policy, node, count| choose(&mut SenderRecoveryBalancer::new(policy), node, count);
+        assert_eq!(chosen(SenderRecoveryPolicy::Auto, 1, 1), None, "too few");
+        assert_eq!(chosen(SenderRecoveryPolicy::Auto, 2, 50), None, "a gateway that does not lead");
+        assert_eq!(chosen(SenderRecoveryPolicy::Gateway, 1, 50), None);
+        assert_eq!(chosen(SenderRecoveryPolicy::Leader, 1, 50), None, "it is the leader");
+        assert_eq!(chosen(SenderRecoveryPolicy::Leader, 2, 1), Some(1));
+        let mut balancer = SenderRecoveryBalancer::new(SenderRecoveryPolicy::Leader);
+        assert_eq!(balancer.choose_peer(NOW, 2, None, [1, 3], 50), None, "nobody leads");
     }
 
     #[test]
@@ -255,7 +261,7 @@ mod tests {
             TxEnvelope::from(legacy.into_signed(signature)),
             TxEnvelope::from(eip1559.into_signed(signature)),
         ] {
-            let key = signed_hash(&tx, &rules()).unwrap().recover().unwrap();
+            let key = sender_recovery_input(&tx, &rules()).unwrap().recover_key().unwrap();
             let sender = Address::from_raw_public_key(key.as_slice());
             assert_eq!(tx.recover_signer().ok(), Some(sender));
         }
@@ -265,19 +271,19 @@ mod tests {
     fn high_s_signature_is_rejected() {
         let signature = Signature::new(U256::from(7), U256::MAX >> 1, false);
         let high = TxEnvelope::from(TxEip1559::default().into_signed(signature));
-        assert_eq!(signed_hash(&high, &rules()), Err(PoolError::Signature));
+        assert_eq!(sender_recovery_input(&high, &rules()), Err(PoolError::Signature));
     }
 
     #[test]
     fn malformed_sender_recovery_messages_are_rejected() {
         let one = SignedHash::new(&Signature::test_signature(), B256::repeat_byte(1));
-        let bytes = encode_signed(&[one, one]);
-        assert_eq!(decode_signed(&bytes), Some(vec![one, one]));
-        assert_eq!(decode_signed(&bytes[1..]), None);
+        let bytes = encode_signed_hashes(&[one, one]);
+        assert_eq!(decode_signed_hashes(&bytes), Some(vec![one, one]));
+        assert_eq!(decode_signed_hashes(&bytes[1..]), None);
         let senders = [None, Some(Address::repeat_byte(3))];
         let bytes = encode_senders(&senders);
         assert_eq!(decode_senders(&bytes), Some(senders.to_vec()));
         assert_eq!(decode_senders(&bytes[1..]), None);
-        assert_eq!(decode_senders(&[2; SENDER_BYTES]), None);
+        assert_eq!(decode_senders(&[2; ENCODED_SENDER_BYTES]), None);
     }
 }

@@ -9,7 +9,7 @@
 //! leader or not. Such a work unit carries header and transactions, so its result does not depend
 //! on leadership or pool.
 
-use crate::job_id::JobId;
+use crate::job_id::ExecutionJobId;
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{AdmissionId, NodeId, PartitionSet, Transaction};
@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 /// A work unit's fencing token: the cluster, the leadership and the block that it belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Fence {
+pub struct WorkUnitFence {
     /// The cluster id.
     pub cluster: B256,
     /// The term of the leader that sent the work unit; 0 for a share of a payload.
@@ -35,11 +35,11 @@ pub struct Fence {
 
 /// Identifies a work unit: one attempt to execute one share of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct UnitId {
+pub struct WorkUnitId {
     /// The cluster, the leadership and the block that the work unit belongs to.
-    pub fence: Fence,
+    pub fence: WorkUnitFence,
     /// The job's id, which is unique within the sending process.
-    pub job: JobId,
+    pub job: ExecutionJobId,
     /// Index of the share within the job.
     pub share: u32,
     /// The attempt number: 1, or 2 for the only retry.
@@ -48,26 +48,26 @@ pub struct UnitId {
 
 /// A request to execute a share of a block on the state of the block's parent.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Unit {
+pub struct WorkUnit {
     /// The work unit's id, which the response echoes.
-    pub id: UnitId,
+    pub id: WorkUnitId,
     /// The work to perform.
-    pub work: UnitWork,
+    pub task: WorkUnitTask,
 }
 
 /// The task that a work unit requests from a member.
 #[derive(Clone, Debug, PartialEq)]
-pub enum UnitWork {
+pub enum WorkUnitTask {
     /// Execute a share of a block that a leader builds from the pool.
-    Pool(PoolWork),
+    Pool(PoolExecutionTask),
     /// Execute a share of a consensus client's payload.
-    Payload(PayloadWork),
+    Payload(PayloadExecutionTask),
     /// Hash subtries of a block. Only a leader of an earlier release sends this, and it is always
     /// refused.
-    Subtries(SubtrieWork),
+    Subtries(SubtrieHashTask),
 }
 
-impl UnitWork {
+impl WorkUnitTask {
     /// Number of transactions to run.
     pub fn transaction_count(&self) -> usize {
         match self {
@@ -80,7 +80,7 @@ impl UnitWork {
 
 /// A task to execute some transactions of a consensus client's payload.
 #[derive(Clone, Debug, PartialEq)]
-pub struct PayloadWork {
+pub struct PayloadExecutionTask {
     /// The block's header, as far as transactions can see it.
     pub header: Arc<Header>,
     /// The transactions, in block order.
@@ -89,7 +89,7 @@ pub struct PayloadWork {
 
 /// A task to execute some pooled transactions in a block that the leader is building.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PoolWork {
+pub struct PoolExecutionTask {
     /// The block timestamp, in Unix seconds.
     pub timestamp: u64,
     /// The block's fee recipient.
@@ -105,7 +105,7 @@ pub struct PoolWork {
 
 /// A task to hash subtries of the state trie. Only leaders of earlier releases send it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SubtrieWork {
+pub struct SubtrieHashTask {
     /// The partitions whose subtries are to be hashed.
     pub partitions: PartitionSet,
     /// The block's state changes in these subtries, encoded by the primitives crate.
@@ -114,9 +114,9 @@ pub struct SubtrieWork {
 
 /// A member's response to a work unit that it has executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnitAnswer {
+pub struct WorkUnitResult {
     /// The id of the executed work unit.
-    pub echo: UnitId,
+    pub unit_id: WorkUnitId,
     /// The member that executed the work unit.
     pub executor: NodeId,
     /// Execution time without any waiting, in microseconds.
@@ -127,18 +127,18 @@ pub struct UnitAnswer {
 
 /// A member's response to a work unit that it has refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnitRefusalReply {
+pub struct RefusedWorkUnit {
     /// The id of the refused work unit.
-    pub echo: UnitId,
+    pub echo: WorkUnitId,
     /// The member that refused the work unit.
     pub executor: NodeId,
     /// The reason for the refusal.
-    pub refusal: UnitRefusal,
+    pub refusal: WorkUnitRefusal,
 }
 
 /// The reason why a member refuses to execute a work unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum UnitRefusal {
+pub enum WorkUnitRefusal {
     /// The work unit is for another cluster.
     #[error("the request is for a different cluster: this member's cluster id is {expected}")]
     Cluster {
@@ -198,7 +198,7 @@ pub enum UnitRefusal {
     Failed,
 }
 
-impl UnitRefusal {
+impl WorkUnitRefusal {
     /// Returns the reason's metric label.
     pub const fn name(&self) -> &'static str {
         match self {
@@ -218,7 +218,7 @@ impl UnitRefusal {
 
 /// A member's view of leadership, chain and log when a work unit arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExecutorPosition {
+pub struct ExecutorSyncState {
     /// The executor's cluster id.
     pub cluster: B256,
     /// The latest Raft term that the executor knows.
@@ -228,124 +228,138 @@ pub struct ExecutorPosition {
     /// Height of the last block that the executor has applied.
     pub height: u64,
     /// Hash of the last block that the executor has applied.
-    pub head: B256,
+    pub head_hash: B256,
     /// Index of the last log entry that the executor has applied.
-    pub applied: u64,
+    pub applied_index: u64,
 }
 
-impl ExecutorPosition {
+impl ExecutorSyncState {
     /// Returns the refusal for a work unit that has waited too long for this member to catch up.
-    pub const fn lag_refusal(&self) -> UnitRefusal {
-        UnitRefusal::Lagging { height: self.height, applied: self.applied }
+    pub const fn lag_refusal(&self) -> WorkUnitRefusal {
+        WorkUnitRefusal::Lagging { height: self.height, applied: self.applied_index }
     }
 }
 
 /// A member's decision on whether to execute a work unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnitDecision {
+pub enum WorkUnitDecision {
     /// Execute the work unit now, on the state of the block's parent.
     Run,
     /// Check again when more has been applied. After a timeout, the member responds with
     /// [`ExecutorPosition::lag_refusal`].
     Wait,
     /// Refuse the work unit permanently.
-    Refuse(UnitRefusal),
+    Refuse(WorkUnitRefusal),
 }
 
 /// Decides whether work units may run, and remembers the newest leadership that it has seen.
 #[derive(Clone, Debug, Default)]
-pub struct UnitGuard {
-    newest: Leadership,
+pub struct WorkUnitGuard {
+    newest_leadership: ObservedLeadership,
 }
 
 /// The term, the leader and the partition map epoch under which a work unit was sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Leadership {
+struct ObservedLeadership {
     term: u64,
     leader: NodeId,
     epoch: u64,
 }
 
-impl UnitGuard {
+impl WorkUnitGuard {
     /// Decides whether a work unit may run. The newest leadership seen is remembered, and older
     /// work units are refused from then on. Any member may distribute a payload: only cluster and
     /// parent must match, and the parent may lie below the head.
-    pub fn check(&mut self, unit: &Unit, position: &ExecutorPosition) -> UnitDecision {
+    pub fn check(&mut self, unit: &WorkUnit, position: &ExecutorSyncState) -> WorkUnitDecision {
         let fence = &unit.id.fence;
-        let pool_index = match &unit.work {
-            UnitWork::Payload(_) => return check_payload(fence, position),
-            UnitWork::Pool(work) => work.pool_index,
+        let pool_index = match &unit.task {
+            WorkUnitTask::Payload(_) => return check_payload_fence(fence, position),
+            WorkUnitTask::Pool(work) => work.pool_index,
             // After this refusal, the leader hashes the subtries itself and excludes this member
             // from hashing for a while.
-            UnitWork::Subtries(_) => return UnitDecision::Refuse(UnitRefusal::Failed),
+            WorkUnitTask::Subtries(_) => return WorkUnitDecision::Refuse(WorkUnitRefusal::Failed),
         };
-        if let Some(refusal) = refusal(self.newest, fence, position) {
-            return UnitDecision::Refuse(refusal);
+        if let Some(refusal) = fence_refusal(self.newest_leadership, fence, position) {
+            return WorkUnitDecision::Refuse(refusal);
         }
-        let Fence { term, leader, height, parent, epoch, .. } = *fence;
-        self.newest = Leadership { term, leader, epoch };
+        let WorkUnitFence { term, leader, height, parent, epoch, .. } = *fence;
+        self.newest_leadership = ObservedLeadership { term, leader, epoch };
         if position.height >= height {
-            return UnitDecision::Refuse(UnitRefusal::Passed { height: position.height });
+            return WorkUnitDecision::Refuse(WorkUnitRefusal::Passed { height: position.height });
         }
         if position.height + 1 < height {
-            return UnitDecision::Wait;
+            return WorkUnitDecision::Wait;
         }
-        if position.head != parent {
-            return UnitDecision::Refuse(UnitRefusal::Parent { got: position.head });
+        if position.head_hash != parent {
+            return WorkUnitDecision::Refuse(WorkUnitRefusal::Parent { got: position.head_hash });
         }
-        if position.applied < pool_index { UnitDecision::Wait } else { UnitDecision::Run }
+        if position.applied_index < pool_index {
+            WorkUnitDecision::Wait
+        } else {
+            WorkUnitDecision::Run
+        }
     }
 }
 
 /// Returns the reason to refuse a work unit for its cluster, leadership or partition map.
-fn refusal(newest: Leadership, fence: &Fence, position: &ExecutorPosition) -> Option<UnitRefusal> {
+fn fence_refusal(
+    newest: ObservedLeadership,
+    fence: &WorkUnitFence,
+    position: &ExecutorSyncState,
+) -> Option<WorkUnitRefusal> {
     if fence.cluster != position.cluster {
-        return Some(UnitRefusal::Cluster { expected: position.cluster });
+        return Some(WorkUnitRefusal::Cluster { expected: position.cluster });
     }
-    let Leadership { term, leader, epoch } = newest;
+    let ObservedLeadership { term, leader, epoch } = newest;
     let known = term.max(position.term);
     if fence.term < known {
-        return Some(UnitRefusal::Term { known });
+        return Some(WorkUnitRefusal::Term { known });
     }
     let from_units = (fence.term == term).then_some(leader);
     let from_raft = position.leader.filter(|_| fence.term == position.term);
     if let Some(known) = from_units.or(from_raft).filter(|known| *known != fence.leader) {
-        return Some(UnitRefusal::Leader { known });
+        return Some(WorkUnitRefusal::Leader { known });
     }
-    (fence.term == term && fence.epoch < epoch).then_some(UnitRefusal::Epoch { known: epoch })
+    (fence.term == term && fence.epoch < epoch).then_some(WorkUnitRefusal::Epoch { known: epoch })
 }
 
-fn check_payload(fence: &Fence, position: &ExecutorPosition) -> UnitDecision {
+fn check_payload_fence(fence: &WorkUnitFence, position: &ExecutorSyncState) -> WorkUnitDecision {
     if fence.cluster != position.cluster {
-        return UnitDecision::Refuse(UnitRefusal::Cluster { expected: position.cluster });
+        return WorkUnitDecision::Refuse(WorkUnitRefusal::Cluster { expected: position.cluster });
     }
-    if position.height + 1 < fence.height { UnitDecision::Wait } else { UnitDecision::Run }
+    if position.height + 1 < fence.height { WorkUnitDecision::Wait } else { WorkUnitDecision::Run }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const OURS: B256 = B256::repeat_byte(1);
+    const LOCAL_CLUSTER: B256 = B256::repeat_byte(1);
     const PARENT: B256 = B256::repeat_byte(9);
 
-    fn position() -> ExecutorPosition {
-        ExecutorPosition {
-            cluster: OURS,
+    fn position() -> ExecutorSyncState {
+        ExecutorSyncState {
+            cluster: LOCAL_CLUSTER,
             term: 5,
             leader: Some(1),
             height: 9,
-            head: PARENT,
-            applied: 40,
+            head_hash: PARENT,
+            applied_index: 40,
         }
     }
 
-    fn unit(change: impl FnOnce(&mut Unit)) -> Unit {
-        let fence =
-            Fence { cluster: OURS, term: 5, leader: 1, height: 10, parent: PARENT, epoch: 3 };
-        let mut unit = Unit {
-            id: UnitId { fence, job: JobId(0), share: 0, attempt: 1 },
-            work: UnitWork::Pool(PoolWork {
+    fn unit(change: impl FnOnce(&mut WorkUnit)) -> WorkUnit {
+        let fence = WorkUnitFence {
+            cluster: LOCAL_CLUSTER,
+            term: 5,
+            leader: 1,
+            height: 10,
+            parent: PARENT,
+            epoch: 3,
+        };
+        let mut unit = WorkUnit {
+            id: WorkUnitId { fence, job: ExecutionJobId(0), share: 0, attempt: 1 },
+            task: WorkUnitTask::Pool(PoolExecutionTask {
                 timestamp: 7,
                 fee_recipient: Address::ZERO,
                 gas_limit: 30_000_000,
@@ -357,33 +371,39 @@ mod tests {
         unit
     }
 
-    fn pool_index(unit: &mut Unit) -> &mut u64 {
-        match &mut unit.work {
-            UnitWork::Pool(work) => &mut work.pool_index,
+    fn pool_index(unit: &mut WorkUnit) -> &mut u64 {
+        match &mut unit.task {
+            WorkUnitTask::Pool(work) => &mut work.pool_index,
             _ => panic!("not of the pool"),
         }
     }
 
     #[test]
     fn worker_rejects_or_defers_execution_tasks_with_a_mismatched_cluster_term_or_parent() {
-        use UnitDecision::{Refuse, Run, Wait};
-        type WorkUnitEdit = fn(&mut Unit);
-        let rows: [(WorkUnitEdit, UnitDecision); 10] = [
+        use WorkUnitDecision::{Refuse, Run, Wait};
+        type WorkUnitEdit = fn(&mut WorkUnit);
+        let rows: [(WorkUnitEdit, WorkUnitDecision); 10] = [
             (|_| {}, Run),
-            (|u| u.id.fence.cluster = B256::ZERO, Refuse(UnitRefusal::Cluster { expected: OURS })),
-            (|u| u.id.fence.term = 4, Refuse(UnitRefusal::Term { known: 5 })),
-            (|u| u.id.fence.leader = 2, Refuse(UnitRefusal::Leader { known: 1 })),
+            (
+                |u| u.id.fence.cluster = B256::ZERO,
+                Refuse(WorkUnitRefusal::Cluster { expected: LOCAL_CLUSTER }),
+            ),
+            (|u| u.id.fence.term = 4, Refuse(WorkUnitRefusal::Term { known: 5 })),
+            (|u| u.id.fence.leader = 2, Refuse(WorkUnitRefusal::Leader { known: 1 })),
             // Its leader was elected in a term that this node does not know yet.
             (|u| (u.id.fence.term, u.id.fence.leader) = (6, 2), Run),
             (|u| u.id.fence.height = 11, Wait),
-            (|u| u.id.fence.height = 9, Refuse(UnitRefusal::Passed { height: 9 })),
-            (|u| u.id.fence.parent = OURS, Refuse(UnitRefusal::Parent { got: PARENT })),
+            (|u| u.id.fence.height = 9, Refuse(WorkUnitRefusal::Passed { height: 9 })),
+            (
+                |u| u.id.fence.parent = LOCAL_CLUSTER,
+                Refuse(WorkUnitRefusal::Parent { got: PARENT }),
+            ),
             (|u| *pool_index(u) = 41, Wait),
             (|u| u.id.attempt = 2, Run),
         ];
         for (row, (change, expected)) in rows.into_iter().enumerate() {
             assert_eq!(
-                UnitGuard::default().check(&unit(change), &position()),
+                WorkUnitGuard::default().check(&unit(change), &position()),
                 expected,
                 "row {row}"
             );
@@ -393,66 +413,73 @@ mod tests {
     #[test]
     fn worker_rejects_a_legacy_trie_hashing_request_and_still_accepts_execution_tasks() {
         let hashing = unit(|u| {
-            let work = SubtrieWork { partitions: PartitionSet::ALL, changes: Bytes::new() };
-            u.work = UnitWork::Subtries(work);
+            let work = SubtrieHashTask { partitions: PartitionSet::ALL, changes: Bytes::new() };
+            u.task = WorkUnitTask::Subtries(work);
             u.id.fence.height = 11;
             u.id.fence.epoch = 9;
         });
-        let mut guard = UnitGuard::default();
-        assert_eq!(guard.check(&hashing, &position()), UnitDecision::Refuse(UnitRefusal::Failed));
-        assert_eq!(guard.check(&unit(|_| {}), &position()), UnitDecision::Run);
+        let mut guard = WorkUnitGuard::default();
+        assert_eq!(
+            guard.check(&hashing, &position()),
+            WorkUnitDecision::Refuse(WorkUnitRefusal::Failed)
+        );
+        assert_eq!(guard.check(&unit(|_| {}), &position()), WorkUnitDecision::Run);
     }
 
     #[test]
     fn worker_rejects_stale_execution_tasks_after_seeing_a_newer_one() {
-        let refused = UnitDecision::Refuse;
-        let mut guard = UnitGuard::default();
-        assert_eq!(guard.check(&unit(|_| {}), &position()), UnitDecision::Run);
+        let refused = WorkUnitDecision::Refuse;
+        let mut guard = WorkUnitGuard::default();
+        assert_eq!(guard.check(&unit(|_| {}), &position()), WorkUnitDecision::Run);
         let older_map = unit(|u| u.id.fence.epoch = 2);
-        let known = UnitRefusal::Epoch { known: 3 };
+        let known = WorkUnitRefusal::Epoch { known: 3 };
         assert_eq!(guard.check(&older_map, &position()), refused(known));
         // A new leader counts its maps from the beginning.
         let next = unit(|u| (u.id.fence.term, u.id.fence.leader, u.id.fence.epoch) = (6, 2, 1));
-        assert_eq!(guard.check(&next, &position()), UnitDecision::Run);
-        let known = UnitRefusal::Term { known: 6 };
+        assert_eq!(guard.check(&next, &position()), WorkUnitDecision::Run);
+        let known = WorkUnitRefusal::Term { known: 6 };
         assert_eq!(guard.check(&unit(|_| {}), &position()), refused(known));
         let rival = unit(|u| (u.id.fence.term, u.id.fence.leader) = (6, 3));
-        let known = UnitRefusal::Leader { known: 2 };
+        let known = WorkUnitRefusal::Leader { known: 2 };
         assert_eq!(guard.check(&rival, &position()), refused(known));
     }
 
     #[test]
     fn worker_waits_for_the_parent_of_an_engine_payload_task_but_ignores_its_raft_term() {
-        use UnitDecision::{Refuse, Run, Wait};
-        type FenceEdit = fn(&mut Fence);
-        let rows: [(FenceEdit, UnitDecision); 6] = [
+        use WorkUnitDecision::{Refuse, Run, Wait};
+        type FenceEdit = fn(&mut WorkUnitFence);
+        let rows: [(FenceEdit, WorkUnitDecision); 6] = [
             (|_| {}, Run),
-            (|f| f.cluster = B256::ZERO, Refuse(UnitRefusal::Cluster { expected: OURS })),
+            (
+                |f| f.cluster = B256::ZERO,
+                Refuse(WorkUnitRefusal::Cluster { expected: LOCAL_CLUSTER }),
+            ),
             (|f| (f.term, f.leader, f.epoch) = (0, 3, 0), Run),
             (|f| f.height = 11, Wait),
             // The parent is looked up in the chain only when the work unit runs.
             (|f| f.height = 8, Run),
-            (|f| f.parent = OURS, Run),
+            (|f| f.parent = LOCAL_CLUSTER, Run),
         ];
         for (row, (change, expected)) in rows.into_iter().enumerate() {
             let header = Arc::new(Header::default());
-            let work = UnitWork::Payload(PayloadWork { header, transactions: Vec::new() });
+            let work =
+                WorkUnitTask::Payload(PayloadExecutionTask { header, transactions: Vec::new() });
             let payload = unit(|u| {
-                u.work = work;
+                u.task = work;
                 change(&mut u.id.fence);
             });
-            let mut guard = UnitGuard::default();
+            let mut guard = WorkUnitGuard::default();
             assert_eq!(guard.check(&payload, &position()), expected, "row {row}");
             // A payload's work unit does not change the known leadership.
-            assert_eq!(guard.newest, Leadership::default());
+            assert_eq!(guard.newest_leadership, ObservedLeadership::default());
         }
     }
 
     #[test]
     fn rejected_execution_task_does_not_advance_the_workers_fencing_token() {
-        let mut guard = UnitGuard::default();
+        let mut guard = WorkUnitGuard::default();
         let foreign = unit(|u| (u.id.fence.cluster, u.id.fence.term) = (B256::ZERO, 99));
-        assert!(matches!(guard.check(&foreign, &position()), UnitDecision::Refuse(_)));
-        assert_eq!(guard.check(&unit(|_| {}), &position()), UnitDecision::Run);
+        assert!(matches!(guard.check(&foreign, &position()), WorkUnitDecision::Refuse(_)));
+        assert_eq!(guard.check(&unit(|_| {}), &position()), WorkUnitDecision::Run);
     }
 }

@@ -1,16 +1,16 @@
 //! The faults that a run injects in its first phase, chosen randomly from the seed.
 
-use crate::{network::Network, node::Node, rng::Rng};
+use crate::{network::SimulatedNetwork, node::SimulatedNode, rng::SeededRng};
 use blockraft_primitives::{NodeId, node_number};
 
 /// The offset of a wrong clock from the true time: one month.
-const MONTH_MS: i64 = 30 * 86_400_000;
+const WRONG_CLOCK_OFFSET_MS: i64 = 30 * 86_400_000;
 /// The largest offset from the true time at which a clock still counts as correct.
-pub(crate) const CLOCK_ERROR_MS_MAX: i64 = 20_000;
+pub(crate) const CORRECT_CLOCK_OFFSET_MS_MAX: i64 = 20_000;
 
 /// A fault of a process, a disk, a clock or the network that the simulator injects.
 #[derive(Clone, Debug)]
-pub(crate) enum Fault {
+pub(crate) enum SimulatedFault {
     /// The processes of these nodes die, and start again later.
     Crash { nodes: Vec<NodeId>, down_ms: u64 },
     /// The process dies, and restarts later with an empty disk.
@@ -29,65 +29,77 @@ pub(crate) enum Fault {
     ClockJump { node: NodeId, ms: i64 },
 }
 
-impl Fault {
-    pub(crate) fn draw(rng: &mut Rng, nodes: &[Node]) -> Self {
-        let leader = nodes.iter().find(|node| node.running && node.raft.is_leader());
-        let random_node = rng.below(nodes.len() as u64);
+impl SimulatedFault {
+    pub(crate) fn random(rng: &mut SeededRng, nodes: &[SimulatedNode]) -> Self {
+        let leader = nodes.iter().find(|node| node.is_running && node.raft.is_leader());
+        let random_node = rng.next_below(nodes.len() as u64);
         // Faults of the leader are the interesting ones.
-        let node =
-            leader.filter(|_| rng.chance(600)).map_or(random_node, |leader| node_number(leader.id));
-        match rng.below(100) {
-            0..=9 => Self::Wipe { node, down_ms: rng.within(20..=1500) },
-            10..=24 => Self::Crash { nodes: vec![node], down_ms: rng.within(20..=1500) },
+        let node = leader
+            .filter(|_| rng.chance_permille(600))
+            .map_or(random_node, |leader| node_number(leader.id));
+        match rng.next_below(100) {
+            0..=9 => Self::Wipe { node, down_ms: rng.next_in_range(20..=1500) },
+            10..=24 => Self::Crash { nodes: vec![node], down_ms: rng.next_in_range(20..=1500) },
             25..=29 => {
                 let nodes = (0..nodes.len() as u64).collect();
-                Self::Crash { nodes, down_ms: rng.within(20..=400) }
+                Self::Crash { nodes, down_ms: rng.next_in_range(20..=400) }
             }
             30..=41 => {
                 let mut isolated: Vec<NodeId> = (0..nodes.len() as u64).collect();
                 rng.shuffle(&mut isolated);
-                isolated.truncate(1 + rng.index(nodes.len() - 1));
+                isolated.truncate(1 + rng.next_index(nodes.len() - 1));
                 Self::Partition { nodes: isolated }
             }
-            42..=59 => Self::OneWay { node, outbound: rng.chance(300) },
-            60..=66 => Self::Loss { permille: rng.within(20..=300) },
+            42..=59 => Self::OneWay { node, outbound: rng.chance_permille(300) },
+            60..=66 => Self::Loss { permille: rng.next_in_range(20..=300) },
             67..=81 => Self::Heal,
-            82..=92 => Self::Pause { node, ms: rng.within(20..=1200) },
+            82..=92 => Self::Pause { node, ms: rng.next_in_range(20..=1200) },
             93..=95 => {
-                let ms = if rng.chance(700) { MONTH_MS } else { -MONTH_MS };
+                let ms = if rng.chance_permille(700) {
+                    WRONG_CLOCK_OFFSET_MS
+                } else {
+                    -WRONG_CLOCK_OFFSET_MS
+                };
                 Self::ClockJump { node, ms }
             }
             _ => {
-                let range = 0..=2 * CLOCK_ERROR_MS_MAX.unsigned_abs();
-                Self::ClockJump { node, ms: rng.within(range).cast_signed() - CLOCK_ERROR_MS_MAX }
+                let range = 0..=2 * CORRECT_CLOCK_OFFSET_MS_MAX.unsigned_abs();
+                Self::ClockJump {
+                    node,
+                    ms: rng.next_in_range(range).cast_signed() - CORRECT_CLOCK_OFFSET_MS_MAX,
+                }
             }
         }
     }
 }
 
 /// Applies a network fault; ignores others.
-pub(crate) fn cut(network: &mut Network, fault: &Fault, machine_count: u64) {
+pub(crate) fn apply_network_fault(
+    network: &mut SimulatedNetwork,
+    fault: &SimulatedFault,
+    machine_count: u64,
+) {
     let mut cut_both_directions = |a: NodeId, b: NodeId| {
-        network.cut(a, b);
-        network.cut(b, a);
+        network.block_link(a, b);
+        network.block_link(b, a);
     };
     match fault {
-        Fault::Partition { nodes } => {
+        SimulatedFault::Partition { nodes } => {
             let others = (0..machine_count).filter(|node| !nodes.contains(node));
             others
                 .for_each(|other| nodes.iter().for_each(|node| cut_both_directions(*node, other)));
         }
-        Fault::OneWay { node, outbound } => {
+        SimulatedFault::OneWay { node, outbound } => {
             for other in (0..machine_count).filter(|other| other != node) {
                 let (from, to) = if *outbound { (*node, other) } else { (other, *node) };
-                network.cut(from, to);
+                network.block_link(from, to);
             }
         }
-        Fault::Loss { permille } => network.loss_permille = *permille,
-        Fault::Heal => network.heal(),
-        Fault::Crash { .. }
-        | Fault::Wipe { .. }
-        | Fault::Pause { .. }
-        | Fault::ClockJump { .. } => {}
+        SimulatedFault::Loss { permille } => network.loss_permille = *permille,
+        SimulatedFault::Heal => network.clear_faults(),
+        SimulatedFault::Crash { .. }
+        | SimulatedFault::Wipe { .. }
+        | SimulatedFault::Pause { .. }
+        | SimulatedFault::ClockJump { .. } => {}
     }
 }

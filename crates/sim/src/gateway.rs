@@ -1,141 +1,181 @@
 //! Receives raw transactions from clients and forwards them to the leader. The `replica` crate's
-//! [`Forwarding`] decides on retries.
+//! [`BatchForwardingState`] decides on retries.
 
 use crate::{
-    node::{Context, Effect, Node, NodeEvent, Packet},
-    producer::Submitter,
+    node::{
+        NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
+        SimulatedPeerPacket,
+    },
+    producer::SubmittingGateway,
 };
 use alloy_primitives::{B256, Bytes};
-use blockraft_primitives::{AdmitBatch, Transaction, limits::LEADER_WAIT_MS};
-use blockraft_replica::{Forwarding, SubmitFailure, Verdicts, admission_rules, is_known};
-use blockraft_scheduler::{Request, Response};
-use blockraft_txpool::{Refusal, decode};
+use blockraft_primitives::{AdmissionBatch, Transaction, limits::NO_LEADER_TIMEOUT_MS};
+use blockraft_replica::{
+    BatchAdmissionResponse, BatchForwardingState, TxSubmissionFailure, current_admission_rules,
+    is_transaction_known,
+};
+use blockraft_scheduler::{PeerRequest, PeerResponse};
+use blockraft_txpool::{TxBatchRefusal, decode_raw_transaction};
 use std::collections::BTreeMap;
 
 /// How long a forwarded batch waits for a response.
-const ATTEMPT_MS: u64 = 800;
+const FORWARD_ATTEMPT_TIMEOUT_MS: u64 = 800;
 
 /// The response to a client for one transaction.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ClientTxResponse {
     pub(crate) hash: B256,
     /// When the request reached the gateway.
-    pub(crate) asked_at: u64,
-    pub(crate) result: Result<(), SubmitFailure>,
+    pub(crate) requested_at: u64,
+    pub(crate) result: Result<(), TxSubmissionFailure>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Gateway {
-    batches: BTreeMap<u64, Batch>,
+pub(crate) struct SimulatedGateway {
+    batches: BTreeMap<u64, PendingGatewayBatch>,
     /// The batch id of each pending forwarding attempt, by attempt id.
     attempts: BTreeMap<u64, u64>,
-    next_batch: u64,
+    next_batch_id: u64,
     /// The next attempt id. Ids are never reused, so that a response meant for an earlier process
     /// is recognised.
-    next_attempt: u64,
+    next_attempt_id: u64,
 }
 
-impl Gateway {
+impl SimulatedGateway {
     /// Returns the empty gateway of the restarted process, which continues the attempt ids.
-    pub(crate) fn restart(&self) -> Self {
-        Self { next_attempt: self.next_attempt, ..Self::default() }
+    pub(crate) fn after_restart(&self) -> Self {
+        Self { next_attempt_id: self.next_attempt_id, ..Self::default() }
     }
 }
 
 #[derive(Debug)]
-struct Batch {
+struct PendingGatewayBatch {
     transactions: Vec<Transaction>,
-    asked_at: u64,
-    forwarding: Forwarding,
+    requested_at: u64,
+    forwarding: BatchForwardingState,
 }
 
-impl Node {
+impl SimulatedNode {
     /// Handles raw transactions from a client.
     pub(crate) fn on_raw_transactions(
         &mut self,
         raw_transactions: &[Bytes],
-        ctx: &mut Context<'_>,
+        ctx: &mut NodeEventContext<'_>,
     ) {
-        let mut rules = admission_rules(&self.chain);
+        let mut rules = current_admission_rules(&self.chain);
         // The workload's signatures name their senders.
-        rules.chain.any_sender = true;
+        rules.chain.allows_any_sender = true;
         let mut transactions = Vec::new();
         for raw in raw_transactions {
-            match decode(raw, &rules) {
-                Ok(tx) if is_known(&self.chain, tx.tx_hash()) => {
+            match decode_raw_transaction(raw, &rules) {
+                Ok(tx) if is_transaction_known(&self.chain, tx.tx_hash()) => {
                     let hash = *tx.tx_hash();
                     let requested_at = ctx.now;
-                    ctx.out.push(Effect::Answer(Answer {
+                    ctx.effects.push(SimulatedNodeEffect::RespondToClient(ClientTxResponse {
                         hash,
-                        asked_at: requested_at,
+                        requested_at,
                         result: Ok(()),
                     }));
                 }
                 Ok(tx) => transactions.push(tx),
-                Err(error) => ctx.observer.fail("workload", error.to_string()),
+                Err(error) => ctx.observer.record_violation("workload", error.to_string()),
             }
         }
         if !transactions.is_empty() {
-            let batch = self.gateway.next_batch;
-            self.gateway.next_batch += 1;
+            let batch = self.gateway.next_batch_id;
+            self.gateway.next_batch_id += 1;
             let requested_at = ctx.now;
-            let forwarding = Forwarding::default();
+            let forwarding = BatchForwardingState::default();
             self.gateway
                 .batches
-                .insert(batch, Batch { transactions, asked_at: requested_at, forwarding });
-            self.offer(batch, ctx);
+                .insert(batch, PendingGatewayBatch { transactions, requested_at, forwarding });
+            self.forward_batch(batch, ctx);
         }
-        self.flush(ctx);
+        self.process_raft_outputs(ctx);
     }
 
     /// Sends the batch once to the leader that this node knows of.
-    pub(crate) fn offer(&mut self, batch: u64, ctx: &mut Context<'_>) {
-        let Some(Batch { transactions, .. }) = self.gateway.batches.get(&batch) else { return };
+    pub(crate) fn forward_batch(&mut self, batch: u64, ctx: &mut NodeEventContext<'_>) {
+        let Some(PendingGatewayBatch { transactions, .. }) = self.gateway.batches.get(&batch)
+        else {
+            return;
+        };
         let transactions = transactions.clone();
-        let attempt = self.gateway.next_attempt;
-        self.gateway.next_attempt += 1;
+        let attempt = self.gateway.next_attempt_id;
+        self.gateway.next_attempt_id += 1;
         self.gateway.attempts.insert(attempt, batch);
         match self.raft.leader() {
-            None => self.finish(attempt, Err(Refusal::NotLeader { leader: None }), ctx),
+            None => self.finish_forward_attempt(
+                attempt,
+                Err(TxBatchRefusal::NotLeader { leader: None }),
+                ctx,
+            ),
             Some(id) if id == self.id => {
-                self.on_submission(transactions, Submitter::Own { attempt }, ctx);
+                self.on_submission(transactions, SubmittingGateway::Local { attempt }, ctx);
             }
             Some(to) => {
-                let request = Request::Submit(AdmitBatch { transactions }).encode();
-                ctx.out.push(Effect::Send { to, packet: Packet::Submit { attempt, request } });
-                ctx.schedule(ATTEMPT_MS..=ATTEMPT_MS, NodeEvent::AttemptTimeout { attempt });
+                let request =
+                    PeerRequest::SubmitTransactions(AdmissionBatch { transactions }).encode();
+                ctx.effects.push(SimulatedNodeEffect::SendPacket {
+                    to,
+                    packet: SimulatedPeerPacket::SubmitRequest { attempt, request },
+                });
+                ctx.schedule(
+                    FORWARD_ATTEMPT_TIMEOUT_MS..=FORWARD_ATTEMPT_TIMEOUT_MS,
+                    SimulatedNodeEvent::ForwardTimeout { attempt },
+                );
             }
         }
     }
 
-    pub(crate) fn on_attempt_timeout(&mut self, attempt: u64, ctx: &mut Context<'_>) {
-        self.finish(attempt, Err(Refusal::OutcomeUnknown), ctx);
+    pub(crate) fn on_forward_timeout(&mut self, attempt: u64, ctx: &mut NodeEventContext<'_>) {
+        self.finish_forward_attempt(attempt, Err(TxBatchRefusal::OutcomeUnknown), ctx);
     }
 
-    pub(crate) fn on_answer(&mut self, attempt: u64, response: &[u8], ctx: &mut Context<'_>) {
-        match Response::decode(response) {
-            Ok(Response::Verdicts(verdicts)) => self.finish(attempt, Ok(verdicts), ctx),
-            Ok(Response::Refused(refusal)) => self.finish(attempt, Err(refusal), ctx),
-            other => ctx.observer.fail("wire", format!("verdicts arrived as {other:?}")),
+    pub(crate) fn on_forward_response(
+        &mut self,
+        attempt: u64,
+        response: &[u8],
+        ctx: &mut NodeEventContext<'_>,
+    ) {
+        match PeerResponse::decode(response) {
+            Ok(PeerResponse::AdmissionVerdicts(verdicts)) => {
+                self.finish_forward_attempt(attempt, Ok(verdicts), ctx)
+            }
+            Ok(PeerResponse::Refused(refusal)) => {
+                self.finish_forward_attempt(attempt, Err(refusal), ctx)
+            }
+            other => {
+                ctx.observer.record_violation("wire", format!("verdicts arrived as {other:?}"))
+            }
         }
     }
 
-    pub(crate) fn finish(&mut self, attempt: u64, verdicts: Verdicts, ctx: &mut Context<'_>) {
+    pub(crate) fn finish_forward_attempt(
+        &mut self,
+        attempt: u64,
+        verdicts: BatchAdmissionResponse,
+        ctx: &mut NodeEventContext<'_>,
+    ) {
         let Some(id) = self.gateway.attempts.remove(&attempt) else { return };
         let Some(mut batch) = self.gateway.batches.remove(&id) else { return };
-        let Batch { ref transactions, asked_at: requested_at, ref mut forwarding } = batch;
-        let is_overdue = ctx.now >= requested_at + LEADER_WAIT_MS;
+        let PendingGatewayBatch { ref transactions, requested_at, ref mut forwarding } = batch;
+        let is_overdue = ctx.now >= requested_at + NO_LEADER_TIMEOUT_MS;
         match forwarding.on_response(&self.chain, transactions, verdicts, is_overdue) {
             Some(results) => {
                 let hashes = transactions.iter().map(|tx| *tx.tx_hash());
                 let to_response = |(hash, result)| {
-                    Effect::Answer(Answer { hash, asked_at: requested_at, result })
+                    SimulatedNodeEffect::RespondToClient(ClientTxResponse {
+                        hash,
+                        requested_at,
+                        result,
+                    })
                 };
-                ctx.out.extend(hashes.zip(results).map(to_response));
+                ctx.effects.extend(hashes.zip(results).map(to_response));
             }
             None => {
                 self.gateway.batches.insert(id, batch);
-                ctx.schedule(25..=50, NodeEvent::Offer { batch: id });
+                ctx.schedule(25..=50, SimulatedNodeEvent::RetryForward { batch: id });
             }
         }
     }

@@ -1,11 +1,11 @@
 //! The invariants of every run, with one file per property. Each receives the observations of a run
 //! in order and reports the first violation.
 
-use crate::chain::Chain;
+use crate::chain::SimulatedChain;
 use alloy_primitives::B256;
-use blockraft_primitives::{ClusterGenesis, NodeId, SealedBlock, Settings};
-use blockraft_replica::{ChainView, Rejection};
-use blockraft_txpool::Pool;
+use blockraft_primitives::{ClusterGenesis, NodeId, ReplicatedSettings, SealedBlock};
+use blockraft_replica::{ChainView, EntryRejection};
+use blockraft_txpool::TransactionPool;
 use std::sync::Arc;
 
 mod allowlists_hold;
@@ -26,8 +26,8 @@ pub(crate) use pools_equal::Fingerprint;
 
 /// An observation from a run, which invariants check.
 #[derive(Debug)]
-pub(crate) enum Fact<'a> {
-    Elected {
+pub(crate) enum SimulationObservation<'a> {
+    LeaderElected {
         node: NodeId,
         term: u64,
         at: u64,
@@ -38,29 +38,29 @@ pub(crate) enum Fact<'a> {
         decided_at: u64,
     },
     /// A client was notified that its transaction is accepted.
-    Acked {
+    TransactionAcknowledged {
         hash: B256,
         at: u64,
     },
     /// A client was notified that its transaction is refused.
-    Refused {
+    TransactionRefused {
         hash: B256,
         /// When the refused request reached a gateway.
-        asked_at: u64,
+        requested_at: u64,
         error: String,
     },
     /// A node's state machine reached this log index, by applying an entry, restarting or
     /// installing a state transfer.
-    At {
+    LogIndexReached {
         node: NodeId,
         index: u64,
         pool: Fingerprint,
         /// The log index of the last development command.
-        epoch: u64,
+        command_index: u64,
         head: (u64, B256),
     },
     /// A transaction left the pool or the chain, and the member has recorded the reason.
-    Departed {
+    TransactionRemoved {
         hash: B256,
     },
     /// A simulated hardware fault made the leader build an invalid block.
@@ -68,15 +68,15 @@ pub(crate) enum Fact<'a> {
         hash: B256,
     },
     /// A committed block on the head was rejected as invalid.
-    BlockRefused {
+    BlockRejected {
         hash: B256,
-        rejection: &'a Rejection,
+        rejection: &'a EntryRejection,
         /// Whether the block was logged in the term in which it was built.
-        is_of_its_term: bool,
+        is_logged_in_build_term: bool,
     },
     BlockApplied {
         block: &'a Arc<SealedBlock>,
-        epoch: u64,
+        command_index: u64,
         /// The true time at which the block was applied.
         unix_ms: u64,
     },
@@ -86,71 +86,71 @@ pub(crate) enum Fact<'a> {
         hash: B256,
     },
     /// A committed block was skipped because it does not build on the head.
-    BlockLeftOut {
-        epoch: u64,
+    BlockNotOnHead {
+        command_index: u64,
         number: u64,
         hash: B256,
         parent: B256,
         /// Whether the block was logged in the term in which it was built.
-        is_of_its_term: bool,
+        is_logged_in_build_term: bool,
     },
     /// A leader failed to build a block. `command_index` is the log index of the last development
     /// command.
     BuildFailed {
         term: u64,
-        epoch: u64,
+        command_index: u64,
         height: u64,
     },
     /// The settings and the pool after a log entry, and the block that the entry appended, if any.
-    Settings {
+    EntryApplied {
         index: u64,
-        settings: &'a Settings,
+        settings: &'a ReplicatedSettings,
         block: Option<&'a Arc<SealedBlock>>,
-        pool: &'a Pool,
+        pool: &'a TransactionPool,
     },
     /// A process, identified by node and incarnation, received a request to retain its log after
     /// `index`.
-    Held {
+    LogHoldGranted {
         process: (NodeId, u64),
         member: NodeId,
         index: u64,
-        until: u64,
+        expires_at: u64,
     },
     /// A process has compacted its log up to `index`.
-    Cut {
+    LogCompacted {
         process: (NodeId, u64),
         index: u64,
         now: u64,
     },
     /// The run is over: faults had stopped and every client had a final response, or the time limit
     /// was reached.
-    End(&'a FinalState<'a>),
+    RunEnded(&'a FinalClusterState<'a>),
 }
 
 /// The cluster's state at the end of a run.
 #[derive(Debug)]
-pub(crate) struct FinalState<'a> {
+pub(crate) struct FinalClusterState<'a> {
     pub(crate) genesis: &'a ClusterGenesis,
-    pub(crate) nodes: Vec<&'a Chain>,
+    pub(crate) chains: Vec<&'a SimulatedChain>,
     /// The number of blocks that had been appended when the faults stopped.
-    pub(crate) blocks_after_faults: u64,
+    pub(crate) block_count_at_faults_end: u64,
     /// Number of transactions whose clients are still retrying.
-    pub(crate) unanswered: usize,
+    pub(crate) pending_tx_count: usize,
     /// The nonce that each sender has once all its transactions are included.
-    pub(crate) planned_nonces: Vec<(alloy_primitives::Address, u64)>,
+    pub(crate) expected_nonces: Vec<(alloy_primitives::Address, u64)>,
 }
 
 /// A property that must hold in every simulated run.
-pub(crate) trait Invariant: std::fmt::Debug {
+pub(crate) trait SimulationInvariant: std::fmt::Debug {
     fn name(&self) -> &'static str;
-    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String>;
+    fn check(&mut self, observation: &SimulationObservation<'_>) -> Result<(), String>;
 }
 
 /// All invariants of the chain simulator, which are checked in order.
 #[derive(Debug)]
-pub(crate) struct Invariants(Vec<Box<dyn Invariant>>);
+pub(crate) struct SimulationInvariantSet(Vec<Box<dyn SimulationInvariant>>);
 
-impl Invariants {
+impl SimulationInvariantSet {
     pub(crate) fn new() -> Self {
         Self(vec![
             Box::new(one_leader_per_term::OneLeaderPerTerm::default()),
@@ -171,7 +171,10 @@ impl Invariants {
 
     /// Checks an observation against every invariant. The error has the name of the first violated
     /// one, and a description.
-    pub(crate) fn check(&mut self, observation: &Fact<'_>) -> Result<(), (&'static str, String)> {
+    pub(crate) fn check(
+        &mut self,
+        observation: &SimulationObservation<'_>,
+    ) -> Result<(), (&'static str, String)> {
         for invariant in &mut self.0 {
             invariant.check(observation).map_err(|problem| (invariant.name(), problem))?;
         }
@@ -180,6 +183,6 @@ impl Invariants {
 }
 
 /// Whether every node's pool holds the transaction.
-fn in_every_pool(nodes: &[&Chain], hash: &B256) -> bool {
-    nodes.iter().all(|node| node.pool().by_hash(hash).is_some())
+fn is_in_every_pool(nodes: &[&SimulatedChain], hash: &B256) -> bool {
+    nodes.iter().all(|node| node.pool().get_by_hash(hash).is_some())
 }

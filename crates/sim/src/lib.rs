@@ -1,10 +1,10 @@
 //! A deterministic simulator that runs a whole cluster in one thread, from one seed.
 //!
-//! **Public API**: [`run`] runs one seed and returns the outcome. Every member runs the product's
-//! `replica` crate, with the real pool, executor, trie and encodings. This crate supplies what
-//! surrounds it: Raft, disks, the network, clocks and clients. [`run_following`] runs a cluster
-//! that follows another chain, and [`run_recovery`] one that recovers from a fault outside Raft's
-//! model.
+//! **Public API**: [`run_chain_simulation`] runs one seed and returns the outcome. Every member
+//! runs the product's `replica` crate, with the real pool, executor, trie and encodings. This crate
+//! supplies what surrounds it: Raft, disks, the network, clocks and clients.
+//! [`run_follow_simulation`] runs a cluster that follows another chain, and
+//! [`run_recovery_simulation`] one that recovers from a fault outside Raft's model.
 //!
 //! A run has two phases, as in TigerBeetle's simulator: first faults are injected (crashes with an
 //! unsynced tail lost, restarts, disks lost, partitions in both or one direction, loss, duplication
@@ -15,8 +15,8 @@
 //! log entries with their transactions. In three seeds of eleven, leaders distribute execution.
 //!
 //! **Invariants**: see `src/invariants/`, which has one file per property. A seed always gives the
-//! same trace, bit for bit. [`Mutant`]s are bugs that a run plants around the product's code: a
-//! simulator that does not find them would not find real ones.
+//! same trace, bit for bit. [`ChainSimulationMutant`]s are bugs that a run plants around the
+//! product's code: a simulator that does not find them would not find real ones.
 
 mod chain;
 mod clocks;
@@ -43,24 +43,24 @@ mod transfer;
 mod workload;
 mod world;
 
-pub use follow::{FollowSummary, run_following, run_upstream_reset};
-pub use mutants::Mutant;
+pub use follow::{FollowSimulationSummary, run_follow_simulation, run_upstream_reset_simulation};
+pub use mutants::ChainSimulationMutant;
 pub use recovery::{
-    Mistake, RecoveryMutant, RecoveryOutcome, RecoverySummary, Safeguard, run_recovery,
-    run_recovery_without,
+    ClusterRecoveryMutant, ClusterRecoveryOutcome, DataLossSafeguard, FaultOutsideRaftModel,
+    RecoverySummary, run_recovery_simulation, run_recovery_without_safeguard,
 };
-use world::World;
+use world::ChainSimulation;
 
 /// The Unix time at which a simulated run starts, in milliseconds.
-const EPOCH_MS: u64 = 1_800_000_000_000;
+const SIMULATION_START_UNIX_MS: u64 = 1_800_000_000_000;
 
 /// The options of one run of the chain simulator.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Options {
+pub struct ChainSimulationOptions {
     /// The bug to plant.
-    pub mutant: Option<Mutant>,
+    pub mutant: Option<ChainSimulationMutant>,
     /// Whether to retain every line of the trace, instead of only the last ones.
-    pub whole_trace: bool,
+    pub retains_whole_trace: bool,
 }
 
 /// Event counts of one run of the chain simulator.
@@ -111,7 +111,7 @@ pub struct InstantCounts {
 
 /// The result of one run of the chain simulator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outcome {
+pub struct ChainSimulationOutcome {
     /// The name of the first violated invariant and a description, or `None` if all held.
     pub violation: Option<(&'static str, String)>,
     /// Hash of the whole trace: equal for equal runs.
@@ -123,10 +123,10 @@ pub struct Outcome {
 }
 
 /// Runs the chain simulator for one seed.
-pub fn run(seed: u64, options: &Options) -> Outcome {
-    let mut world = World::new(seed, options);
+pub fn run_chain_simulation(seed: u64, options: &ChainSimulationOptions) -> ChainSimulationOutcome {
+    let mut world = ChainSimulation::new(seed, options);
     world.run();
-    Outcome {
+    ChainSimulationOutcome {
         summary: world.summary(),
         violation: world.observer.violation.take(),
         trace_hash: world.observer.trace.hash,

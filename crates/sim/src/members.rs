@@ -1,8 +1,8 @@
 //! The membership of a simulated cluster, and the changes that its leader makes.
 
 use blockraft_membership::{
-    DueChange, Introduction, MembershipView, Verdict, classify, due_change, has_caught_up,
-    is_missing,
+    AutomaticMembershipChange, MembershipView, NodeIntroduction, RejoinDecision, decide_rejoin,
+    has_learner_caught_up, is_member_unresponsive, next_membership_change,
 };
 use blockraft_primitives::{NodeId, node_number};
 use std::collections::BTreeSet;
@@ -17,11 +17,11 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    pub(crate) fn founders(ids: impl IntoIterator<Item = NodeId>) -> Self {
+    pub(crate) fn with_initial_voters(ids: impl IntoIterator<Item = NodeId>) -> Self {
         Self { voters: vec![ids.into_iter().collect()], learners: BTreeSet::new() }
     }
 
-    pub(crate) fn all(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn all_ids(&self) -> BTreeSet<NodeId> {
         self.voters.iter().flatten().chain(&self.learners).copied().collect()
     }
 
@@ -30,7 +30,7 @@ impl Members {
     }
 
     /// Whether no other member votes.
-    pub(crate) fn is_sole_voter(&self, id: NodeId) -> bool {
+    pub(crate) fn is_only_voter(&self, id: NodeId) -> bool {
         !self.voters.is_empty() && self.voters.iter().flatten().all(|voter| *voter == id)
     }
 
@@ -44,7 +44,7 @@ impl Members {
     /// Returns the next membership, if a change is due. The real node's policy replaces members,
     /// and an operator adds the machines that are not members yet. `newcomers` are the responding
     /// nodes without a log.
-    pub(crate) fn next(
+    pub(crate) fn next_membership(
         &self,
         view: &MembershipView<'_>,
         mut newcomers: impl Iterator<Item = NodeId>,
@@ -56,28 +56,29 @@ impl Members {
             let mut learners = view
                 .members
                 .iter()
-                .filter(|it| !it.voter && members_on_machine(it.id).count() == 1);
-            let id = learners.find(|learner| has_caught_up(view, learner))?.id;
-            Some(DueChange::Return { id, instead_of: BTreeSet::new() })
+                .filter(|it| !it.is_voter && members_on_machine(it.id).count() == 1);
+            let id = learners.find(|learner| has_learner_caught_up(view, learner))?.id;
+            Some(AutomaticMembershipChange::ReplaceVoter { id, replaces: BTreeSet::new() })
         };
-        match due_change(view).or_else(operator_promotion) {
-            Some(DueChange::Completion) => {
+        match next_membership_change(view).or_else(operator_promotion) {
+            Some(AutomaticMembershipChange::LeaveJointConsensus) => {
                 Some(Self { voters: vec![target.clone()], ..self.clone() })
             }
-            Some(DueChange::Return { id, instead_of }) => {
+            Some(AutomaticMembershipChange::ReplaceVoter { id, replaces }) => {
                 let promoted = BTreeSet::from([id]);
-                let voters = vec![target.clone(), &(target - &instead_of) | &promoted];
+                let voters = vec![target.clone(), &(target - &replaces) | &promoted];
                 Some(Self { voters, learners: &self.learners - &promoted })
             }
             None => newcomers.find_map(|id| {
-                let introduction = Introduction { id, ..Introduction::default() };
-                let Verdict::TakeIn { instead_of } = classify(view, node_number(id), &introduction)
+                let introduction = NodeIntroduction { id, ..NodeIntroduction::default() };
+                let RejoinDecision::AddLearner { replaces } =
+                    decide_rejoin(view, node_number(id), &introduction)
                 else {
                     return None;
                 };
-                let learners = &(&self.learners - &instead_of) | &BTreeSet::from([id]);
+                let learners = &(&self.learners - &replaces) | &BTreeSet::from([id]);
                 let is_wanted = members_on_machine(id).next().is_none()
-                    || members_on_machine(id).any(is_missing);
+                    || members_on_machine(id).any(is_member_unresponsive);
                 is_wanted.then(|| Self { learners, ..self.clone() })
             }),
         }

@@ -1,18 +1,18 @@
 //! The bugs that the chain simulator plants, to show that its invariants find real ones.
 //!
 //! The product's crates contain none of them. The simulator plants each from outside: it changes
-//! the inputs and actions of the producer ([`MutatedProducer`]), the chain that the `replica` crate
-//! reads ([`MutatedView`]), or the way in which it executes a decision.
+//! the inputs and actions of the producer ([`MutatedBlockProducer`]), the chain that the `replica`
+//! crate reads ([`MutatedChainView`]), or the way in which it executes a decision.
 
 mod producer;
 mod view;
 
-pub(crate) use producer::MutatedProducer;
-pub(crate) use view::MutatedView;
+pub(crate) use producer::MutatedBlockProducer;
+pub(crate) use view::MutatedChainView;
 
 /// A deliberate bug in the production or the application of blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mutant {
+pub enum ChainSimulationMutant {
     /// A transaction is acknowledged when its batch is proposed, instead of when it is applied.
     AckBeforeCommit,
     /// A new leader builds blocks before it has applied all committed entries.

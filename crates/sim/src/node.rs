@@ -2,112 +2,113 @@
 //! producer.
 
 use crate::{
-    EPOCH_MS,
-    chain::{Chain, ChainConfig, Failure},
-    clocks::Clock,
-    confirmation::Confirmations,
-    gateway::{Answer, Gateway},
-    invariants::Fact,
+    SIMULATION_START_UNIX_MS,
+    chain::{FatalNodeError, SimulatedChain, SimulatedChainConfig},
+    clocks::SimulatedClock,
+    confirmation::PendingLeaderConfirmations,
+    gateway::{ClientTxResponse, SimulatedGateway},
+    invariants::SimulationObservation,
     members::Members,
-    mutants::MutatedProducer,
-    observer::{AppliedEntry, Observer},
-    producer::Submitter,
-    raft::{Message, Output, Raft},
-    rng::Rng,
-    sharing::{PARENT_WAIT_MS, Sharing},
-    store::Disk,
-    transfer::{Transfer, TransferMessage},
+    mutants::MutatedBlockProducer,
+    observer::{InvariantObserver, ObservedLogEntry},
+    producer::SubmittingGateway,
+    raft::{SimulatedRaft, SimulatedRaftMessage, SimulatedRaftOutput},
+    rng::SeededRng,
+    sharing::{DistributedExecutionState, WORK_UNIT_PARENT_TIMEOUT_MS},
+    store::SimulatedDisk,
+    transfer::{SimulatedStateTransfer, SimulatedStateTransferMessage},
 };
 use alloy_primitives::Bytes;
-use blockraft_primitives::{LogPosition, NodeId, Tick};
+use blockraft_primitives::{LogPosition, MonotonicMillis, NodeId};
 use blockraft_replica::{
-    BuildId, BuildOrder, ChainView, ClockReading, EntryResult, Input, ProposalFailure, ProposalId,
+    AppliedEntryResult, BlockBuildId, BlockBuildRequest, BlockProducerInput, ChainView,
+    ClockReading, ProposalFailure, ProposedEntryId,
 };
-use blockraft_scheduler::{Distribution, JobEvent, Unit};
+use blockraft_scheduler::{DistributionPolicy, JobEvent, WorkUnit};
 use std::{collections::BTreeMap, rc::Rc};
 
 /// Number of entries that may accumulate in the log before it is compacted.
-const LOG_SLACK: u64 = 25;
+const LOG_COMPACTION_SLACK_ENTRIES: u64 = 25;
 
 /// A timer or an internal notification that a simulated node schedules for itself.
 #[derive(Debug)]
-pub(crate) enum NodeEvent {
-    Tick,
-    Synced,
-    Apply,
-    Store,
+pub(crate) enum SimulatedNodeEvent {
+    RaftTick,
+    LogSynced,
+    ApplyEntries,
+    PersistWrites,
     /// The producer checks the role and the head. As with the real node's watch channels, it sees
     /// only the latest values.
     RoleChanged,
-    Progress,
-    Producer(Input<Submitter>),
+    EntriesApplied,
+    ProducerInput(BlockProducerInput<SubmittingGateway>),
     /// The producer's periodic checks are due.
     ProducerTick,
-    Build {
-        build: BuildId,
-        order: BuildOrder,
+    BuildBlock {
+        build: BlockBuildId,
+        order: BlockBuildRequest,
     },
     /// A new leader retries its barrier, which waits until earlier committed entries are applied.
-    Barrier {
+    RetryBarrier {
         term: u64,
     },
-    Job(JobEvent),
+    JobTrackerInput(JobEvent),
     /// A work unit checks again whether its parent is applied.
-    Unit {
-        unit: Box<Unit>,
-        until: u64,
+    RetryWorkUnit {
+        unit: Box<WorkUnit>,
+        deadline: u64,
     },
-    CompareClocks,
-    JudgeClock {
+    ProbeClocks,
+    ClockProbeTimeout {
         round: u64,
     },
-    Wake(Tick),
+    ProducerTimer(MonotonicMillis),
     /// The outcome of the entry proposed at this index will stay unknown.
-    LoseOutcome {
+    LoseProposalOutcome {
         index: u64,
     },
-    Offer {
+    RetryForward {
         batch: u64,
     },
     ConfirmationTimeout {
         id: u64,
     },
-    AttemptTimeout {
+    ForwardTimeout {
         attempt: u64,
     },
 }
 
 /// A message between simulated nodes.
 #[derive(Clone, Debug)]
-pub(crate) enum Packet {
+pub(crate) enum SimulatedPeerPacket {
     Raft {
         term: u64,
-        message: Message,
+        message: SimulatedRaftMessage,
     },
-    Transfer(TransferMessage),
-    Unit(Box<Unit>),
-    UnitResult(Box<JobEvent>),
+    StateTransfer(SimulatedStateTransferMessage),
+    WorkUnitRequest(Box<WorkUnit>),
+    WorkUnitResponse(Box<JobEvent>),
     /// A batch of transactions that a gateway forwards to the leader, as an encoded peer request.
-    Submit {
+    SubmitRequest {
         attempt: u64,
         request: Bytes,
     },
     /// The leader's encoded response to a forwarded batch.
-    Answer {
+    SubmitResponse {
         attempt: u64,
         response: Bytes,
     },
-    AskTerm {
+    TermRequest {
         id: u64,
     },
-    Term {
+    TermResponse {
         id: u64,
         term: u64,
     },
-    AskClock {
+    ClockRequest {
         round: u64,
     },
-    Clock {
+    ClockResponse {
         round: u64,
         unix_ms: u64,
         is_fit: bool,
@@ -115,256 +116,282 @@ pub(crate) enum Packet {
 }
 
 #[derive(Debug)]
-pub(crate) enum Effect {
-    Later { delay: u64, event: NodeEvent },
-    Send { to: NodeId, packet: Packet },
-    Answer(Answer),
+pub(crate) enum SimulatedNodeEffect {
+    ScheduleEvent { delay: u64, event: SimulatedNodeEvent },
+    SendPacket { to: NodeId, packet: SimulatedPeerPacket },
+    RespondToClient(ClientTxResponse),
 }
 
 /// The parts of the simulation that a node uses while it handles an event: the time, the random
 /// numbers, the observer, and the list of its effects.
 #[derive(Debug)]
-pub(crate) struct Context<'a> {
+pub(crate) struct NodeEventContext<'a> {
     pub(crate) now: u64,
-    pub(crate) rng: &'a mut Rng,
-    pub(crate) observer: &'a mut Observer,
+    pub(crate) rng: &'a mut SeededRng,
+    pub(crate) observer: &'a mut InvariantObserver,
     /// Whether faults are still being injected.
-    pub(crate) faulty: bool,
+    pub(crate) is_injecting_faults: bool,
     /// Whether the cluster has settled. No more blocks are built, so that all nodes reach the same
     /// log index.
-    pub(crate) quiet: bool,
-    pub(crate) out: Vec<Effect>,
+    pub(crate) has_settled: bool,
+    pub(crate) effects: Vec<SimulatedNodeEffect>,
 }
 
-impl Context<'_> {
-    pub(crate) fn schedule(&mut self, delay: std::ops::RangeInclusive<u64>, event: NodeEvent) {
-        let delay = self.rng.within(delay);
-        self.out.push(Effect::Later { delay, event });
+impl NodeEventContext<'_> {
+    pub(crate) fn schedule(
+        &mut self,
+        delay: std::ops::RangeInclusive<u64>,
+        event: SimulatedNodeEvent,
+    ) {
+        let delay = self.rng.next_in_range(delay);
+        self.effects.push(SimulatedNodeEffect::ScheduleEvent { delay, event });
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct SimulatedNode {
     pub(crate) id: NodeId,
     /// Number of entries retained in the log before the persisted position.
-    log_kept: u64,
-    pub(crate) raft: Raft,
-    pub(crate) chain: Chain,
-    pub(crate) producer: MutatedProducer,
+    retained_entry_count: u64,
+    pub(crate) raft: SimulatedRaft,
+    pub(crate) chain: SimulatedChain,
+    pub(crate) producer: MutatedBlockProducer,
     /// The time at which the block producer's timer fires.
-    pub(crate) wake_at: Option<Tick>,
+    pub(crate) producer_timer_at: Option<MonotonicMillis>,
     /// The term and the settings index at the last proposed change of settings.
-    pub(crate) settings_proposed: Option<(u64, u64)>,
-    pub(crate) gateway: Gateway,
-    pub(crate) sharing: Sharing,
-    pub(crate) confirmations: Confirmations,
-    pub(crate) transfer: Transfer,
-    pub(crate) running: bool,
+    pub(crate) last_settings_proposal: Option<(u64, u64)>,
+    pub(crate) gateway: SimulatedGateway,
+    pub(crate) distributed_execution: DistributedExecutionState,
+    pub(crate) confirmations: PendingLeaderConfirmations,
+    pub(crate) state_transfer: SimulatedStateTransfer,
+    pub(crate) is_running: bool,
     /// Counts starts of the process. Events that an earlier process scheduled are ignored.
     pub(crate) incarnation: u64,
     pub(crate) paused_until: u64,
-    pub(crate) clock: Clock,
+    pub(crate) clock: SimulatedClock,
     pub(crate) started_at: u64,
-    sync_due: bool,
-    apply_due: bool,
+    is_sync_scheduled: bool,
+    is_apply_scheduled: bool,
     /// Pending proposals by log index, each with the term in which it was proposed.
-    proposals: BTreeMap<u64, (u64, ProposalId)>,
+    proposals: BTreeMap<u64, (u64, ProposedEntryId)>,
     /// A new leader's term, and the index that it must apply before it builds blocks.
     barrier: Option<(u64, u64)>,
 }
 
-impl Node {
+impl SimulatedNode {
     pub(crate) fn new(
         id: NodeId,
         initial_members: Option<Members>,
         retained_entry_count: u64,
-        config: ChainConfig,
-        distribution: Distribution,
-    ) -> Result<Self, Failure> {
-        let disk = Disk::new(&config.genesis);
-        let chain = Chain::open(config, disk)?;
-        let now = ClockReading { tick: Tick(0), unix_ms: EPOCH_MS };
+        config: SimulatedChainConfig,
+        distribution: DistributionPolicy,
+    ) -> Result<Self, FatalNodeError> {
+        let disk = SimulatedDisk::new(&config.genesis);
+        let chain = SimulatedChain::open(config, disk)?;
+        let now = ClockReading { monotonic: MonotonicMillis(0), unix_ms: SIMULATION_START_UNIX_MS };
         Ok(Self {
             id,
-            log_kept: retained_entry_count,
-            raft: Raft::new(id, initial_members),
-            producer: MutatedProducer::new(&chain, now, id),
-            wake_at: None,
-            settings_proposed: None,
-            gateway: Gateway::default(),
-            sharing: Sharing::new(id, distribution),
-            confirmations: Confirmations::default(),
-            transfer: Transfer::default(),
+            retained_entry_count,
+            raft: SimulatedRaft::new(id, initial_members),
+            producer: MutatedBlockProducer::new(&chain, now, id),
+            producer_timer_at: None,
+            last_settings_proposal: None,
+            gateway: SimulatedGateway::default(),
+            distributed_execution: DistributedExecutionState::new(id, distribution),
+            confirmations: PendingLeaderConfirmations::default(),
+            state_transfer: SimulatedStateTransfer::default(),
             chain,
-            running: false,
+            is_running: false,
             incarnation: 0,
             paused_until: 0,
-            clock: Clock::new(0),
+            clock: SimulatedClock::new(0),
             started_at: 0,
-            sync_due: false,
-            apply_due: false,
+            is_sync_scheduled: false,
+            is_apply_scheduled: false,
             proposals: BTreeMap::new(),
             barrier: None,
         })
     }
 
     /// Simulates a process crash, which loses everything that is not on disk.
-    pub(crate) fn crash(&mut self, rng: &mut Rng) {
-        self.running = false;
+    pub(crate) fn crash(&mut self, rng: &mut SeededRng) {
+        self.is_running = false;
         self.incarnation += 1;
         self.raft.crash(rng);
-        self.transfer.crash();
+        self.state_transfer.crash();
     }
 
     /// Erases the disk of a crashed node.
-    pub(crate) fn wipe(&mut self) {
-        self.raft.wipe();
-        self.transfer = Transfer::default();
+    pub(crate) fn wipe_disk(&mut self) {
+        self.raft.wipe_log();
+        self.state_transfer = SimulatedStateTransfer::default();
         self.id = self.raft.id();
-        self.chain.disk = Disk::new(&self.chain.config.genesis);
+        self.chain.disk = SimulatedDisk::new(&self.chain.config.genesis);
     }
 
-    pub(crate) fn start(&mut self, ctx: &mut Context<'_>) -> Result<(), Failure> {
-        self.chain = Chain::open(self.chain.config.clone(), self.chain.disk.clone())?;
-        self.raft.restart(self.chain.ledger.position(), ctx.now, ctx.rng);
-        self.gateway = self.gateway.restart();
-        self.sharing = Sharing::new(self.id, self.sharing.distribution);
-        self.running = true;
+    pub(crate) fn start(&mut self, ctx: &mut NodeEventContext<'_>) -> Result<(), FatalNodeError> {
+        self.chain = SimulatedChain::open(self.chain.config.clone(), self.chain.disk.clone())?;
+        self.raft.restart(self.chain.ledger.applied_index_and_term(), ctx.now, ctx.rng);
+        self.gateway = self.gateway.after_restart();
+        self.distributed_execution =
+            DistributedExecutionState::new(self.id, self.distributed_execution.distribution);
+        self.is_running = true;
         self.started_at = ctx.now;
-        self.clock = Clock::new(self.clock.wall_ms);
-        self.sync_due = false;
-        self.apply_due = false;
+        self.clock = SimulatedClock::new(self.clock.wall_offset_ms);
+        self.is_sync_scheduled = false;
+        self.is_apply_scheduled = false;
         self.proposals.clear();
         self.confirmations.waiting.clear();
         self.barrier = None;
-        self.wake_at = None;
-        let now = self.time(ctx.now);
-        self.producer = MutatedProducer::new(&self.chain, now, self.id);
-        self.step(Input::Applied, ctx);
+        self.producer_timer_at = None;
+        let now = self.clock_reading(ctx.now);
+        self.producer = MutatedBlockProducer::new(&self.chain, now, self.id);
+        self.step_producer(BlockProducerInput::EntriesApplied, ctx);
         ctx.observer.observe_position(self.id, &self.chain);
-        ctx.schedule(0..=50, NodeEvent::Producer(Input::Serving));
-        ctx.schedule(0..=500, NodeEvent::ProducerTick);
-        ctx.schedule(0..=10, NodeEvent::Tick);
-        ctx.schedule(50..=400, NodeEvent::Store);
-        ctx.schedule(0..=1000, NodeEvent::CompareClocks);
+        ctx.schedule(0..=50, SimulatedNodeEvent::ProducerInput(BlockProducerInput::ServingClients));
+        ctx.schedule(0..=500, SimulatedNodeEvent::ProducerTick);
+        ctx.schedule(0..=10, SimulatedNodeEvent::RaftTick);
+        ctx.schedule(50..=400, SimulatedNodeEvent::PersistWrites);
+        ctx.schedule(0..=1000, SimulatedNodeEvent::ProbeClocks);
         Ok(())
     }
 
-    pub(crate) fn handle(
+    pub(crate) fn handle_event(
         &mut self,
-        event: NodeEvent,
-        ctx: &mut Context<'_>,
-    ) -> Result<(), Failure> {
+        event: SimulatedNodeEvent,
+        ctx: &mut NodeEventContext<'_>,
+    ) -> Result<(), FatalNodeError> {
         match event {
-            NodeEvent::Tick => {
+            SimulatedNodeEvent::RaftTick => {
                 self.raft.tick(ctx.now, ctx.rng);
-                ctx.schedule(8..=12, NodeEvent::Tick);
+                ctx.schedule(8..=12, SimulatedNodeEvent::RaftTick);
             }
-            NodeEvent::Synced => {
-                self.sync_due = false;
-                self.raft.on_sync();
+            SimulatedNodeEvent::LogSynced => {
+                self.is_sync_scheduled = false;
+                self.raft.on_log_synced();
             }
-            NodeEvent::Apply => {
-                self.apply_due = false;
-                self.apply(ctx)?;
+            SimulatedNodeEvent::ApplyEntries => {
+                self.is_apply_scheduled = false;
+                self.apply_committed_entries(ctx)?;
             }
-            NodeEvent::Store => self.store(ctx),
-            NodeEvent::RoleChanged => {
-                self.update_tracker(ctx);
+            SimulatedNodeEvent::PersistWrites => self.persist_and_compact(ctx),
+            SimulatedNodeEvent::RoleChanged => {
+                self.update_job_tracker(ctx);
                 let term = self.raft.is_leader().then(|| self.raft.term());
-                self.step(Input::Role { term, leader: self.raft.leader() }, ctx);
+                self.step_producer(
+                    BlockProducerInput::RoleChanged { term, leader: self.raft.leader() },
+                    ctx,
+                );
             }
-            NodeEvent::Progress => {
-                self.update_tracker(ctx);
-                self.step(Input::Applied, ctx);
-                self.change_settings(ctx);
-                self.change_allowlists(ctx);
+            SimulatedNodeEvent::EntriesApplied => {
+                self.update_job_tracker(ctx);
+                self.step_producer(BlockProducerInput::EntriesApplied, ctx);
+                self.propose_settings_change(ctx);
+                self.propose_allowlist_change(ctx);
             }
-            NodeEvent::Producer(input) => self.step(input, ctx),
-            NodeEvent::ProducerTick => {
-                self.step(Input::Tick, ctx);
-                self.change_allowlists(ctx);
-                ctx.schedule(500..=500, NodeEvent::ProducerTick);
+            SimulatedNodeEvent::ProducerInput(input) => self.step_producer(input, ctx),
+            SimulatedNodeEvent::ProducerTick => {
+                self.step_producer(BlockProducerInput::Tick, ctx);
+                self.propose_allowlist_change(ctx);
+                ctx.schedule(500..=500, SimulatedNodeEvent::ProducerTick);
             }
-            NodeEvent::Build { .. } if ctx.quiet => {}
-            NodeEvent::Build { build, order } => self.build(build, &order, ctx),
-            NodeEvent::Barrier { term } => self.begin_barrier(term, ctx),
-            NodeEvent::Job(event) => self.on_job_event(event, ctx),
-            NodeEvent::Unit { unit, until: deadline } => self.on_unit(unit, deadline, ctx),
-            NodeEvent::CompareClocks => self.compare_again(ctx),
-            NodeEvent::JudgeClock { round } => self.on_probe_timeout(round, ctx),
-            NodeEvent::Wake(at) => {
-                if self.wake_at.take_if(|wake_at| *wake_at == at).is_some() {
-                    self.step(Input::Timer, ctx);
+            SimulatedNodeEvent::BuildBlock { .. } if ctx.has_settled => {}
+            SimulatedNodeEvent::BuildBlock { build, order } => self.build_block(build, &order, ctx),
+            SimulatedNodeEvent::RetryBarrier { term } => self.start_barrier(term, ctx),
+            SimulatedNodeEvent::JobTrackerInput(event) => self.on_job_event(event, ctx),
+            SimulatedNodeEvent::RetryWorkUnit { unit, deadline } => {
+                self.on_work_unit(unit, deadline, ctx)
+            }
+            SimulatedNodeEvent::ProbeClocks => self.run_periodic_clock_probes(ctx),
+            SimulatedNodeEvent::ClockProbeTimeout { round } => {
+                self.on_clock_probe_timeout(round, ctx)
+            }
+            SimulatedNodeEvent::ProducerTimer(at) => {
+                if self.producer_timer_at.take_if(|wake_at| *wake_at == at).is_some() {
+                    self.step_producer(BlockProducerInput::TimerFired, ctx);
                 }
             }
-            NodeEvent::LoseOutcome { index } => {
+            SimulatedNodeEvent::LoseProposalOutcome { index } => {
                 if let Some((_, proposed)) = self.proposals.remove(&index) {
-                    report_outcome(proposed, None, ctx);
+                    report_proposal_outcome(proposed, None, ctx);
                 }
             }
-            NodeEvent::ConfirmationTimeout { id } => self.on_confirmation_timeout(id, ctx),
-            NodeEvent::Offer { batch } => self.offer(batch, ctx),
-            NodeEvent::AttemptTimeout { attempt } => self.on_attempt_timeout(attempt, ctx),
+            SimulatedNodeEvent::ConfirmationTimeout { id } => self.on_confirmation_timeout(id, ctx),
+            SimulatedNodeEvent::RetryForward { batch } => self.forward_batch(batch, ctx),
+            SimulatedNodeEvent::ForwardTimeout { attempt } => self.on_forward_timeout(attempt, ctx),
         }
-        self.flush(ctx);
+        self.process_raft_outputs(ctx);
         Ok(())
     }
 
-    pub(crate) fn receive(
+    pub(crate) fn receive_packet(
         &mut self,
         from: NodeId,
-        packet: Packet,
-        ctx: &mut Context<'_>,
-    ) -> Result<(), Failure> {
+        packet: SimulatedPeerPacket,
+        ctx: &mut NodeEventContext<'_>,
+    ) -> Result<(), FatalNodeError> {
         match packet {
-            Packet::Raft { term, message } => {
+            SimulatedPeerPacket::Raft { term, message } => {
                 let offer = match message {
-                    Message::Offer { index, .. } if term >= self.raft.term() => Some(index),
+                    SimulatedRaftMessage::StateTransferOffer { index, .. }
+                        if term >= self.raft.term() =>
+                    {
+                        Some(index)
+                    }
                     _ => None,
                 };
                 self.raft.receive(from, term, message, ctx.now, ctx.rng);
                 if let Some(index) = offer {
-                    self.on_offer(index, ctx)?;
+                    self.on_state_transfer_offer(index, ctx)?;
                 }
                 self.fail_lost_proposals(ctx);
             }
-            Packet::Unit(unit) => self.on_unit(unit, ctx.now + PARENT_WAIT_MS, ctx),
-            Packet::UnitResult(event) => self.on_job_event(*event, ctx),
-            Packet::Transfer(message) => self.on_transfer(from, message, ctx),
-            Packet::Submit { attempt, request } => {
+            SimulatedPeerPacket::WorkUnitRequest(unit) => {
+                self.on_work_unit(unit, ctx.now + WORK_UNIT_PARENT_TIMEOUT_MS, ctx)
+            }
+            SimulatedPeerPacket::WorkUnitResponse(event) => self.on_job_event(*event, ctx),
+            SimulatedPeerPacket::StateTransfer(message) => {
+                self.on_state_transfer_message(from, message, ctx)
+            }
+            SimulatedPeerPacket::SubmitRequest { attempt, request } => {
                 self.on_peer_submission(from, attempt, &request, ctx)
             }
-            Packet::Answer { attempt, response } => self.on_answer(attempt, &response, ctx),
-            Packet::AskTerm { id } => {
-                let packet = Packet::Term { id, term: self.raft.term() };
-                ctx.out.push(Effect::Send { to: from, packet });
+            SimulatedPeerPacket::SubmitResponse { attempt, response } => {
+                self.on_forward_response(attempt, &response, ctx)
             }
-            Packet::Term { id, term } => self.on_term(from, id, term, ctx),
-            Packet::AskClock { round } => self.send_clock(from, round, ctx),
-            Packet::Clock { round, unix_ms, is_fit } => {
-                self.on_clock(from, round, unix_ms, is_fit, ctx);
+            SimulatedPeerPacket::TermRequest { id } => {
+                let packet = SimulatedPeerPacket::TermResponse { id, term: self.raft.term() };
+                ctx.effects.push(SimulatedNodeEffect::SendPacket { to: from, packet });
+            }
+            SimulatedPeerPacket::TermResponse { id, term } => {
+                self.on_term_response(from, id, term, ctx)
+            }
+            SimulatedPeerPacket::ClockRequest { round } => {
+                self.respond_to_clock_probe(from, round, ctx)
+            }
+            SimulatedPeerPacket::ClockResponse { round, unix_ms, is_fit } => {
+                self.on_clock_response(from, round, unix_ms, is_fit, ctx);
             }
         }
-        self.flush(ctx);
+        self.process_raft_outputs(ctx);
         Ok(())
     }
 
-    pub(crate) fn install(
+    pub(crate) fn install_transferred_state(
         &mut self,
-        disk: &Disk,
+        disk: &SimulatedDisk,
         members: Rc<Members>,
-        ctx: &mut Context<'_>,
-    ) -> Result<(), Failure> {
-        let position = disk.ledger.position();
-        if position.0 > self.chain.index() {
+        ctx: &mut NodeEventContext<'_>,
+    ) -> Result<(), FatalNodeError> {
+        let position = disk.ledger.applied_index_and_term();
+        if position.0 > self.chain.applied_index() {
             ctx.observer
                 .trace
-                .line(ctx.now, self.id, || format!("transfer installed at {position:?}"));
-            self.chain = Chain::open(self.chain.config.clone(), disk.clone())?;
+                .add_line(ctx.now, self.id, || format!("transfer installed at {position:?}"));
+            self.chain = SimulatedChain::open(self.chain.config.clone(), disk.clone())?;
             ctx.observer.observe_position(self.id, &self.chain);
-            ctx.schedule(0..=2, NodeEvent::Progress);
-            self.raft.on_snapshot(position, members);
+            ctx.schedule(0..=2, SimulatedNodeEvent::EntriesApplied);
+            self.raft.on_snapshot_installed(position, members);
         }
         self.raft.mark_applied(position.0);
         Ok(())
@@ -372,43 +399,50 @@ impl Node {
 
     /// Performs the outputs of the simulated Raft, and schedules the application of committed
     /// entries.
-    pub(crate) fn flush(&mut self, ctx: &mut Context<'_>) {
-        for output in std::mem::take(&mut self.raft.out) {
+    pub(crate) fn process_raft_outputs(&mut self, ctx: &mut NodeEventContext<'_>) {
+        for output in std::mem::take(&mut self.raft.outputs) {
             match output {
-                Output::Send { to, message } => {
-                    let packet = Packet::Raft { term: self.raft.term(), message };
-                    ctx.out.push(Effect::Send { to, packet });
+                SimulatedRaftOutput::Send { to, message } => {
+                    let packet = SimulatedPeerPacket::Raft { term: self.raft.term(), message };
+                    ctx.effects.push(SimulatedNodeEffect::SendPacket { to, packet });
                 }
-                Output::Sync => {
-                    if !std::mem::replace(&mut self.sync_due, true) {
-                        ctx.schedule(1..=6, NodeEvent::Synced);
+                SimulatedRaftOutput::SyncLog => {
+                    if !std::mem::replace(&mut self.is_sync_scheduled, true) {
+                        ctx.schedule(1..=6, SimulatedNodeEvent::LogSynced);
                     }
                 }
-                Output::Role => {
+                SimulatedRaftOutput::RoleChanged => {
                     if self.raft.is_leader() {
                         let term = self.raft.term();
                         ctx.observer
                             .trace
-                            .line(ctx.now, self.id, || format!("leads in term {term}"));
-                        ctx.observer.observe(&Fact::Elected { node: self.id, term, at: ctx.now });
+                            .add_line(ctx.now, self.id, || format!("leads in term {term}"));
+                        ctx.observer.observe(&SimulationObservation::LeaderElected {
+                            node: self.id,
+                            term,
+                            at: ctx.now,
+                        });
                     }
                     self.check_barrier(ctx);
-                    ctx.schedule(0..=3, NodeEvent::RoleChanged);
+                    ctx.schedule(0..=3, SimulatedNodeEvent::RoleChanged);
                 }
             }
         }
-        let is_behind = self.raft.apply_limit() > self.chain.index();
-        if is_behind && !std::mem::replace(&mut self.apply_due, true) {
-            ctx.schedule(0..=4, NodeEvent::Apply);
+        let is_behind = self.raft.last_applicable_index() > self.chain.applied_index();
+        if is_behind && !std::mem::replace(&mut self.is_apply_scheduled, true) {
+            ctx.schedule(0..=4, SimulatedNodeEvent::ApplyEntries);
         }
     }
 
     /// Applies a random number of committed entries.
-    fn apply(&mut self, ctx: &mut Context<'_>) -> Result<(), Failure> {
-        let last = self.raft.apply_limit();
-        let count = ctx.rng.within(1..=8);
+    fn apply_committed_entries(
+        &mut self,
+        ctx: &mut NodeEventContext<'_>,
+    ) -> Result<(), FatalNodeError> {
+        let last = self.raft.last_applicable_index();
+        let count = ctx.rng.next_in_range(1..=8);
         for _ in 0..count {
-            let index = self.chain.index() + 1;
+            let index = self.chain.applied_index() + 1;
             if index > last {
                 break;
             }
@@ -419,11 +453,11 @@ impl Node {
             let result = self.apply_entry(position, &entry.payload, ctx)?;
             ctx.observer.observe_position(self.id, &self.chain);
             if let Some((term, id)) = self.proposals.remove(&index) {
-                report_outcome(id, result.filter(|_| term == entry.term), ctx);
+                report_proposal_outcome(id, result.filter(|_| term == entry.term), ctx);
             }
         }
         self.check_barrier(ctx);
-        ctx.schedule(0..=2, NodeEvent::Progress);
+        ctx.schedule(0..=2, SimulatedNodeEvent::EntriesApplied);
         Ok(())
     }
 
@@ -432,50 +466,72 @@ impl Node {
         &mut self,
         position: LogPosition,
         bytes: &[u8],
-        ctx: &mut Context<'_>,
-    ) -> Result<Option<EntryResult>, Failure> {
+        ctx: &mut NodeEventContext<'_>,
+    ) -> Result<Option<AppliedEntryResult>, FatalNodeError> {
         if bytes.is_empty() {
-            ctx.observer.trace.line(ctx.now, self.id, || format!("{}: blank", position.index));
-            return self.chain.apply_blank(position).map(|()| None);
+            ctx.observer.trace.add_line(ctx.now, self.id, || format!("{}: blank", position.index));
+            return self.chain.apply_blank_entry(position).map(|()| None);
         }
-        let pooled = self.chain.pool().transactions().cloned().collect();
-        let (result, events) = self.chain.apply(position, bytes)?;
-        let entry = AppliedEntry { node: self.id, bytes, pooled, result: &result, events: &events };
+        let pool_before = self.chain.pool().transactions().cloned().collect();
+        let (result, events) = self.chain.apply_entry(position, bytes)?;
+        let entry = ObservedLogEntry {
+            node: self.id,
+            bytes,
+            pool_before,
+            result: &result,
+            events: &events,
+        };
         ctx.observer.observe_entry(ctx.now, &self.chain, entry);
         Ok(Some(result))
     }
 
-    fn store(&mut self, ctx: &mut Context<'_>) {
-        let count = ctx.rng.within(0..=self.chain.backlog_len() as u64) as usize;
+    fn persist_and_compact(&mut self, ctx: &mut NodeEventContext<'_>) {
+        let count = ctx.rng.next_in_range(0..=self.chain.pending_write_count() as u64) as usize;
         self.chain.persist(count);
-        let stored = self.chain.disk.ledger.position().0;
-        if stored > self.raft.base_index() + self.log_kept + LOG_SLACK {
-            self.cut_log(stored - self.log_kept, ctx);
+        let stored = self.chain.disk.ledger.applied_index_and_term().0;
+        if stored
+            > self.raft.last_purged_index()
+                + self.retained_entry_count
+                + LOG_COMPACTION_SLACK_ENTRIES
+        {
+            self.compact_log(stored - self.retained_entry_count, ctx);
         }
-        ctx.schedule(50..=400, NodeEvent::Store);
+        ctx.schedule(50..=400, SimulatedNodeEvent::PersistWrites);
     }
 
     /// Appends an entry to the log, if this node leads. With an `id`, the outcome is reported to
     /// the producer.
-    pub(crate) fn propose(&mut self, entry: Bytes, id: Option<ProposalId>, ctx: &mut Context<'_>) {
+    pub(crate) fn propose(
+        &mut self,
+        entry: Bytes,
+        id: Option<ProposedEntryId>,
+        ctx: &mut NodeEventContext<'_>,
+    ) {
         // A leader whose lease has expired refuses too.
-        let is_refused = !self.raft.is_leader() || ctx.faulty && ctx.rng.chance(5);
+        let is_refused =
+            !self.raft.is_leader() || ctx.is_injecting_faults && ctx.rng.chance_permille(5);
         let index = (!is_refused).then(|| self.raft.append(entry));
         let Some(id) = id else { return };
         let Some(index) = index else {
             let failure = ProposalFailure::NotProposed { leader: self.raft.leader() };
-            return ctx.schedule(0..=2, NodeEvent::Producer(Input::Outcome(id, Err(failure))));
+            return ctx.schedule(
+                0..=2,
+                SimulatedNodeEvent::ProducerInput(BlockProducerInput::ProposalOutcome(
+                    id,
+                    Err(failure),
+                )),
+            );
         };
         self.proposals.insert(index, (self.raft.term(), id));
         // Some callers give up if the response is slow.
-        if ctx.faulty && ctx.rng.chance(300) {
-            ctx.schedule(20..=250, NodeEvent::LoseOutcome { index });
+        if ctx.is_injecting_faults && ctx.rng.chance_permille(300) {
+            ctx.schedule(20..=250, SimulatedNodeEvent::LoseProposalOutcome { index });
         }
     }
 
     /// Fails the proposals whose entries were overwritten, or are covered by a snapshot.
-    fn fail_lost_proposals(&mut self, ctx: &mut Context<'_>) {
-        let applied = self.chain.index();
+    fn fail_lost_proposals(&mut self, ctx: &mut NodeEventContext<'_>) {
+        let applied = self.chain.applied_index();
         let is_lost = |index: u64, term: u64| {
             index <= applied || self.raft.entry(index).is_none_or(|entry| entry.term != term)
         };
@@ -487,44 +543,51 @@ impl Node {
             .collect();
         for index in lost {
             if let Some((_, proposed)) = self.proposals.remove(&index) {
-                report_outcome(proposed, None, ctx);
+                report_proposal_outcome(proposed, None, ctx);
             }
         }
     }
 
     /// Starts a new leader's barrier, which waits until its whole log is applied.
-    pub(crate) fn begin_barrier(&mut self, term: u64, ctx: &mut Context<'_>) {
+    pub(crate) fn start_barrier(&mut self, term: u64, ctx: &mut NodeEventContext<'_>) {
         // A retry of an earlier term must not replace the barrier of the present one.
-        if !self.leads_in(term) {
+        if !self.is_leader_in_term(term) {
             return self.fail_barrier(term, ctx);
         }
         self.barrier = Some((term, self.raft.last_index()));
         self.check_barrier(ctx);
     }
 
-    fn leads_in(&self, term: u64) -> bool {
+    fn is_leader_in_term(&self, term: u64) -> bool {
         self.raft.is_leader() && self.raft.term() == term
     }
 
-    fn fail_barrier(&self, term: u64, ctx: &mut Context<'_>) {
-        let input = Input::BarrierFailed { term, leader: self.raft.leader() };
-        ctx.schedule(2..=5, NodeEvent::Producer(input));
+    fn fail_barrier(&self, term: u64, ctx: &mut NodeEventContext<'_>) {
+        let input = BlockProducerInput::BarrierFailed { term, leader: self.raft.leader() };
+        ctx.schedule(2..=5, SimulatedNodeEvent::ProducerInput(input));
     }
 
-    fn check_barrier(&mut self, ctx: &mut Context<'_>) {
+    fn check_barrier(&mut self, ctx: &mut NodeEventContext<'_>) {
         let Some((term, index)) = self.barrier else { return };
-        if !self.leads_in(term) {
+        if !self.is_leader_in_term(term) {
             self.barrier = None;
             self.fail_barrier(term, ctx);
-        } else if self.chain.index() >= index {
+        } else if self.chain.applied_index() >= index {
             self.barrier = None;
-            self.compare(Some(term), ctx);
+            self.start_clock_probe_round(Some(term), ctx);
         }
     }
 }
 
 /// Reports the outcome of a proposal to the producer. Without a result, it is unknown.
-fn report_outcome(id: ProposalId, result: Option<EntryResult>, ctx: &mut Context<'_>) {
-    let outcome = result.ok_or(ProposalFailure::Unknown);
-    ctx.schedule(0..=3, NodeEvent::Producer(Input::Outcome(id, outcome)));
+fn report_proposal_outcome(
+    id: ProposedEntryId,
+    result: Option<AppliedEntryResult>,
+    ctx: &mut NodeEventContext<'_>,
+) {
+    let outcome = result.ok_or(ProposalFailure::OutcomeUnknown);
+    ctx.schedule(
+        0..=3,
+        SimulatedNodeEvent::ProducerInput(BlockProducerInput::ProposalOutcome(id, outcome)),
+    );
 }

@@ -2,35 +2,44 @@
 //! simulated Raft and network.
 
 use crate::{
-    EPOCH_MS,
-    chain::Corruption,
-    invariants::Fact,
-    node::{Context, Effect, Node, NodeEvent, Packet},
+    SIMULATION_START_UNIX_MS,
+    chain::BlockCorruption,
+    invariants::SimulationObservation,
+    node::{
+        NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
+        SimulatedPeerPacket,
+    },
 };
-use blockraft_primitives::{ClusterVersion, NodeId, Tick, Transaction};
+use blockraft_primitives::{ClusterVersion, MonotonicMillis, NodeId, Transaction};
 use blockraft_replica::{
-    Action, BuildId, BuildOrder, ChainView, ClockReading, Input, Verdicts, precheck,
+    BatchAdmissionResponse, BlockBuildId, BlockBuildRequest, BlockProducerAction,
+    BlockProducerInput, ChainView, ClockReading, precheck_transactions,
 };
-use blockraft_scheduler::{Request, Response};
-use blockraft_txpool::Refusal;
+use blockraft_scheduler::{PeerRequest, PeerResponse};
+use blockraft_txpool::TxBatchRefusal;
 
 /// The gateway, local or on a peer, that waits for the admission verdicts of a batch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Submitter {
-    Own { attempt: u64 },
+pub(crate) enum SubmittingGateway {
+    Local { attempt: u64 },
     Peer { node: NodeId, attempt: u64 },
 }
 
-impl Node {
+impl SimulatedNode {
     /// Returns the member's clocks at the true time `now`.
-    pub(crate) fn time(&self, now: u64) -> ClockReading {
-        let unix_ms = (EPOCH_MS + now).saturating_add_signed(self.clock.block_ms);
-        ClockReading { tick: Tick(now - self.started_at), unix_ms }
+    pub(crate) fn clock_reading(&self, now: u64) -> ClockReading {
+        let unix_ms =
+            (SIMULATION_START_UNIX_MS + now).saturating_add_signed(self.clock.timestamp_offset_ms);
+        ClockReading { monotonic: MonotonicMillis(now - self.started_at), unix_ms }
     }
 
-    pub(crate) fn step(&mut self, input: Input<Submitter>, ctx: &mut Context<'_>) {
-        for action in self.producer.step(&self.chain, self.time(ctx.now), input) {
-            self.carry_out(action, ctx);
+    pub(crate) fn step_producer(
+        &mut self,
+        input: BlockProducerInput<SubmittingGateway>,
+        ctx: &mut NodeEventContext<'_>,
+    ) {
+        for action in self.producer.step(&self.chain, self.clock_reading(ctx.now), input) {
+            self.perform_producer_action(action, ctx);
         }
     }
 
@@ -39,122 +48,163 @@ impl Node {
         node: NodeId,
         attempt: u64,
         request: &[u8],
-        ctx: &mut Context<'_>,
+        ctx: &mut NodeEventContext<'_>,
     ) {
-        match Request::decode(request) {
-            Ok(Request::Submit(batch)) => {
-                self.on_submission(batch.transactions, Submitter::Peer { node, attempt }, ctx);
+        match PeerRequest::decode(request) {
+            Ok(PeerRequest::SubmitTransactions(batch)) => {
+                self.on_submission(
+                    batch.transactions,
+                    SubmittingGateway::Peer { node, attempt },
+                    ctx,
+                );
             }
-            other => ctx.observer.fail("wire", format!("a submission arrived as {other:?}")),
+            other => {
+                ctx.observer.record_violation("wire", format!("a submission arrived as {other:?}"))
+            }
         }
     }
 
     pub(crate) fn on_submission(
         &mut self,
         transactions: Vec<Transaction>,
-        submitter: Submitter,
-        ctx: &mut Context<'_>,
+        submitter: SubmittingGateway,
+        ctx: &mut NodeEventContext<'_>,
     ) {
-        match precheck(&self.chain, transactions) {
+        match precheck_transactions(&self.chain, transactions) {
             Ok(batch) => {
-                let last_index = self.raft.last_index();
-                self.step(Input::Submitted { client: submitter, batch, last_index }, ctx);
+                let last_log_index = self.raft.last_index();
+                self.step_producer(
+                    BlockProducerInput::BatchSubmitted { client: submitter, batch, last_log_index },
+                    ctx,
+                );
             }
-            Err(_) => self.respond(submitter, Err(Refusal::StateRead), ctx),
+            Err(_) => self.respond_to_gateway(submitter, Err(TxBatchRefusal::StateRead), ctx),
         }
     }
 
-    fn carry_out(&mut self, action: Action<Submitter>, ctx: &mut Context<'_>) {
+    fn perform_producer_action(
+        &mut self,
+        action: BlockProducerAction<SubmittingGateway>,
+        ctx: &mut NodeEventContext<'_>,
+    ) {
         match action {
-            Action::Barrier { term } => self.begin_barrier(term, ctx),
-            Action::Propose { id, bytes, entry } => {
+            BlockProducerAction::AwaitBarrier { term } => self.start_barrier(term, ctx),
+            BlockProducerAction::ProposeEntry { id, bytes, entry } => {
                 self.propose(bytes, id, ctx);
-                self.run_test_method(&entry, ctx);
+                self.propose_development_command(&entry, ctx);
             }
-            Action::Build(build, request) => {
-                ctx.observer.pipelined += u64::from(!request.unapplied.is_empty());
-                ctx.schedule(0..=15, NodeEvent::Build { build, order: request });
+            BlockProducerAction::BuildBlock(build, request) => {
+                ctx.observer.pipelined_block_count +=
+                    u64::from(!request.unapplied_blocks.is_empty());
+                ctx.schedule(0..=15, SimulatedNodeEvent::BuildBlock { build, order: request });
             }
             // The simulated trie holds only applied blocks.
-            Action::Abandon(_) => {}
-            Action::Respond(submitter, verdicts) => self.send_verdicts(submitter, verdicts, ctx),
-            Action::Refuse(submitter, refusal) => self.respond(submitter, Err(refusal), ctx),
-            Action::Wake(at) => {
-                self.wake_at = Some(at);
-                let delay = (self.started_at + at.0).saturating_sub(ctx.now);
-                ctx.schedule(delay..=delay, NodeEvent::Wake(at));
+            BlockProducerAction::DiscardBlock(_) => {}
+            BlockProducerAction::Respond(submitter, verdicts) => {
+                self.send_verdicts(submitter, verdicts, ctx)
             }
-            Action::StepDown { term } => {
-                ctx.observer.trace.line(ctx.now, self.id, || format!("steps down from {term}"));
-                self.raft.hand_over(&self.successors());
+            BlockProducerAction::Refuse(submitter, refusal) => {
+                self.respond_to_gateway(submitter, Err(refusal), ctx)
+            }
+            BlockProducerAction::SetTimer(at) => {
+                self.producer_timer_at = Some(at);
+                let delay = (self.started_at + at.0).saturating_sub(ctx.now);
+                ctx.schedule(delay..=delay, SimulatedNodeEvent::ProducerTimer(at));
+            }
+            BlockProducerAction::StepDown { term } => {
+                ctx.observer.trace.add_line(ctx.now, self.id, || format!("steps down from {term}"));
+                self.raft.transfer_leadership(&self.leadership_successors());
             }
         }
     }
 
-    pub(crate) fn respond(
+    pub(crate) fn respond_to_gateway(
         &mut self,
-        submitter: Submitter,
-        verdicts: Verdicts,
-        ctx: &mut Context<'_>,
+        submitter: SubmittingGateway,
+        verdicts: BatchAdmissionResponse,
+        ctx: &mut NodeEventContext<'_>,
     ) {
         match submitter {
-            Submitter::Own { attempt } => self.finish(attempt, verdicts, ctx),
-            Submitter::Peer { node, attempt } => {
-                let response = verdicts.map_or_else(Response::Refused, Response::Verdicts);
-                let packet = Packet::Answer { attempt, response: response.encode() };
-                ctx.out.push(Effect::Send { to: node, packet });
+            SubmittingGateway::Local { attempt } => {
+                self.finish_forward_attempt(attempt, verdicts, ctx)
+            }
+            SubmittingGateway::Peer { node, attempt } => {
+                let response =
+                    verdicts.map_or_else(PeerResponse::Refused, PeerResponse::AdmissionVerdicts);
+                let packet =
+                    SimulatedPeerPacket::SubmitResponse { attempt, response: response.encode() };
+                ctx.effects.push(SimulatedNodeEffect::SendPacket { to: node, packet });
             }
         }
     }
 
-    pub(crate) fn build(&mut self, build: BuildId, request: &BuildOrder, ctx: &mut Context<'_>) {
-        let corruption = self.draw_corruption(request, ctx);
-        let proposal = self.chain.build(request, corruption);
-        if request.batch.is_some()
+    pub(crate) fn build_block(
+        &mut self,
+        build: BlockBuildId,
+        request: &BlockBuildRequest,
+        ctx: &mut NodeEventContext<'_>,
+    ) {
+        let corruption = self.random_corruption(request, ctx);
+        let proposal = self.chain.build_block(request, corruption);
+        if request.instant_batch.is_some()
             && let Ok(proposal) = &proposal
         {
-            ctx.observer.built_from_batch.insert(proposal.block.header.hash());
+            ctx.observer.instant_block_hashes.insert(proposal.block.header.hash());
         }
         match &proposal {
             Ok(proposal) if corruption.is_some() => {
-                ctx.observer.observe(&Fact::BlockCorrupted { hash: proposal.block.header.hash() });
+                ctx.observer.observe(&SimulationObservation::BlockCorrupted {
+                    hash: proposal.block.header.hash(),
+                });
             }
             Ok(_) => {}
             // A batch that forms no block is admitted instead.
-            Err(_) if request.batch.is_some() => ctx.observer.instant.failed += 1,
+            Err(_) if request.instant_batch.is_some() => {
+                ctx.observer.instant_block_counts.failed += 1
+            }
             Err(error) => {
-                ctx.observer.trace.line(ctx.now, self.id, || format!("build failed: {error}"));
-                let command_index = self.chain.development().index;
+                ctx.observer.trace.add_line(ctx.now, self.id, || format!("build failed: {error}"));
+                let command_index = self.chain.development_state().log_index;
                 let height = self.chain.head().number;
-                ctx.observer.observe(&Fact::BuildFailed {
+                ctx.observer.observe(&SimulationObservation::BuildFailed {
                     term: build.term,
-                    epoch: command_index,
+                    command_index,
                     height,
                 });
             }
         }
         let mut proposal = proposal.ok();
         if let Some(serial) = proposal.take_if(|_| corruption.is_none()) {
-            let Some(local_proposal) = self.share(build, request, serial, ctx) else { return };
+            let Some(local_proposal) = self.distribute_block(build, request, serial, ctx) else {
+                return;
+            };
             proposal = Some(local_proposal);
         }
         // The pool changes while a slow block is executed.
-        let delay_ms_max = if ctx.faulty && ctx.rng.chance(50) { 600 } else { 10 };
-        ctx.schedule(0..=delay_ms_max, NodeEvent::Producer(Input::Built(build, proposal)));
+        let delay_ms_max =
+            if ctx.is_injecting_faults && ctx.rng.chance_permille(50) { 600 } else { 10 };
+        ctx.schedule(
+            0..=delay_ms_max,
+            SimulatedNodeEvent::ProducerInput(BlockProducerInput::BuildFinished(build, proposal)),
+        );
     }
 
     /// Occasionally returns a corruption of the next block that every member can detect.
-    fn draw_corruption(&self, request: &BuildOrder, ctx: &mut Context<'_>) -> Option<Corruption> {
+    fn random_corruption(
+        &self,
+        request: &BlockBuildRequest,
+        ctx: &mut NodeEventContext<'_>,
+    ) -> Option<BlockCorruption> {
         let settings = self.chain.settings();
-        let checks_headers =
-            settings.version() >= ClusterVersion::V2 && !settings.is_for_development();
+        let checks_headers = settings.cluster_version() >= ClusterVersion::V2
+            && !settings.is_development_in_replicated_state();
         // Instant blocks are rarer, so they are corrupted more often.
-        let permille = if request.batch.is_some() { 120 } else { 70 };
-        (ctx.faulty && ctx.rng.chance(permille)).then(|| {
-            if checks_headers && ctx.rng.chance(500) {
-                Corruption::GasLimit
+        let permille = if request.instant_batch.is_some() { 120 } else { 70 };
+        (ctx.is_injecting_faults && ctx.rng.chance_permille(permille)).then(|| {
+            if checks_headers && ctx.rng.chance_permille(500) {
+                BlockCorruption::GasLimit
             } else {
-                Corruption::StateRoot
+                BlockCorruption::StateRoot
             }
         })
     }

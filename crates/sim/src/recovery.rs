@@ -1,5 +1,5 @@
-//! Simulates a cluster that bootstraps, and then recovers from one [`Mistake`] among crashes and
-//! partitions.
+//! Simulates a cluster that bootstraps, and then recovers from one [`FaultOutsideRaftModel`] among
+//! crashes and partitions.
 //!
 //! Members run the `membership` crate on the simulated Raft and on the `replica` crate. Such a
 //! fault may lose acknowledged transactions, so these runs have invariants of their own
@@ -17,14 +17,14 @@ mod preservation;
 mod rounds;
 mod world;
 
-pub use mutants::RecoveryMutant;
+pub use mutants::ClusterRecoveryMutant;
 
-use environment::Environment;
-use world::World;
+use environment::RecoveryRunEnvironment;
+use world::ClusterRecoverySimulation;
 
 /// A fault that Raft's guarantees do not cover, such as a lost or rolled-back disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Mistake {
+pub enum FaultOutsideRaftModel {
     /// A member loses its disk.
     Wipe,
     /// A leader applies its own block, which has a wrong state root.
@@ -37,7 +37,7 @@ pub enum Mistake {
 
 /// A way to preserve discarded state. A run can omit one, to show that the invariants notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Safeguard {
+pub enum DataLossSafeguard {
     /// Log entries that Raft truncates are saved as evidence.
     TruncatedTail,
     /// Log entries that a state transfer purges are saved as evidence.
@@ -51,7 +51,7 @@ pub enum Safeguard {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoverySummary {
     /// The fault outside Raft's model that was injected, if any.
-    pub mistake: Option<Mistake>,
+    pub mistake: Option<FaultOutsideRaftModel>,
     /// Number of chains that members abandoned after an inquiry found that they diverge from the
     /// cluster's.
     pub condemned: u64,
@@ -93,7 +93,7 @@ pub struct RecoverySummary {
 
 /// The result of one run of the cluster recovery simulator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecoveryOutcome {
+pub struct ClusterRecoveryOutcome {
     /// The name of the violated invariant and a description, or `None` if all held.
     pub violation: Option<(&'static str, String)>,
     /// All lines of the run's trace.
@@ -103,20 +103,26 @@ pub struct RecoveryOutcome {
 }
 
 /// Runs the cluster recovery simulator for one seed, optionally with a planted bug.
-pub fn run_recovery(seed: u64, mutant: Option<RecoveryMutant>) -> RecoveryOutcome {
-    run(World::new(seed, mutant))
+pub fn run_recovery_simulation(
+    seed: u64,
+    mutant: Option<ClusterRecoveryMutant>,
+) -> ClusterRecoveryOutcome {
+    run_to_outcome(ClusterRecoverySimulation::new(seed, mutant))
 }
 
 /// Runs the cluster recovery simulator for one seed, with one safeguard against data loss disabled.
-pub fn run_recovery_without(seed: u64, safeguard: Safeguard) -> RecoveryOutcome {
-    let mut world = World::new(seed, None);
-    world.env.omitted = Some(safeguard);
-    run(world)
+pub fn run_recovery_without_safeguard(
+    seed: u64,
+    safeguard: DataLossSafeguard,
+) -> ClusterRecoveryOutcome {
+    let mut world = ClusterRecoverySimulation::new(seed, None);
+    world.env.disabled_safeguard = Some(safeguard);
+    run_to_outcome(world)
 }
 
-fn run(mut world: World) -> RecoveryOutcome {
-    let violation = world.run().and_then(|()| world.check_preservation()).err();
-    world.trace_machines();
-    let Environment { trace, summary, .. } = world.env;
-    RecoveryOutcome { violation, trace: trace.lines.into(), summary }
+fn run_to_outcome(mut world: ClusterRecoverySimulation) -> ClusterRecoveryOutcome {
+    let violation = world.run().and_then(|()| world.check_discarded_state_is_saved()).err();
+    world.trace_final_states();
+    let RecoveryRunEnvironment { trace, summary, .. } = world.env;
+    ClusterRecoveryOutcome { violation, trace: trace.lines.into(), summary }
 }

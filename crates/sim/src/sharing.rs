@@ -1,234 +1,308 @@
-//! Distributed execution: runs a leader's [`JobTracker`] and the other members' [`UnitGuard`] on
-//! the simulated network.
+//! Distributed execution: runs a leader's [`JobTracker`] and the other members' [`WorkUnitGuard`]
+//! on the simulated network.
 //!
 //! When a job closes, the block is built from the outcomes that were stored, and must equal the
 //! block of the serial executor.
 
 use crate::{
-    Mutant,
-    chain::{Chain, Failure},
-    node::{Context, Effect, Node, NodeEvent, Packet},
+    ChainSimulationMutant,
+    chain::{FatalNodeError, SimulatedChain},
+    node::{
+        NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
+        SimulatedPeerPacket,
+    },
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_execution::{
-    BlockAttributes, BlockInput, BuildInput, ExecutionOptions, Outcome, build, decode_outcomes,
-    encode_outcomes, execute_legacy_share, execute_share, next_header,
+    BlockAttributes, BlockBuildInput, BlockExecutionInput, ExecutionOptions, SpeculativeTxOutcome,
+    build_block_parallel, decode_tx_outcomes, encode_tx_outcomes, execute_block_share,
+    execute_legacy_block_share, next_block_header,
 };
-use blockraft_primitives::{MemoryState, NodeId, Settings, Transaction};
+use blockraft_primitives::{MemoryState, NodeId, ReplicatedSettings, Transaction};
 use blockraft_replica::{
-    BuildId, BuildOrder, ChainView, Input, LocalOptions, Origin, Proposal, UnappliedBlock,
-    block_attributes, state_after,
+    BlockBuildId, BlockBuildRequest, BlockProducerInput, BlockProposal, BlockProposer, ChainView,
+    LocalBlockOptions, UnappliedBlock, cluster_block_attributes, state_after_unapplied,
 };
 use blockraft_scheduler::{
-    BlockFeedback, BlockSource, BlockWork, Distribution, ExecutorPosition, JobCommand, JobEvent,
-    JobId, JobTracker, Micros, PoolBlock, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusal,
-    UnitRefusalReply, UnitWork,
+    BlockToExecute, DistributionPolicy, ExecutionFeedback, ExecutionJobId, ExecutorSyncState,
+    JobBlockSource, JobCommand, JobEvent, JobTracker, MonotonicMicros, PoolBlockParams,
+    RefusedWorkUnit, WorkUnit, WorkUnitDecision, WorkUnitGuard, WorkUnitRefusal, WorkUnitResult,
+    WorkUnitTask,
 };
 use std::{collections::BTreeMap, sync::Arc};
 
 /// How long a work unit waits for its parent block to be applied.
-pub(crate) const PARENT_WAIT_MS: u64 = 200;
+pub(crate) const WORK_UNIT_PARENT_TIMEOUT_MS: u64 = 200;
 
 /// A simulated node's state in distributed execution, both as a leader and as an executor.
 #[derive(Debug)]
-pub(crate) struct Sharing {
-    pub(crate) distribution: Distribution,
+pub(crate) struct DistributedExecutionState {
+    pub(crate) distribution: DistributionPolicy,
     tracker: JobTracker,
-    guard: UnitGuard,
-    job: Option<Job>,
-    wake_at: Option<Micros>,
+    work_unit_guard: WorkUnitGuard,
+    job: Option<DistributedBlockJob>,
+    timer_at: Option<MonotonicMicros>,
 }
 
 /// A block whose transactions several members are executing.
 #[derive(Debug)]
-struct Job {
-    id: JobId,
-    build: BuildId,
-    inputs: Inputs,
+struct DistributedBlockJob {
+    id: ExecutionJobId,
+    build_id: BlockBuildId,
+    inputs: BlockExecutionInputs,
     /// The result of the serial executor.
-    serial: Proposal,
+    serial_proposal: BlockProposal,
     /// The outcomes of each share, by their index in the block.
-    outcomes: BTreeMap<u32, Vec<(usize, Outcome)>>,
+    outcomes: BTreeMap<u32, Vec<(usize, SpeculativeTxOutcome)>>,
 }
 
 /// The settings, the state and the transactions from which a block is executed.
 #[derive(Debug)]
-struct Inputs {
-    settings: Arc<Settings>,
+struct BlockExecutionInputs {
+    settings: Arc<ReplicatedSettings>,
     state: Arc<MemoryState>,
-    unapplied: Vec<Arc<UnappliedBlock>>,
+    unapplied_blocks: Vec<Arc<UnappliedBlock>>,
     parent: Sealed<Header>,
     attributes: BlockAttributes,
     transactions: Vec<Transaction>,
 }
 
-impl Sharing {
-    pub(crate) fn new(id: NodeId, distribution: Distribution) -> Self {
+impl DistributedExecutionState {
+    pub(crate) fn new(id: NodeId, distribution: DistributionPolicy) -> Self {
         let tracker = JobTracker::new(id, B256::ZERO, 1, distribution);
-        Self { distribution, tracker, guard: UnitGuard::default(), job: None, wake_at: None }
+        Self {
+            distribution,
+            tracker,
+            work_unit_guard: WorkUnitGuard::default(),
+            job: None,
+            timer_at: None,
+        }
     }
 }
 
-impl Inputs {
-    fn execute(&self, job: JobId, indices: &[usize]) -> Vec<(usize, Outcome)> {
+impl BlockExecutionInputs {
+    fn execute(
+        &self,
+        job: ExecutionJobId,
+        indices: &[usize],
+    ) -> Vec<(usize, SpeculativeTxOutcome)> {
         let spec = self.settings.spec();
         let transactions = &self.transactions[..];
-        let header = &next_header(spec, &self.parent, &self.attributes);
-        let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
-        let state = state_after(self.state.clone(), &self.unapplied);
-        let execute = if job.has_legacy_outcomes() { execute_legacy_share } else { execute_share };
-        execute(&input, &state, indices, ExecutionOptions::threads(1))
+        let header = &next_block_header(spec, &self.parent, &self.attributes);
+        let input =
+            BlockExecutionInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
+        let state = state_after_unapplied(self.state.clone(), &self.unapplied_blocks);
+        let execute = if job.has_legacy_outcomes() {
+            execute_legacy_block_share
+        } else {
+            execute_block_share
+        };
+        execute(&input, &state, indices, ExecutionOptions::with_threads(1))
             .expect("the state is in memory")
     }
 }
 
-impl Node {
+impl SimulatedNode {
     /// Offers a block to the job tracker for distributed execution. Returns the proposal if the
     /// block is executed only locally.
-    pub(crate) fn share(
+    pub(crate) fn distribute_block(
         &mut self,
-        build: BuildId,
-        request: &BuildOrder,
-        serial: Proposal,
-        ctx: &mut Context<'_>,
-    ) -> Option<Proposal> {
-        if self.sharing.distribution == Distribution::Off || request.batch.is_some() {
-            return Some(serial);
+        build_id: BlockBuildId,
+        request: &BlockBuildRequest,
+        serial_proposal: BlockProposal,
+        ctx: &mut NodeEventContext<'_>,
+    ) -> Option<BlockProposal> {
+        if self.distributed_execution.distribution == DistributionPolicy::Off
+            || request.instant_batch.is_some()
+        {
+            return Some(serial_proposal);
         }
-        let plan = self.chain.plan(request).expect("the block was just built");
+        let plan = self.chain.plan_block(request).expect("the block was just built");
         if plan.has_overrides() {
-            return Some(serial);
+            return Some(serial_proposal);
         }
-        let BuildInput { parent, attributes, candidates, .. } = plan.input();
-        let source = BlockSource::Pool(PoolBlock {
-            term: request.origin.term,
+        let BlockBuildInput { parent, attributes, candidates, .. } = plan.execution_input();
+        let source = JobBlockSource::Pool(PoolBlockParams {
+            term: request.proposer.term,
             timestamp: attributes.timestamp,
             fee_recipient: attributes.fee_recipient,
             gas_limit: attributes.gas_limit,
-            pool_index: plan.pool_index,
-            ids: plan.ids().to_vec(),
+            pool_index: plan.applied_log_index,
+            admission_ids: plan.admission_ids().to_vec(),
         });
-        let work = BlockWork {
+        let work = BlockToExecute {
             height: parent.number + 1,
             parent: parent.hash(),
-            version: self.chain.settings().version(),
+            version: self.chain.settings().cluster_version(),
             source,
             transactions: candidates.to_vec(),
         };
-        let inputs = Inputs {
+        let inputs = BlockExecutionInputs {
             settings: self.chain.settings(),
             state: self.chain.ledger.state.clone(),
-            unapplied: plan.unapplied.to_vec(),
+            unapplied_blocks: plan.unapplied_blocks.to_vec(),
             parent: parent.clone(),
             attributes: attributes.clone(),
             transactions: candidates.to_vec(),
         };
         self.close_job(ctx);
-        let commands = self.sharing.tracker.begin(Micros(1000 * ctx.now), work);
+        let commands =
+            self.distributed_execution.tracker.start_block(MonotonicMicros(1000 * ctx.now), work);
         let mut local_proposal = None;
-        match commands.iter().find(|command| matches!(command, JobCommand::RunOwn { .. })) {
-            Some(&JobCommand::RunOwn { job: id, .. }) => {
-                self.sharing.job =
-                    Some(Job { id, build, inputs, serial, outcomes: BTreeMap::new() });
+        match commands.iter().find(|command| matches!(command, JobCommand::RunLocalShare { .. })) {
+            Some(&JobCommand::RunLocalShare { job: id, .. }) => {
+                self.distributed_execution.job = Some(DistributedBlockJob {
+                    id,
+                    build_id,
+                    inputs,
+                    serial_proposal,
+                    outcomes: BTreeMap::new(),
+                });
             }
-            _ => local_proposal = Some(serial),
+            _ => local_proposal = Some(serial_proposal),
         }
-        commands.into_iter().for_each(|command| self.carry_out_job(command, ctx));
+        commands.into_iter().for_each(|command| self.perform_job_command(command, ctx));
         local_proposal
     }
 
     /// Reports the role, the voters and the head to the job tracker.
-    pub(crate) fn update_tracker(&mut self, ctx: &mut Context<'_>) {
-        if self.sharing.distribution != Distribution::Off {
+    pub(crate) fn update_job_tracker(&mut self, ctx: &mut NodeEventContext<'_>) {
+        if self.distributed_execution.distribution != DistributionPolicy::Off {
             let members = self.raft.members();
-            let leading = self.raft.is_leader().then(|| self.raft.term());
-            let others = members
-                .all()
+            let leader_term = self.raft.is_leader().then(|| self.raft.term());
+            let peers = members
+                .all_ids()
                 .into_iter()
                 .filter(|id| *id != self.id && members.is_voter(*id))
                 .collect();
-            self.on_job_event(JobEvent::Role { leading, others }, ctx);
-            self.on_job_event(JobEvent::Applied { height: self.chain.ledger.head().number }, ctx);
+            self.on_job_event(JobEvent::RoleChanged { leader_term, peers }, ctx);
+            self.on_job_event(
+                JobEvent::BlockApplied { height: self.chain.ledger.head().number },
+                ctx,
+            );
         }
     }
 
-    pub(crate) fn on_job_event(&mut self, event: JobEvent, ctx: &mut Context<'_>) {
-        if event == JobEvent::Timer && self.chain.config.mutant == Some(Mutant::LateUnitsAwaited) {
+    pub(crate) fn on_job_event(&mut self, event: JobEvent, ctx: &mut NodeEventContext<'_>) {
+        if event == JobEvent::Timer
+            && self.chain.config.mutant == Some(ChainSimulationMutant::LateUnitsAwaited)
+        {
             return;
         }
-        let now = Micros(1000 * ctx.now);
-        if event != JobEvent::Timer || self.sharing.wake_at.take_if(|at| *at <= now).is_some() {
-            for command in self.sharing.tracker.step(now, event) {
-                self.carry_out_job(command, ctx);
+        let now = MonotonicMicros(1000 * ctx.now);
+        if event != JobEvent::Timer
+            || self.distributed_execution.timer_at.take_if(|at| *at <= now).is_some()
+        {
+            for command in self.distributed_execution.tracker.step(now, event) {
+                self.perform_job_command(command, ctx);
             }
         }
     }
 
-    fn carry_out_job(&mut self, command: JobCommand, ctx: &mut Context<'_>) {
-        match (command, &mut self.sharing.job) {
-            (JobCommand::Send { to, unit }, _) => {
+    fn perform_job_command(&mut self, command: JobCommand, ctx: &mut NodeEventContext<'_>) {
+        match (command, &mut self.distributed_execution.job) {
+            (JobCommand::SendWorkUnit { to, unit }, _) => {
                 // Sometimes the connection breaks. Otherwise only the tracker's deadlines notice a
                 // lost work unit.
-                if ctx.faulty && ctx.rng.chance(300) {
-                    ctx.schedule(20..=300, NodeEvent::Job(JobEvent::Lost { to, unit: unit.id }));
+                if ctx.is_injecting_faults && ctx.rng.chance_permille(300) {
+                    ctx.schedule(
+                        20..=300,
+                        SimulatedNodeEvent::JobTrackerInput(JobEvent::WorkUnitLost {
+                            to,
+                            unit: unit.id,
+                        }),
+                    );
                 }
-                ctx.out.push(Effect::Send { to, packet: Packet::Unit(Box::new(unit)) });
+                ctx.effects.push(SimulatedNodeEffect::SendPacket {
+                    to,
+                    packet: SimulatedPeerPacket::WorkUnitRequest(Box::new(unit)),
+                });
             }
-            (JobCommand::RunOwn { job, share, part }, Some(open_job)) if open_job.id == job => {
-                open_job.outcomes.insert(share, open_job.inputs.execute(open_job.id, &part));
-                ctx.schedule(0..=3, NodeEvent::Job(JobEvent::OwnDone { job, share, took_us: 500 }));
-            }
-            (JobCommand::Keep { job, share, part, result }, Some(open_job))
+            (JobCommand::RunLocalShare { job, share, indices }, Some(open_job))
                 if open_job.id == job =>
             {
-                let outcomes = decode_outcomes(&result).expect("a member has encoded them");
-                ctx.observer.remote_outcomes += outcomes.len() as u64;
-                open_job.outcomes.insert(
-                    share,
-                    outcomes.into_iter().map(|(offset, outcome)| (part[offset], outcome)).collect(),
+                open_job.outcomes.insert(share, open_job.inputs.execute(open_job.id, &indices));
+                ctx.schedule(
+                    0..=3,
+                    SimulatedNodeEvent::JobTrackerInput(JobEvent::LocalShareDone {
+                        job,
+                        share,
+                        elapsed_us: 500,
+                    }),
                 );
             }
-            (JobCommand::Wake { at }, _) => {
-                self.sharing.wake_at = Some(at);
-                let delay = at.0.div_ceil(1000).saturating_sub(ctx.now);
-                ctx.schedule(delay..=delay, NodeEvent::Job(JobEvent::Timer));
+            (JobCommand::StoreResult { job, share, indices, result }, Some(open_job))
+                if open_job.id == job =>
+            {
+                let outcomes = decode_tx_outcomes(&result).expect("a member has encoded them");
+                ctx.observer.remote_outcome_count += outcomes.len() as u64;
+                open_job.outcomes.insert(
+                    share,
+                    outcomes
+                        .into_iter()
+                        .map(|(offset, outcome)| (indices[offset], outcome))
+                        .collect(),
+                );
             }
-            (JobCommand::Close { job }, Some(open_job)) if open_job.id == job => {
+            (JobCommand::SetTimer { at }, _) => {
+                self.distributed_execution.timer_at = Some(at);
+                let delay = at.0.div_ceil(1000).saturating_sub(ctx.now);
+                ctx.schedule(delay..=delay, SimulatedNodeEvent::JobTrackerInput(JobEvent::Timer));
+            }
+            (JobCommand::CloseJob { job }, Some(open_job)) if open_job.id == job => {
                 self.close_job(ctx)
             }
-            (JobCommand::Close { .. } | JobCommand::RunAlone { .. }, _) => {}
+            (JobCommand::CloseJob { .. } | JobCommand::ExecuteLocally { .. }, _) => {}
             // No simulated member computes wrongly, so results never differ.
-            (command, _) => {
-                ctx.observer.fail("distributed_equals_serial", format!("unexpected {command:?}"))
-            }
+            (command, _) => ctx
+                .observer
+                .record_violation("distributed_equals_serial", format!("unexpected {command:?}")),
         }
     }
 
-    fn close_job(&mut self, ctx: &mut Context<'_>) {
-        let Some(mut job) = self.sharing.job.take() else { return };
-        if let Err(problem) = self.commit_outcomes(&mut job) {
-            ctx.observer.fail("distributed_equals_serial", problem.to_string());
+    fn close_job(&mut self, ctx: &mut NodeEventContext<'_>) {
+        let Some(mut job) = self.distributed_execution.job.take() else { return };
+        if let Err(problem) = self.verify_job_outcomes(&mut job) {
+            ctx.observer.record_violation("distributed_equals_serial", problem.to_string());
         }
-        ctx.schedule(0..=3, NodeEvent::Producer(Input::Built(job.build, Some(job.serial))));
+        ctx.schedule(
+            0..=3,
+            SimulatedNodeEvent::ProducerInput(BlockProducerInput::BuildFinished(
+                job.build_id,
+                Some(job.serial_proposal),
+            )),
+        );
     }
 
     /// Builds the block from the job's outcomes, and compares it with the serial one.
-    fn commit_outcomes(&mut self, job: &mut Job) -> Result<(), Failure> {
-        let Inputs { settings, state, unapplied, parent, attributes, transactions } = &job.inputs;
+    fn verify_job_outcomes(&mut self, job: &mut DistributedBlockJob) -> Result<(), FatalNodeError> {
+        let BlockExecutionInputs {
+            settings,
+            state,
+            unapplied_blocks,
+            parent,
+            attributes,
+            transactions,
+        } = &job.inputs;
         let input =
-            BuildInput { spec: settings.spec(), parent, attributes, candidates: transactions };
+            BlockBuildInput { spec: settings.spec(), parent, attributes, candidates: transactions };
         let remote_outcomes = std::mem::take(&mut job.outcomes).into_values().flatten().collect();
         let options = ExecutionOptions {
             remote_outcomes,
             record_writes: true,
-            ..ExecutionOptions::threads(1)
+            ..ExecutionOptions::with_threads(1)
         };
-        let result = build(&input, &state_after(state.clone(), unapplied), options)?;
-        let feedback = BlockFeedback { writes: result.writes, ..BlockFeedback::default() };
-        self.sharing.tracker.learn(transactions, &feedback);
+        let result = build_block_parallel(
+            &input,
+            &state_after_unapplied(state.clone(), unapplied_blocks),
+            options,
+        )?;
+        let feedback =
+            ExecutionFeedback { writes: result.written_locations, ..ExecutionFeedback::default() };
+        self.distributed_execution.tracker.learn_from_block(transactions, &feedback);
         let built = result.block;
-        let serial = &job.serial.content;
+        let serial = &job.serial_proposal.block_entry;
         let header = Header { state_root: serial.header.state_root, ..built.header };
         if header == serial.header && built.diff == *serial.diff {
             Ok(())
@@ -238,58 +312,79 @@ impl Node {
     }
 
     /// Executes another member's work unit, or waits for its parent block until `deadline`.
-    pub(crate) fn on_unit(&mut self, unit: Box<Unit>, deadline: u64, ctx: &mut Context<'_>) {
+    pub(crate) fn on_work_unit(
+        &mut self,
+        unit: Box<WorkUnit>,
+        deadline: u64,
+        ctx: &mut NodeEventContext<'_>,
+    ) {
         let head = self.chain.ledger.head();
-        let position = ExecutorPosition {
+        let position = ExecutorSyncState {
             cluster: B256::ZERO,
             term: self.raft.term(),
             leader: self.raft.leader(),
             height: head.number,
-            head: head.hash(),
-            applied: self.chain.index(),
+            head_hash: head.hash(),
+            applied_index: self.chain.applied_index(),
         };
-        let result = match self.sharing.guard.check(&unit, &position) {
-            UnitDecision::Run => run_unit(&self.chain, &unit),
-            UnitDecision::Wait if ctx.now < deadline => {
-                return ctx.schedule(5..=15, NodeEvent::Unit { unit, until: deadline });
+        let result = match self.distributed_execution.work_unit_guard.check(&unit, &position) {
+            WorkUnitDecision::Run => execute_work_unit(&self.chain, &unit),
+            WorkUnitDecision::Wait if ctx.now < deadline => {
+                return ctx.schedule(5..=15, SimulatedNodeEvent::RetryWorkUnit { unit, deadline });
             }
-            UnitDecision::Wait => Err(position.lag_refusal()),
-            UnitDecision::Refuse(refusal) => Err(refusal),
+            WorkUnitDecision::Wait => Err(position.lag_refusal()),
+            WorkUnitDecision::Refuse(refusal) => Err(refusal),
         };
-        let echo = unit.id;
+        let unit_id = unit.id;
         let executor = self.id;
         let event = match result {
-            Ok(result) => JobEvent::Answered(UnitAnswer {
-                echo,
+            Ok(result) => JobEvent::ResultReceived(WorkUnitResult {
+                unit_id,
                 executor,
                 run_us: 500,
                 result: result.into(),
             }),
-            Err(refusal) => JobEvent::Refused(UnitRefusalReply { echo, executor, refusal }),
+            Err(refusal) => {
+                JobEvent::WorkUnitRefused(RefusedWorkUnit { echo: unit_id, executor, refusal })
+            }
         };
-        ctx.out.push(Effect::Send {
-            to: echo.fence.leader,
-            packet: Packet::UnitResult(Box::new(event)),
+        ctx.effects.push(SimulatedNodeEffect::SendPacket {
+            to: unit_id.fence.leader,
+            packet: SimulatedPeerPacket::WorkUnitResponse(Box::new(event)),
         });
     }
 }
 
 /// Executes a work unit on the head, and returns the encoded outcomes.
-fn run_unit(chain: &Chain, unit: &Unit) -> Result<Vec<u8>, UnitRefusal> {
-    let UnitWork::Pool(work) = &unit.work else { return Err(UnitRefusal::Failed) };
-    let find = |&id| chain.pool().by_id(id).cloned().ok_or(UnitRefusal::Transaction { id });
+fn execute_work_unit(chain: &SimulatedChain, unit: &WorkUnit) -> Result<Vec<u8>, WorkUnitRefusal> {
+    let WorkUnitTask::Pool(work) = &unit.task else { return Err(WorkUnitRefusal::Failed) };
+    let find = |&id| chain.pool().get_by_id(id).cloned().ok_or(WorkUnitRefusal::Transaction { id });
     let transactions = work.transactions.iter().map(find).collect::<Result<_, _>>()?;
     let parent = chain.ledger.head().clone();
     let fence = unit.id.fence;
-    let origin = Origin { term: fence.term, proposer: fence.leader };
+    let origin = BlockProposer { term: fence.term, member_number: fence.leader };
     let attributes = BlockAttributes {
         fee_recipient: work.fee_recipient,
         gas_limit: work.gas_limit,
-        ..block_attributes(chain, &LocalOptions::default(), &parent, work.timestamp, origin)
+        ..cluster_block_attributes(
+            chain,
+            &LocalBlockOptions::default(),
+            &parent,
+            work.timestamp,
+            origin,
+        )
     };
     let settings = chain.settings();
     let state = chain.ledger.state.clone();
-    let inputs =
-        Inputs { settings, state, unapplied: Vec::new(), parent, attributes, transactions };
-    Ok(encode_outcomes(&inputs.execute(unit.id.job, &Vec::from_iter(0..work.transactions.len()))))
+    let inputs = BlockExecutionInputs {
+        settings,
+        state,
+        unapplied_blocks: Vec::new(),
+        parent,
+        attributes,
+        transactions,
+    };
+    Ok(encode_tx_outcomes(
+        &inputs.execute(unit.id.job, &Vec::from_iter(0..work.transactions.len())),
+    ))
 }

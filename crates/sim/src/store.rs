@@ -2,33 +2,34 @@
 
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, keccak256};
-use blockraft_membership::ChainPoint;
+use blockraft_membership::HeadAtLogIndex;
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, AppliedStep, ClusterGenesis,
-    Development, MemoryState, PoolChange, SealedBlock, SettingsRecord, SlotChange, StateDiff,
+    Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, ClusterGenesis,
+    DevelopmentChainState, MemoryState, SealedBlock, SettingsRecord, SlotChange, StateDiff,
+    StateMachineStep, StoredPoolChange,
 };
 use blockraft_trie::StateTrie;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// One atomic change of the storage.
 #[derive(Debug)]
-pub(crate) struct Write {
+pub(crate) struct SimulatedStorageWrite {
     /// The height to which the chain is unwound before the step.
     pub(crate) unwind_to: Option<u64>,
-    pub(crate) step: AppliedStep,
+    pub(crate) step: StateMachineStep,
 }
 
 /// An applied change that the chain's head does not reflect: an admission to the pool or a change
 /// of the settings, identified by a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub(crate) enum NonBlockChange {
     Admission(B256),
     Settings(B256),
 }
 
 /// The blocks, the state and the settings of a simulated chain, as of one applied step.
 #[derive(Clone, Debug)]
-pub(crate) struct Ledger {
+pub(crate) struct InMemoryLedger {
     genesis: Sealed<Header>,
     genesis_state: Arc<MemoryState>,
     pub(crate) applied: AppliedPosition,
@@ -37,21 +38,21 @@ pub(crate) struct Ledger {
     pub(crate) blocks: Vec<Arc<SealedBlock>>,
     diffs: Vec<Arc<StateDiff>>,
     /// The height of each included transaction, by hash.
-    pub(crate) heights: BTreeMap<B256, u64>,
+    pub(crate) tx_heights: BTreeMap<B256, u64>,
     pub(crate) settings: Arc<SettingsRecord>,
-    pub(crate) development: Arc<Development>,
+    pub(crate) development: Arc<DevelopmentChainState>,
     /// The number of blocks ever appended, including those that were unwound.
-    pub(crate) appended_count: u64,
+    pub(crate) appended_block_count: u64,
     /// The head after each log entry, from the first one on.
-    pub(crate) points: Vec<ChainPoint>,
+    pub(crate) head_history: Vec<HeadAtLogIndex>,
     /// Every admission and every change of the settings, in order.
-    pub(crate) effects: Vec<Effect>,
+    pub(crate) non_block_changes: Vec<NonBlockChange>,
 }
 
-impl Ledger {
+impl InMemoryLedger {
     fn new(genesis: &ClusterGenesis) -> Self {
         let mut state = MemoryState::default();
-        state.apply(&genesis.state());
+        state.apply(&genesis.to_state_diff());
         state.block_hashes.insert(0, genesis.hash());
         let state = Arc::new(state);
         Self {
@@ -61,26 +62,26 @@ impl Ledger {
             state,
             blocks: Vec::new(),
             diffs: Vec::new(),
-            heights: BTreeMap::new(),
+            tx_heights: BTreeMap::new(),
             settings: Arc::default(),
             development: Arc::default(),
-            appended_count: 0,
-            points: Vec::new(),
-            effects: Vec::new(),
+            appended_block_count: 0,
+            head_history: Vec::new(),
+            non_block_changes: Vec::new(),
         }
     }
 
     /// Returns the index and the term of the last applied entry.
-    pub(crate) fn position(&self) -> (u64, u64) {
+    pub(crate) fn applied_index_and_term(&self) -> (u64, u64) {
         self.applied.position.map_or((0, 0), |position| (position.index, position.term))
     }
 
     /// Returns the applied log index and the head, which may belong to a half-applied entry.
-    pub(crate) fn point(&self) -> ChainPoint {
-        let (index, term) = self.position();
+    pub(crate) fn head_at_log_index(&self) -> HeadAtLogIndex {
+        let (index, term) = self.applied_index_and_term();
         let head = self.head();
         let exact = Some((term, self.applied.next_admission.0));
-        ChainPoint { index, number: head.number, hash: head.hash(), exact }
+        HeadAtLogIndex { index, number: head.number, hash: head.hash(), exact }
     }
 
     pub(crate) fn head(&self) -> &Sealed<Header> {
@@ -88,19 +89,19 @@ impl Ledger {
     }
 
     /// Returns whether this ledger has applied the entries of `earlier`, from the same leaders.
-    pub(crate) fn continues(&self, earlier: &Self) -> bool {
+    pub(crate) fn continues_history_of(&self, earlier: &Self) -> bool {
         let last_term = earlier.settings.leaderships.last().map_or(0, |it| it.term);
         let id = |ledger: &Self, term| {
-            ledger.settings.leaderships.of_term(term).map(|it| (it.id, it.checksum))
+            ledger.settings.leaderships.get_by_term(term).map(|it| (it.id, it.checksum))
         };
-        self.points.starts_with(&earlier.points)
+        self.head_history.starts_with(&earlier.head_history)
             && (0..=last_term).all(|term| id(self, term) == id(earlier, term))
     }
 
     /// Returns the admissions and settings changes after the longest prefix that `other` shares.
-    pub(crate) fn effects_missing_in(&self, other: &Self) -> &[Effect] {
-        let pairs = self.effects.iter().zip(&other.effects);
-        &self.effects[pairs.take_while(|(local, other)| local == other).count()..]
+    pub(crate) fn changes_missing_in(&self, other: &Self) -> &[NonBlockChange] {
+        let pairs = self.non_block_changes.iter().zip(&other.non_block_changes);
+        &self.non_block_changes[pairs.take_while(|(local, other)| local == other).count()..]
     }
 
     /// Returns the state after a block. The state below the head is rebuilt from the genesis and
@@ -117,45 +118,47 @@ impl Ledger {
         Arc::new(state)
     }
 
-    pub(crate) fn write(&mut self, write: &Write) {
-        let Write { unwind_to, step } = write;
+    pub(crate) fn write(&mut self, write: &SimulatedStorageWrite) {
+        let SimulatedStorageWrite { unwind_to, step } = write;
         if let Some(to) = *unwind_to {
             self.state = self.state_at(to);
             self.blocks.truncate(to as usize);
             self.diffs.truncate(to as usize);
-            self.heights.retain(|_, height| *height <= to);
+            self.tx_heights.retain(|_, height| *height <= to);
         }
         if let Some(committed) = &step.block {
             let block = &committed.block;
             let state = Arc::make_mut(&mut self.state);
             state.apply(&committed.diff);
             state.block_hashes.insert(block.number(), block.hash());
-            self.heights
+            self.tx_heights
                 .extend(block.transactions.iter().map(|tx| (*tx.tx_hash(), block.number())));
             self.blocks.push(block.clone());
             self.diffs.push(committed.diff.clone());
-            self.appended_count += 1;
+            self.appended_block_count += 1;
         }
-        if std::mem::replace(&mut self.applied, step.applied.clone()).position
+        if std::mem::replace(&mut self.applied, step.applied_position.clone()).position
             != self.applied.position
         {
-            self.points.push(self.point());
+            self.head_history.push(self.head_at_log_index());
         }
-        for change in &step.pool {
-            if let PoolChange::Put(record) = change {
-                self.effects.push(Effect::Admission(*record.transaction.tx_hash()));
+        for change in &step.pool_changes {
+            if let StoredPoolChange::Put(record) = change {
+                self.non_block_changes
+                    .push(NonBlockChange::Admission(*record.transaction.tx_hash()));
             }
         }
         if let Some(settings) = step.settings.as_ref().filter(|it| it.index != self.settings.index)
         {
-            self.effects.push(Effect::Settings(keccak256(format!("{:?}", settings.changes))));
+            self.non_block_changes
+                .push(NonBlockChange::Settings(keccak256(format!("{:?}", settings.changes))));
         }
         self.settings = step.settings.as_ref().unwrap_or(&self.settings).clone();
         self.development = step.development.as_ref().unwrap_or(&self.development).clone();
     }
 
     /// Builds the trie of the head's state from scratch.
-    pub(crate) fn trie(&self) -> StateTrie {
+    pub(crate) fn build_trie(&self) -> StateTrie {
         let accounts: BTreeMap<Address, Account> =
             self.state.accounts.iter().map(|(address, account)| (*address, *account)).collect();
         let accounts = accounts.into_iter().map(|(address, account)| {
@@ -173,23 +176,25 @@ impl Ledger {
 
 /// The content of a member's disk, which survives a crash and is copied by a state transfer.
 #[derive(Clone, Debug)]
-pub(crate) struct Disk {
-    pub(crate) ledger: Ledger,
+pub(crate) struct SimulatedDisk {
+    pub(crate) ledger: InMemoryLedger,
     /// The encoded pool records.
-    pub(crate) records: BTreeMap<AdmissionId, Vec<u8>>,
+    pub(crate) pool_records: BTreeMap<AdmissionId, Vec<u8>>,
 }
 
-impl Disk {
+impl SimulatedDisk {
     pub(crate) fn new(genesis: &ClusterGenesis) -> Self {
-        Self { ledger: Ledger::new(genesis), records: BTreeMap::new() }
+        Self { ledger: InMemoryLedger::new(genesis), pool_records: BTreeMap::new() }
     }
 
-    pub(crate) fn write(&mut self, write: &Write) {
+    pub(crate) fn write(&mut self, write: &SimulatedStorageWrite) {
         self.ledger.write(write);
-        for change in &write.step.pool {
+        for change in &write.step.pool_changes {
             match change {
-                PoolChange::Put(record) => self.records.insert(record.id, record.encode()),
-                PoolChange::Remove(id) => self.records.remove(id),
+                StoredPoolChange::Put(record) => {
+                    self.pool_records.insert(record.id, record.encode())
+                }
+                StoredPoolChange::Remove(id) => self.pool_records.remove(id),
             };
         }
     }

@@ -6,28 +6,28 @@ use std::fmt::Write;
 /// The node number that marks trace lines of the simulator itself. No machine has it.
 pub(crate) const SIMULATOR_TRACE_ID: u64 = 9;
 /// The number of most recent lines that are retained, unless the whole trace was requested.
-const TAIL_LEN: usize = 40;
+const TRACE_TAIL_LINE_COUNT: usize = 40;
 
 #[derive(Debug)]
-pub(crate) struct Trace {
+pub(crate) struct SimulationTrace {
     pub(crate) hash: u64,
     pub(crate) lines: std::collections::VecDeque<String>,
-    whole: bool,
+    retains_all_lines: bool,
 }
 
-impl Trace {
-    pub(crate) fn new(whole: bool) -> Self {
-        Self { hash: 0xcbf2_9ce4_8422_2325, lines: Default::default(), whole }
+impl SimulationTrace {
+    pub(crate) fn new(retains_all_lines: bool) -> Self {
+        Self { hash: 0xcbf2_9ce4_8422_2325, lines: Default::default(), retains_all_lines }
     }
 
-    pub(crate) fn line(&mut self, now: u64, node: u64, text: impl FnOnce() -> String) {
+    pub(crate) fn add_line(&mut self, now: u64, node: u64, text: impl FnOnce() -> String) {
         let mut line = format!("{now:>6} n{} ", node_number(node));
         // Writing to a string cannot fail.
         let _ = line.write_str(&text());
         for byte in line.bytes() {
             self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
-        if !self.whole && self.lines.len() == TAIL_LEN {
+        if !self.retains_all_lines && self.lines.len() == TRACE_TAIL_LINE_COUNT {
             self.lines.pop_front();
         }
         self.lines.push_back(line);

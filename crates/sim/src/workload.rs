@@ -5,40 +5,41 @@
 //! recovery would take half of a run's time.
 
 use crate::{
-    chain::{Chain, Failure, POISON},
-    rng::Rng,
+    chain::{EXECUTOR_PANIC_CALLDATA, FatalNodeError, SimulatedChain},
+    rng::SeededRng,
 };
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex};
 use blockraft_primitives::{Allowlist, ClusterGenesis, Transaction, impersonated_signature};
-use blockraft_replica::admission_rules;
-use blockraft_txpool::decode;
+use blockraft_replica::current_admission_rules;
+use blockraft_txpool::decode_raw_transaction;
 use std::{collections::BTreeMap, sync::Arc};
 
-const COUNTER: Address = address!("00000000000000000000000000000000c0c0c0c0");
-const REVERTER: Address = address!("00000000000000000000000000000000deaddead");
+const COUNTER_CONTRACT: Address = address!("00000000000000000000000000000000c0c0c0c0");
+const REVERTING_CONTRACT: Address = address!("00000000000000000000000000000000deaddead");
 /// The code of the counter contract. It counts calls in slot 0 and per caller, stores the last
 /// block hash in slot 1 and the counter's lowest bit in slot 2 (so that slot is repeatedly created
 /// and cleared), and logs the count.
-const COUNTER_CODE: [u8; 43] = hex!(
+const COUNTER_CONTRACT_CODE: [u8; 43] = hex!(
     "600054600101806000556000526020 6000a0 33546001013355 600143034060015560005460011660025500"
 );
-const REVERTER_CODE: [u8; 3] = hex!("5f5ffd");
+const REVERTING_CONTRACT_CODE: [u8; 3] = hex!("5f5ffd");
 /// The genesis file of the repository's development cluster, to which a run adds its accounts.
-const GENESIS: &str = include_str!("../../../genesis/dev.json");
+const DEV_GENESIS_JSON: &str = include_str!("../../../genesis/dev.json");
 /// The highest number of senders in a run.
 pub(crate) const SENDER_COUNT_MAX: u64 = 6;
 const GWEI: u128 = 1_000_000_000;
 
 /// Returns the genesis of a run, with funded `accounts` and the workload's contracts.
-pub(crate) fn genesis(
+pub(crate) fn simulation_genesis(
     accounts: &[Address],
     block_time_ms: u64,
     gasless: bool,
     development: bool,
 ) -> ClusterGenesis {
-    let mut json: serde_json::Value = serde_json::from_str(GENESIS).expect("the file is JSON");
+    let mut json: serde_json::Value =
+        serde_json::from_str(DEV_GENESIS_JSON).expect("the file is JSON");
     json["config"]["blockraft"] = serde_json::json!({
         "blockTimeMs": block_time_ms, "shards": 1, "gasless": gasless, "development": development,
     });
@@ -46,7 +47,10 @@ pub(crate) fn genesis(
     for account in accounts {
         put(*account, serde_json::json!({ "balance": "0x21e19e0c9bab2400000" }));
     }
-    for (address, code) in [(COUNTER, &COUNTER_CODE[..]), (REVERTER, &REVERTER_CODE[..])] {
+    for (address, code) in [
+        (COUNTER_CONTRACT, &COUNTER_CONTRACT_CODE[..]),
+        (REVERTING_CONTRACT, &REVERTING_CONTRACT_CODE[..]),
+    ] {
         let code = hex::encode_prefixed(code);
         put(address, serde_json::json!({ "nonce": "0x1", "balance": "0x0", "code": code }));
     }
@@ -54,7 +58,7 @@ pub(crate) fn genesis(
 }
 
 /// Returns a genesis with one account and no system contracts, on which blocks are cheap.
-pub(crate) fn small_genesis(development: bool) -> Arc<ClusterGenesis> {
+pub(crate) fn single_account_genesis(development: bool) -> Arc<ClusterGenesis> {
     let json = serde_json::json!({
         "config": {
             "chainId": 1337, "homesteadBlock": 0, "eip150Block": 0, "eip155Block": 0, "eip158Block": 0,
@@ -70,24 +74,31 @@ pub(crate) fn small_genesis(development: bool) -> Arc<ClusterGenesis> {
 }
 
 /// Returns a random transaction of the first sender, with the nonce that the chain expects.
-pub(crate) fn next_transaction(chain: &Chain, rng: &mut Rng) -> Result<Transaction, Failure> {
+pub(crate) fn next_transaction(
+    chain: &SimulatedChain,
+    rng: &mut SeededRng,
+) -> Result<Transaction, FatalNodeError> {
     let nonce = chain.ledger.state.accounts[&sender_address(1)].nonce;
-    let mut rules = admission_rules(chain);
-    rules.chain.any_sender = true;
-    Ok(decode(&Workload::new(1).sign(rng, 0, nonce, 20, false).raw, &rules)?)
+    let mut rules = current_admission_rules(chain);
+    rules.chain.allows_any_sender = true;
+    Ok(decode_raw_transaction(
+        &TransactionGenerator::new(1).build_transaction(rng, 0, nonce, 20, false).raw,
+        &rules,
+    )?)
 }
 
 /// Returns a member's local genesis: the same chain with different settings.
-pub(crate) fn genesis_of(genesis: &ClusterGenesis, member: u64) -> ClusterGenesis {
+pub(crate) fn member_genesis(genesis: &ClusterGenesis, member: u64) -> ClusterGenesis {
     let mut local = genesis.clone();
     local.options.fee_recipient = Address::with_last_byte(0xf0 + member as u8);
     local.options.gas_limit = Some(genesis.genesis.gas_limit - 1_000_000 * member);
-    local.options.senders = genesis.options.senders.as_ref().map(|_| senders_without(member));
+    local.options.senders =
+        genesis.options.senders.as_ref().map(|_| allowlist_without_sender(member));
     local
 }
 
 /// Returns an allowlist of all senders except the one with the number `denied`. Numbers start at 1.
-pub(crate) fn senders_without(denied: u64) -> Allowlist {
+pub(crate) fn allowlist_without_sender(denied: u64) -> Allowlist {
     let numbers = (1..=SENDER_COUNT_MAX).filter(|number| *number != denied);
     Allowlist::new(numbers.map(sender_address)).expect("senders are few")
 }
@@ -98,7 +109,7 @@ fn sender_address(number: u64) -> Address {
 
 /// An encoded transaction, with the hash, the sender and the nonce that its client tracks.
 #[derive(Clone, Debug)]
-pub(crate) struct RawTransaction {
+pub(crate) struct EncodedClientTransaction {
     pub(crate) hash: B256,
     pub(crate) raw: Bytes,
     pub(crate) sender: Address,
@@ -106,72 +117,75 @@ pub(crate) struct RawTransaction {
 }
 
 #[derive(Debug)]
-pub(crate) struct Workload {
+pub(crate) struct TransactionGenerator {
     chain_id: u64,
-    senders: Vec<Sender>,
+    senders: Vec<SimulatedTxSender>,
 }
 
 #[derive(Debug)]
-struct Sender {
+struct SimulatedTxSender {
     address: Address,
     next_nonce: u64,
     /// The latest fee cap of each nonce in gwei, which a replacement must outbid.
-    fees: BTreeMap<u64, u128>,
+    fee_caps_gwei: BTreeMap<u64, u128>,
 }
 
-impl Workload {
+impl TransactionGenerator {
     pub(crate) fn new(sender_count: u64) -> Self {
-        let senders = (1..=sender_count).map(|number| Sender {
+        let senders = (1..=sender_count).map(|number| SimulatedTxSender {
             address: sender_address(number),
             next_nonce: 0,
-            fees: BTreeMap::new(),
+            fee_caps_gwei: BTreeMap::new(),
         });
         Self { chain_id: 1337, senders: senders.collect() }
     }
 
-    pub(crate) fn addresses(&self) -> Vec<Address> {
+    pub(crate) fn sender_addresses(&self) -> Vec<Address> {
         self.senders.iter().map(|sender| sender.address).collect()
     }
 
     /// Returns the nonce that each sender has once all its transactions are included.
-    pub(crate) fn planned_nonces(&self) -> Vec<(Address, u64)> {
+    pub(crate) fn expected_nonces(&self) -> Vec<(Address, u64)> {
         self.senders.iter().map(|sender| (sender.address, sender.next_nonce)).collect()
     }
 
     /// Returns the transactions that one client sends now, and those that must follow later to
     /// close nonce gaps.
-    pub(crate) fn burst(&mut self, rng: &mut Rng) -> (Vec<RawTransaction>, Vec<RawTransaction>) {
-        let sender_index = rng.index(self.senders.len());
+    pub(crate) fn next_burst(
+        &mut self,
+        rng: &mut SeededRng,
+    ) -> (Vec<EncodedClientTransaction>, Vec<EncodedClientTransaction>) {
+        let sender_index = rng.next_index(self.senders.len());
         let mut now = Vec::new();
         let mut later = Vec::new();
-        for _ in 0..rng.within(1..=4) {
+        for _ in 0..rng.next_in_range(1..=4) {
             let nonce = self.senders[sender_index].next_nonce;
             self.senders[sender_index].next_nonce += 1;
-            let fee = 20 + u128::from(rng.below(20));
-            let poison = rng.chance(25);
-            now.push(self.sign(rng, sender_index, nonce, fee, poison));
+            let fee = 20 + u128::from(rng.next_below(20));
+            let poison = rng.chance_permille(25);
+            now.push(self.build_transaction(rng, sender_index, nonce, fee, poison));
             if poison {
-                later.push(self.sign(rng, sender_index, nonce, fee * 2, false));
+                later.push(self.build_transaction(rng, sender_index, nonce, fee * 2, false));
             }
         }
-        if rng.chance(300) {
+        if rng.chance_permille(300) {
             rng.shuffle(&mut now);
         }
-        if rng.chance(250) {
+        if rng.chance_permille(250) {
             let recent: Vec<(u64, u128)> = self.senders[sender_index]
-                .fees
+                .fee_caps_gwei
                 .iter()
                 .rev()
                 .take(6)
                 .map(|(n, fee)| (*n, *fee))
                 .collect();
-            let (nonce, fee) = recent[rng.index(recent.len())];
+            let (nonce, fee) = recent[rng.next_index(recent.len())];
             if fee < 1 << 20 {
-                now.push(self.sign(rng, sender_index, nonce, fee * 2, false));
+                now.push(self.build_transaction(rng, sender_index, nonce, fee * 2, false));
             }
         }
         // Later nonces first: the others are sent when these have been in the pool for a while.
-        if now.len() > 1 && rng.chance(150) {
+        if now.len() > 1 && rng.chance_permille(150) {
             later.extend(now.drain(..1));
         }
         (now, later)
@@ -179,45 +193,52 @@ impl Workload {
 
     /// Returns one or two transactions of a sender in nonce order, or none if `next_nonce` shows
     /// that earlier ones are outstanding.
-    pub(crate) fn in_order(
+    pub(crate) fn next_sequential_transactions(
         &mut self,
-        rng: &mut Rng,
+        rng: &mut SeededRng,
         sender_index: usize,
         next_nonce: u64,
-    ) -> Vec<RawTransaction> {
+    ) -> Vec<EncodedClientTransaction> {
         if next_nonce < self.senders[sender_index].next_nonce {
             return Vec::new();
         }
-        let count = rng.within(1..=2);
+        let count = rng.next_in_range(1..=2);
         self.senders[sender_index].next_nonce += count;
         let nonces = next_nonce..next_nonce + count;
-        nonces.map(|nonce| self.sign(rng, sender_index, nonce, 20, false)).collect()
+        nonces.map(|nonce| self.build_transaction(rng, sender_index, nonce, 20, false)).collect()
     }
 
     /// Returns one more transaction from every sender.
-    pub(crate) fn last_round(&mut self, rng: &mut Rng) -> Vec<RawTransaction> {
+    pub(crate) fn one_transaction_per_sender(
+        &mut self,
+        rng: &mut SeededRng,
+    ) -> Vec<EncodedClientTransaction> {
         let round = (0..self.senders.len()).map(|sender_index| {
             let nonce = self.senders[sender_index].next_nonce;
             self.senders[sender_index].next_nonce += 1;
-            self.sign(rng, sender_index, nonce, 50, false)
+            self.build_transaction(rng, sender_index, nonce, 50, false)
         });
         round.collect()
     }
 
-    fn sign(
+    fn build_transaction(
         &mut self,
-        rng: &mut Rng,
+        rng: &mut SeededRng,
         sender_index: usize,
         nonce: u64,
         fee: u128,
         poison: bool,
-    ) -> RawTransaction {
-        let random = |rng: &mut Rng| self.senders[rng.index(self.senders.len())].address;
-        let (to, value, input) = match rng.below(10) {
-            _ if poison => (TxKind::Call(COUNTER), 0, Bytes::copy_from_slice(&POISON)),
-            0..=4 => (TxKind::Call(random(rng)), rng.below(1000), Bytes::new()),
-            5..=7 => (TxKind::Call(COUNTER), 0, Bytes::new()),
-            8 => (TxKind::Call(REVERTER), 1, Bytes::new()),
+    ) -> EncodedClientTransaction {
+        let random = |rng: &mut SeededRng| self.senders[rng.next_index(self.senders.len())].address;
+        let (to, value, input) = match rng.next_below(10) {
+            _ if poison => (
+                TxKind::Call(COUNTER_CONTRACT),
+                0,
+                Bytes::copy_from_slice(&EXECUTOR_PANIC_CALLDATA),
+            ),
+            0..=4 => (TxKind::Call(random(rng)), rng.next_below(1000), Bytes::new()),
+            5..=7 => (TxKind::Call(COUNTER_CONTRACT), 0, Bytes::new()),
+            8 => (TxKind::Call(REVERTING_CONTRACT), 1, Bytes::new()),
             _ => (TxKind::Create, 0, Bytes::from_static(&hex!("60016000f3"))),
         };
         let tx = TxEip1559 {
@@ -232,11 +253,11 @@ impl Workload {
             ..TxEip1559::default()
         };
         let sender = &mut self.senders[sender_index];
-        sender.fees.insert(nonce, fee);
+        sender.fee_caps_gwei.insert(nonce, fee);
         let signature = impersonated_signature(sender.address);
         let envelope = TxEnvelope::from(tx.into_signed(signature));
         let hash = *envelope.tx_hash();
         let raw = envelope.encoded_2718().into();
-        RawTransaction { hash, raw, sender: sender.address, nonce }
+        EncodedClientTransaction { hash, raw, sender: sender.address, nonce }
     }
 }

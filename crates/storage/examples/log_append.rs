@@ -10,7 +10,7 @@
 
 use alloy_primitives::B256;
 use blockraft_primitives::ClusterGenesis;
-use blockraft_storage::{Identity, LogRecord, Store, StoreOptions, init};
+use blockraft_storage::{NodeIdentity, RaftLogRecord, Store, StoreOptions, init_datadir};
 use bytes::Bytes;
 use std::{
     env,
@@ -36,16 +36,16 @@ fn measure(datadir: &Path) -> Result<(), Box<dyn std::error::Error>> {
     let genesis = ClusterGenesis::from_json(
         r#"{"config": {"chainId": 1}, "difficulty": "0x0", "gasLimit": "0x1", "alloc": {}}"#,
     )?;
-    init(datadir, &genesis, &Identity { cluster_id: B256::ZERO, node_id: 1 })?;
-    let store = Store::open_with(datadir, StoreOptions::default())?;
+    init_datadir(datadir, &genesis, &NodeIdentity { cluster_id: B256::ZERO, node_id: 1 })?;
+    let store = Store::open_with_options(datadir, StoreOptions::default())?;
     let log = store.raft_log();
     let mut index = 1;
     for count in [1, 10, 100] {
         let mut times = Vec::with_capacity(ROUNDS);
         for _ in 0..ROUNDS {
             let bytes = Bytes::from(vec![7; ENTRY_BYTES]);
-            let entries: Vec<LogRecord> = (index..index + count)
-                .map(|index| LogRecord { index, bytes: bytes.clone() })
+            let entries: Vec<RaftLogRecord> = (index..index + count)
+                .map(|index| RaftLogRecord { index, bytes: bytes.clone() })
                 .collect();
             let started_at = Instant::now();
             log.append(&entries)?;

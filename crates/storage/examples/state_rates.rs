@@ -15,8 +15,8 @@ use blockraft_primitives::{
     CommittedBlock, LogPosition, SealedBlock, StateDiff, StateReader,
 };
 use blockraft_storage::{
-    AppliedStep, Identity, Store, StoreOptions, init,
-    transfer::{Plan, Source},
+    NodeIdentity, StateMachineStep, Store, StoreOptions, init_datadir,
+    transfer::{StateTransferPlan, StateTransferSource},
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use signet_libmdbx::{
@@ -30,7 +30,7 @@ use std::{
     time::Instant,
 };
 
-type Anything = Box<dyn std::error::Error>;
+type BoxedError = Box<dyn std::error::Error>;
 
 const ACCOUNTS: u64 = 1_000_000;
 const BATCH_KEYS: u64 = 50_000;
@@ -38,7 +38,7 @@ const BATCH_BLOCKS: u64 = 50;
 const ROUNDS: u64 = 5;
 const READS: u64 = 100_000;
 
-fn main() -> Result<(), Anything> {
+fn main() -> Result<(), BoxedError> {
     let parent = env::args_os().nth(1).map_or_else(env::temp_dir, PathBuf::from);
     let datadir = parent.join(format!("blockraft-state-rates-{}", std::process::id()));
     measure(&datadir)?;
@@ -75,8 +75,8 @@ fn apply(store: &Store, diff: StateDiff) {
         withdrawals: None,
     };
     let index = block.number();
-    store.apply(AppliedStep {
-        applied: AppliedPosition {
+    store.apply(StateMachineStep {
+        applied_position: AppliedPosition {
             position: Some(LogPosition { term: 1, leader: 1, index }),
             membership: vec![],
             next_admission: AdmissionId(0),
@@ -86,23 +86,23 @@ fn apply(store: &Store, diff: StateDiff) {
             diff: Arc::new(diff),
             access_list: None,
         }),
-        pool: vec![],
+        pool_changes: vec![],
         settings: None,
         development: None,
     });
 }
 
-fn measure(datadir: &Path) -> Result<(), Anything> {
+fn measure(datadir: &Path) -> Result<(), BoxedError> {
     let genesis = ClusterGenesis::from_json(
         r#"{"config": {"chainId": 1}, "difficulty": "0x0", "gasLimit": "0x1", "alloc": {}}"#,
     )?;
-    init(datadir, &genesis, &Identity { cluster_id: B256::ZERO, node_id: 1 })?;
-    let store = Store::open_with(datadir, StoreOptions::default())?;
+    init_datadir(datadir, &genesis, &NodeIdentity { cluster_id: B256::ZERO, node_id: 1 })?;
+    let store = Store::open_with_options(datadir, StoreOptions::default())?;
     for first in (0..ACCOUNTS).step_by(100_000) {
         apply(&store, diff(first..first + 100_000, 1));
         store.persist()?;
     }
-    let baseline = Plain::open(&datadir.join("plain"))?;
+    let baseline = BaselineMdbxTable::open(&datadir.join("plain"))?;
     baseline.upsert(0..ACCOUNTS, 1)?;
 
     let mut rng = SmallRng::seed_from_u64(1);
@@ -121,11 +121,11 @@ fn measure(datadir: &Path) -> Result<(), Anything> {
         let baseline_time = started_at.elapsed();
         println!(
             "{} keys in {} blocks: apply {:.2} us a key, persist {:.2} us a key, plain upserts {:.2} us: {:.2}x",
-            persisted.keys,
-            persisted.blocks,
-            micros(applied, persisted.keys as u64),
-            micros(persist_time, persisted.keys as u64),
-            micros(baseline_time, persisted.keys as u64),
+            persisted.key_count,
+            persisted.block_count,
+            micros_per_item(applied, persisted.key_count as u64),
+            micros_per_item(persist_time, persisted.key_count as u64),
+            micros_per_item(baseline_time, persisted.key_count as u64),
             persist_time.as_secs_f64() / baseline_time.as_secs_f64()
         );
     }
@@ -133,10 +133,10 @@ fn measure(datadir: &Path) -> Result<(), Anything> {
     for (name, oldest) in [("the head", head), ("any block", 10)] {
         let started_at = Instant::now();
         for _ in 0..READS {
-            let view = store.view(rng.random_range(oldest..=head))?;
+            let view = store.state_view(rng.random_range(oldest..=head))?;
             view.account(address(rng.random_range(0..ACCOUNTS)))?;
         }
-        println!("an account at {name}: {:.2} us", micros(started_at.elapsed(), READS));
+        println!("an account at {name}: {:.2} us", micros_per_item(started_at.elapsed(), READS));
     }
     let started_at = Instant::now();
     let mut count = 0;
@@ -145,34 +145,37 @@ fn measure(datadir: &Path) -> Result<(), Anything> {
         from[0] = partition;
         let mut to = B256::repeat_byte(0xff);
         to[0] = partition;
-        store.trie().accounts(u64::MAX, from, to, &mut |_, _, _| {
+        store.trie_store().visit_accounts(u64::MAX, from, to, &mut |_, _, _| {
             count += 1;
             true
         })?;
     }
-    println!("a walk over {count} accounts: {:.2} us each", micros(started_at.elapsed(), count));
+    println!(
+        "a walk over {count} accounts: {:.2} us each",
+        micros_per_item(started_at.elapsed(), count)
+    );
     let started_at = Instant::now();
-    let mut donor = store.donor();
-    let summary = donor.summary()?;
-    let plan = Plan::new(&summary, donor.block_id(summary.oldest_state)?);
-    let mut download = store.begin_download(plan)?;
-    let position = download.pull(&mut donor, &mut |_| {})?;
-    store.install(download.finish(&position)?)?;
+    let mut donor = store.state_transfer_donor();
+    let summary = donor.fetch_summary()?;
+    let plan = StateTransferPlan::new(&summary, donor.fetch_block_id(summary.oldest_state)?);
+    let mut download = store.start_download(plan)?;
+    let position = download.pull_from(&mut donor, &mut |_| {})?;
+    store.install_generation(download.finish(&position)?)?;
     println!("a transfer of all of it: {:.1} s", started_at.elapsed().as_secs_f64());
     Ok(())
 }
 
-fn micros(time: std::time::Duration, count: u64) -> f64 {
+fn micros_per_item(time: std::time::Duration, count: u64) -> f64 {
     time.as_secs_f64() * 1e6 / count as f64
 }
 
 /// One MDBX table of hashed address to account, synced after each batch.
-struct Plain {
+struct BaselineMdbxTable {
     environment: Environment,
 }
 
-impl Plain {
-    fn open(path: &Path) -> Result<Self, Anything> {
+impl BaselineMdbxTable {
+    fn open(path: &Path) -> Result<Self, BoxedError> {
         std::fs::create_dir_all(path)?;
         let environment = Environment::builder()
             .set_geometry(Geometry { size: Some(0..64 << 30), ..Default::default() })
@@ -185,7 +188,7 @@ impl Plain {
         Ok(Self { environment })
     }
 
-    fn upsert(&self, accounts: impl Iterator<Item = u64>, nonce: u64) -> Result<(), Anything> {
+    fn upsert(&self, accounts: impl Iterator<Item = u64>, nonce: u64) -> Result<(), BoxedError> {
         let mut keys: Vec<B256> = accounts.map(|number| keccak256(address(number))).collect();
         keys.sort_unstable();
         let value = [[nonce as u8; 30], [7; 30]].concat();

@@ -31,34 +31,35 @@ mod slices;
 
 use crate::{
     BlockRecord, StorageError, StoreOptions,
-    chain::blocks::Blocks,
-    mdbx::env::{Env, WriteTx},
+    chain::blocks::BlockStore,
+    mdbx::env::{MdbxEnv, MdbxWriteTx},
     tables::{CHAIN_META, CHAIN_TABLES, FORMAT_VERSION, POOL},
-    types::PoolEffect,
+    types::PoolRecordUpdate,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_primitives::{
-    AppliedPosition, CommittedBlock, Development, Finality, PoolRecord, SettingsRecord,
+    AppliedPosition, CommittedBlock, DevelopmentChainState, FinalityHashes, PoolTransactionRecord,
+    SettingsRecord,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use signet_libmdbx::SyncMode;
 use std::{path::Path, sync::Arc};
 
-const STATE: &[u8] = b"state";
-const SETTINGS: &[u8] = b"settings";
-const FINALITY: &[u8] = b"finality";
-const DEVELOPMENT: &[u8] = b"development";
+const CHAIN_META_KEY: &[u8] = b"state";
+const SETTINGS_KEY: &[u8] = b"settings";
+const FINALITY_KEY: &[u8] = b"finality";
+const DEVELOPMENT_KEY: &[u8] = b"development";
 
 /// The chain's open database: its MDBX environment and the block files beside it.
 #[derive(Debug)]
-pub(crate) struct Chain {
-    env: Arc<Env>,
-    pub(crate) blocks: Arc<Blocks>,
+pub(crate) struct ChainDatabase {
+    env: Arc<MdbxEnv>,
+    pub(crate) blocks: Arc<BlockStore>,
     /// The state machine's current safe and finalized blocks. They are persisted with the next
     /// write.
-    pub(crate) finality: Mutex<Finality>,
+    pub(crate) finality: Mutex<FinalityHashes>,
 }
 
 /// The chain's persisted metadata and position. Its encoding begins with the format version.
@@ -75,32 +76,32 @@ pub(crate) struct ChainMeta {
     pub(crate) applied: AppliedPosition,
 }
 
-impl Chain {
+impl ChainDatabase {
     pub(crate) fn open(path: &Path, options: StoreOptions) -> Result<Self, StorageError> {
         let sync = if options.is_durable { SyncMode::Durable } else { SyncMode::UtterlyNoSync };
-        let env = Env::open(path, CHAIN_TABLES, sync, options.map_bytes_max);
-        let env = Arc::new(env.map_err(StorageError::of_unrepairable_env)?);
+        let env = MdbxEnv::open(path, CHAIN_TABLES, sync, options.map_bytes_max);
+        let env = Arc::new(env.map_err(StorageError::into_unrepairable)?);
         let finality = read_finality(&env)?;
-        let blocks = Blocks::open(env.clone())?;
+        let blocks = BlockStore::open(env.clone())?;
         Ok(Self { env, blocks: Arc::new(blocks), finality: Mutex::new(finality) })
     }
 
-    pub(crate) fn env(&self) -> &Env {
+    pub(crate) fn env(&self) -> &MdbxEnv {
         &self.env
     }
 
     /// Reads the chain's metadata, or returns `None` if it was never written.
-    pub(crate) fn meta(&self) -> Result<Option<ChainMeta>, StorageError> {
-        let tx = self.env.read()?;
-        let Some(bytes) = tx.get(CHAIN_META, STATE)? else { return Ok(None) };
+    pub(crate) fn read_meta(&self) -> Result<Option<ChainMeta>, StorageError> {
+        let tx = self.env.begin_read()?;
+        let Some(bytes) = tx.get(CHAIN_META, CHAIN_META_KEY)? else { return Ok(None) };
         ChainMeta::decode(&bytes, &format!("{} meta", self.env.path().display())).map(Some)
     }
 
     /// Reads the replicated settings that log entries have changed. Returns the default if none are
     /// stored.
-    pub(crate) fn settings(&self) -> Result<SettingsRecord, StorageError> {
-        let tx = self.env.read()?;
-        let Some(bytes) = tx.get(CHAIN_META, SETTINGS)? else {
+    pub(crate) fn read_settings(&self) -> Result<SettingsRecord, StorageError> {
+        let tx = self.env.begin_read()?;
+        let Some(bytes) = tx.get(CHAIN_META, SETTINGS_KEY)? else {
             return Ok(SettingsRecord::default());
         };
         serde_json::from_slice(&bytes)
@@ -108,12 +109,12 @@ impl Chain {
     }
 
     /// Reads the development state, which is empty on a production chain.
-    pub(crate) fn development(&self) -> Result<Development, StorageError> {
-        let tx = self.env.read()?;
-        let Some(bytes) = tx.get(CHAIN_META, DEVELOPMENT)? else {
-            return Ok(Development::default());
+    pub(crate) fn read_development(&self) -> Result<DevelopmentChainState, StorageError> {
+        let tx = self.env.begin_read()?;
+        let Some(bytes) = tx.get(CHAIN_META, DEVELOPMENT_KEY)? else {
+            return Ok(DevelopmentChainState::default());
         };
-        Development::from_bytes(&bytes)
+        DevelopmentChainState::from_bytes(&bytes)
             .map_err(|error| StorageError::corrupt("development", error.to_string()))
     }
 
@@ -123,20 +124,20 @@ impl Chain {
     pub(crate) fn write(
         &self,
         blocks: &[&CommittedBlock],
-        pool: &[PoolEffect<'_>],
+        pool: &[PoolRecordUpdate<'_>],
         settings: Option<&SettingsRecord>,
-        development: Option<&Development>,
+        development: Option<&DevelopmentChainState>,
         meta: &ChainMeta,
     ) -> Result<(), StorageError> {
-        let tx = self.env.write()?;
+        let tx = self.env.begin_write()?;
         self.blocks.append(&tx, blocks)?;
         write_pool(&tx, pool)?;
         if let Some(settings) = settings {
             let json = serde_json::to_vec(settings).expect("settings are plain data");
-            tx.put(CHAIN_META, SETTINGS, &json)?;
+            tx.put(CHAIN_META, SETTINGS_KEY, &json)?;
         }
         write_development(&tx, development)?;
-        self.write_state(&tx, meta)?;
+        self.write_meta(&tx, meta)?;
         fail::fail_point!("persist-chain-before-commit", |_| Err(StorageError::Injected {
             point: "persist-chain-before-commit"
         }));
@@ -147,14 +148,14 @@ impl Chain {
     /// stores the position.
     pub(crate) fn truncate(
         &self,
-        pool: &[PoolEffect<'_>],
-        development: Option<&Development>,
+        pool: &[PoolRecordUpdate<'_>],
+        development: Option<&DevelopmentChainState>,
         meta: &ChainMeta,
     ) -> Result<(), StorageError> {
         self.blocks.truncate(meta.head.0, |tx| {
             write_pool(tx, pool)?;
             write_development(tx, development)?;
-            self.write_state(tx, meta)
+            self.write_meta(tx, meta)
         })
     }
 
@@ -166,25 +167,25 @@ impl Chain {
 
     /// Writes the chain metadata and finality. Finality may be newer than the position, because
     /// replaying the entries in between sets it again.
-    fn write_state(&self, tx: &WriteTx<'_>, meta: &ChainMeta) -> Result<(), StorageError> {
+    fn write_meta(&self, tx: &MdbxWriteTx<'_>, meta: &ChainMeta) -> Result<(), StorageError> {
         let finality = *self.finality.lock();
-        if finality != Finality::default() {
-            tx.put(CHAIN_META, FINALITY, &[finality.safe.0, finality.finalized.0].concat())?;
+        if finality != FinalityHashes::default() {
+            tx.put(CHAIN_META, FINALITY_KEY, &[finality.safe.0, finality.finalized.0].concat())?;
         } else {
             // A download may have copied the value from a chain that is being abandoned.
-            tx.delete(CHAIN_META, FINALITY)?;
+            tx.delete(CHAIN_META, FINALITY_KEY)?;
         }
-        tx.put(CHAIN_META, STATE, &meta.encode())
+        tx.put(CHAIN_META, CHAIN_META_KEY, &meta.encode())
     }
 
     /// Reads the stored transaction pool, sorted by admission id.
-    pub(crate) fn pool(&self) -> Result<Vec<PoolRecord>, StorageError> {
-        let tx = self.env.read()?;
+    pub(crate) fn read_pool(&self) -> Result<Vec<PoolTransactionRecord>, StorageError> {
+        let tx = self.env.begin_read()?;
         let mut table = tx.cursor(POOL)?;
         let mut records = Vec::new();
         let mut next = table.first()?;
         while let Some((_, value)) = next {
-            let record = PoolRecord::decode(&value)
+            let record = PoolTransactionRecord::decode(&value)
                 .map_err(|error| StorageError::corrupt("pool", error.to_string()))?;
             records.push(record);
             next = table.next()?;
@@ -197,25 +198,28 @@ impl Chain {
     }
 
     /// Returns a block's hash without decoding its header.
-    pub(crate) fn hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
-        self.blocks.hash(number)
+    pub(crate) fn block_hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
+        self.blocks.block_hash(number)
     }
 }
 
 /// Reads the safe and finalized blocks that a consensus client last set. Returns the default if
 /// none are stored.
-fn read_finality(env: &Env) -> Result<Finality, StorageError> {
-    let tx = env.read()?;
-    let Some(bytes) = tx.get(CHAIN_META, FINALITY)? else { return Ok(Finality::default()) };
+fn read_finality(env: &MdbxEnv) -> Result<FinalityHashes, StorageError> {
+    let tx = env.begin_read()?;
+    let Some(bytes) = tx.get(CHAIN_META, FINALITY_KEY)? else {
+        return Ok(FinalityHashes::default());
+    };
     match bytes.split_at_checked(32) {
-        Some((safe, finalized)) if finalized.len() == 32 => {
-            Ok(Finality { safe: B256::from_slice(safe), finalized: B256::from_slice(finalized) })
-        }
+        Some((safe, finalized)) if finalized.len() == 32 => Ok(FinalityHashes {
+            safe: B256::from_slice(safe),
+            finalized: B256::from_slice(finalized),
+        }),
         _ => Err(StorageError::corrupt("finality", "not two hashes")),
     }
 }
 
-fn write_pool(tx: &WriteTx<'_>, pool: &[PoolEffect<'_>]) -> Result<(), StorageError> {
+fn write_pool(tx: &MdbxWriteTx<'_>, pool: &[PoolRecordUpdate<'_>]) -> Result<(), StorageError> {
     let mut table = tx.cursor(POOL)?;
     for (id, record) in pool {
         let key = id.0.to_be_bytes();
@@ -228,10 +232,10 @@ fn write_pool(tx: &WriteTx<'_>, pool: &[PoolEffect<'_>]) -> Result<(), StorageEr
 }
 
 fn write_development(
-    tx: &WriteTx<'_>,
-    development: Option<&Development>,
+    tx: &MdbxWriteTx<'_>,
+    development: Option<&DevelopmentChainState>,
 ) -> Result<(), StorageError> {
-    development.map_or(Ok(()), |state| tx.put(CHAIN_META, DEVELOPMENT, &state.to_bytes()))
+    development.map_or(Ok(()), |state| tx.put(CHAIN_META, DEVELOPMENT_KEY, &state.to_bytes()))
 }
 
 impl ChainMeta {
@@ -251,7 +255,11 @@ impl ChainMeta {
         let got = u32::from_be_bytes(*version);
         if got != FORMAT_VERSION {
             let location = location.to_owned();
-            return Err(StorageError::Version { place: location, got, expected: FORMAT_VERSION });
+            return Err(StorageError::UnsupportedVersion {
+                location,
+                got,
+                expected: FORMAT_VERSION,
+            });
         }
         postcard::from_bytes(state)
             .map_err(|error| StorageError::corrupt(location, error.to_string()))
@@ -279,16 +287,20 @@ mod tests {
         let bytes = meta.encode();
         let genesis = "11".repeat(32);
         let head = "22".repeat(32);
-        let expected =
-            format!("00000003{LENGTH}{genesis}04ac02{LENGTH}{head}0102039003{MEMBERSHIP}05");
+        let expected = format!(
+            "00000003{LENGTH_PREFIX}{genesis}04ac02{LENGTH_PREFIX}{head}0102039003{MEMBERSHIP}05"
+        );
         assert_eq!(hex::encode(&bytes), expected);
         assert_eq!(ChainMeta::decode(&bytes, "test").unwrap(), meta);
         let newer = [&[0, 0, 0, 4], &bytes[4..]].concat();
         let result = ChainMeta::decode(&newer, "test");
-        assert!(matches!(result, Err(StorageError::Version { got: 4, expected: 3, .. })));
+        assert!(matches!(
+            result,
+            Err(StorageError::UnsupportedVersion { got: 4, expected: 3, .. })
+        ));
     }
 
     /// The length prefix that postcard writes before a 32-byte hash.
-    const LENGTH: &str = "20";
+    const LENGTH_PREFIX: &str = "20";
     const MEMBERSHIP: &str = "02aabb";
 }

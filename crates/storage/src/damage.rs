@@ -8,7 +8,7 @@ use std::fmt;
 /// A report of damaged data on disk, with its location as far as it is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Damage {
+pub struct DamageReport {
     /// The index of the damaged state shard; `None` if the damage is in the chain's database.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard: Option<usize>,
@@ -31,19 +31,19 @@ pub struct Damage {
     pub problem: String,
 }
 
-impl Damage {
+impl DamageReport {
     /// Creates a report of damage that affects a whole state shard.
-    pub fn of_shard(shard: usize, problem: impl Into<String>) -> Self {
+    pub fn in_shard(shard: usize, problem: impl Into<String>) -> Self {
         Self { shard: Some(shard), problem: problem.into(), ..Self::default() }
     }
 
     /// Creates a report of damage in the chain's database.
-    pub fn of_chain(problem: impl Into<String>) -> Self {
+    pub fn in_chain(problem: impl Into<String>) -> Self {
         Self { problem: problem.into(), ..Self::default() }
     }
 
     pub(crate) fn in_table(shard: usize, table: &'static str, problem: impl Into<String>) -> Self {
-        Self { table: Some(table), ..Self::of_shard(shard, problem) }
+        Self { table: Some(table), ..Self::in_shard(shard, problem) }
     }
 
     /// Creates a report of damage at a key of a state table. The parts that a truncated key lacks
@@ -63,12 +63,12 @@ impl Damage {
         }
     }
 
-    pub(crate) fn error(shard: usize, table: &'static str, error: &StorageError) -> Self {
+    pub(crate) fn from_error(shard: usize, table: &'static str, error: &StorageError) -> Self {
         Self::in_table(shard, table, error.to_string())
     }
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for DamageReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.shard {
             Some(shard) => write!(f, "shard {shard}")?,

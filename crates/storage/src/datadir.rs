@@ -39,10 +39,12 @@ pub(crate) mod retired;
 mod rules;
 pub(crate) mod volumes;
 
-pub(crate) use generation::Generation;
-pub(crate) use layout::Layout;
-pub(crate) use pending::{create_dirs, rename, sync_dir, write_file};
-pub(crate) use removal::{clear_folder, remove_file, remove_folder, remove_if_empty};
+pub(crate) use generation::DatabaseGeneration;
+pub(crate) use layout::FolderLayout;
+pub(crate) use pending::{create_dirs_durably, rename_durably, sync_dir, write_file_durably};
+pub(crate) use removal::{
+    clear_folder, remove_file_if_exists, remove_folder, remove_folder_if_empty,
+};
 
 use crate::{PendingFile, StorageError};
 use alloy_primitives::B256;
@@ -54,27 +56,27 @@ use std::{
 };
 
 /// The name of the lock file.
-pub(crate) const LOCK: &str = "LOCK";
-const GENESIS: &str = "genesis.json";
+pub(crate) const LOCK_FILE: &str = "LOCK";
+const GENESIS_FILE: &str = "genesis.json";
 const GENESIS_ADVICE: &str = "Put the file back, or copy it from another member's data directory";
-const IDENTITY: &str = "identity";
+const IDENTITY_FILE: &str = "identity";
 /// The file that holds the number of the generation in use.
-const CURRENT: &str = "CURRENT";
-/// The file of a retired generation that holds its [`RetiredChain`](crate::RetiredChain). It is
-/// written after all data has been moved.
-pub(crate) const DESCRIPTION: &str = "retired.json";
+const CURRENT_GENERATION_FILE: &str = "CURRENT";
+/// The file of a retired generation that holds its [`RetiredChainInfo`](crate::RetiredChainInfo).
+/// It is written after all data has been moved.
+pub(crate) const RETIRED_INFO_FILE: &str = "retired.json";
 /// The data file of an MDBX environment.
-pub(crate) const DATA_FILE: &str = "mdbx.dat";
-const INIT: &str = "init.tmp";
+pub(crate) const MDBX_DATA_FILE: &str = "mdbx.dat";
+const INIT_FOLDER: &str = "init.tmp";
 /// The file that records the progress of a state transfer, in the generation that is being
 /// downloaded.
-pub(crate) const DOWNLOAD: &str = "download";
+pub(crate) const DOWNLOAD_CURSOR_FILE: &str = "download";
 /// The suffix of the names of unfinished files.
-pub(crate) const TEMPORARY: &str = ".tmp";
+pub(crate) const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// The lock of a data directory, held until dropped or until the process ends.
 #[derive(Debug)]
-pub(crate) struct DirLock {
+pub(crate) struct DataDirLock {
     file: File,
 }
 
@@ -84,25 +86,25 @@ pub(crate) struct DataDir {
     root: PathBuf,
 }
 
-impl DirLock {
+impl DataDirLock {
     /// Acquires the lock, and creates the data directory if it is missing.
     #[expect(clippy::disallowed_methods, reason = "the lock file has no content")]
-    pub(crate) fn take(datadir: &Path) -> Result<Self, StorageError> {
-        create_dirs(datadir)?;
-        let path = datadir.join(LOCK);
+    pub(crate) fn acquire(datadir: &Path) -> Result<Self, StorageError> {
+        create_dirs_durably(datadir)?;
+        let path = datadir.join(LOCK_FILE);
         let file = File::options().create(true).truncate(false).write(true).open(&path);
-        let file = file.map_err(|error| StorageError::io(&path, error).at_opening())?;
+        let file = file.map_err(|error| StorageError::io(&path, error).into_inaccessible())?;
         match file.try_lock() {
-            Ok(()) => DataDir::new(datadir).adopt_staged_genesis().map(|()| Self { file }),
+            Ok(()) => DataDir::new(datadir).install_staged_genesis().map(|()| Self { file }),
             Err(TryLockError::WouldBlock) => {
-                Err(StorageError::Locked { datadir: datadir.to_owned() })
+                Err(StorageError::DataDirLocked { datadir: datadir.to_owned() })
             }
             Err(TryLockError::Error(error)) => Err(StorageError::io(&path, error)),
         }
     }
 }
 
-impl Drop for DirLock {
+impl Drop for DataDirLock {
     /// Unlocks explicitly. Closing the file is not enough: a child process that another thread is
     /// spawning holds a copy of the descriptor until it calls `exec`, and the lock lasts as long as
     /// any copy.
@@ -125,26 +127,26 @@ impl DataDir {
         &self.root
     }
 
-    pub(crate) fn log(&self) -> PathBuf {
+    pub(crate) fn log_folder(&self) -> PathBuf {
         self.root.join("log")
     }
 
-    pub(crate) fn snapshots(&self) -> PathBuf {
+    pub(crate) fn snapshots_folder(&self) -> PathBuf {
         self.root.join("snapshots")
     }
 
-    pub(crate) fn evidence(&self) -> PathBuf {
+    pub(crate) fn evidence_folder(&self) -> PathBuf {
         self.root.join("evidence")
     }
 
     /// Returns the temporary data directory in which `init` builds a new chain.
-    pub(crate) fn init(&self) -> Self {
-        Self { root: self.root.join(INIT) }
+    pub(crate) fn init_dir(&self) -> Self {
+        Self { root: self.root.join(INIT_FOLDER) }
     }
 
     /// Whether the directory was initialised.
     pub(crate) fn has_genesis(&self) -> bool {
-        self.root.join(GENESIS).exists()
+        self.root.join(GENESIS_FILE).exists()
     }
 
     /// Reads the genesis, or returns `None` if the directory was never initialised.
@@ -154,50 +156,53 @@ impl DataDir {
 
     /// Reads the whole genesis, which must have the recorded rules and the hash of the stored
     /// chain's genesis block.
-    pub(crate) fn read_checked_genesis(&self, hash: B256) -> Result<ClusterGenesis, StorageError> {
-        let genesis = self.read_genesis()?.ok_or_else(|| self.not_initialised())?;
-        self.check_genesis(&genesis, hash)?;
+    pub(crate) fn read_verified_genesis(&self, hash: B256) -> Result<ClusterGenesis, StorageError> {
+        let genesis = self.read_genesis()?.ok_or_else(|| self.not_initialised_error())?;
+        self.verify_genesis(&genesis, hash)?;
         Ok(genesis)
     }
 
     /// Reads the genesis without its accounts, for callers that have them in the state.
     /// `state_root` is the state root of block 0.
-    pub(crate) fn read_rules(&self, state_root: B256) -> Result<ClusterGenesis, StorageError> {
-        self.read_genesis_with(|file| rules::read(file, state_root))?
-            .ok_or_else(|| self.not_initialised())
+    pub(crate) fn read_genesis_rules(
+        &self,
+        state_root: B256,
+    ) -> Result<ClusterGenesis, StorageError> {
+        self.read_genesis_with(|file| rules::read_genesis_without_accounts(file, state_root))?
+            .ok_or_else(|| self.not_initialised_error())
     }
 
     fn read_genesis_with(
         &self,
         read: impl FnOnce(File) -> Result<ClusterGenesis, GenesisError>,
     ) -> Result<Option<ClusterGenesis>, StorageError> {
-        let path = self.staged_genesis().unwrap_or_else(|| self.root.join(GENESIS));
+        let path = self.staged_genesis_path().unwrap_or_else(|| self.root.join(GENESIS_FILE));
         let file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            opened => opened.map_err(|error| StorageError::io(&path, error).at_opening())?,
+            opened => opened.map_err(|error| StorageError::io(&path, error).into_inaccessible())?,
         };
-        let genesis = read(file).map_err(|source| StorageError::Genesis { path, source })?;
+        let genesis = read(file).map_err(|source| StorageError::InvalidGenesis { path, source })?;
         Ok(Some(self.without_neutral_edits(genesis)))
     }
 
     /// Returns the genesis file in the generation in use. It exists only while a reset replaces
     /// the chain.
-    fn staged_genesis(&self) -> Option<PathBuf> {
-        let current = self.current().ok().filter(|current| current.number > 0)?;
-        Some(current.root.join(GENESIS)).filter(|path| path.exists())
+    fn staged_genesis_path(&self) -> Option<PathBuf> {
+        let current = self.current_generation().ok().filter(|current| current.number > 0)?;
+        Some(current.root.join(GENESIS_FILE)).filter(|path| path.exists())
     }
 
     /// Finishes a reset by moving the new chain's genesis file into its place. The caller holds the
     /// lock.
-    pub(crate) fn adopt_staged_genesis(&self) -> Result<(), StorageError> {
-        let Some(path) = self.staged_genesis() else { return Ok(()) };
-        let genesis = self.read_genesis()?.ok_or_else(|| self.not_initialised())?;
-        self.bind(&self.read_identity()?, &genesis)?;
-        rename(&path, &self.root.join(GENESIS))
+    pub(crate) fn install_staged_genesis(&self) -> Result<(), StorageError> {
+        let Some(path) = self.staged_genesis_path() else { return Ok(()) };
+        let genesis = self.read_genesis()?.ok_or_else(|| self.not_initialised_error())?;
+        self.write_identity_and_rules(&self.read_identity()?, &genesis)?;
+        rename_durably(&path, &self.root.join(GENESIS_FILE))
     }
 
     pub(crate) fn write_genesis(&self, genesis: &ClusterGenesis) -> Result<(), StorageError> {
-        let path = self.root.join(GENESIS);
+        let path = self.root.join(GENESIS_FILE);
         let mut file = PendingFile::create_exclusive(&path)?;
         let mut out = BufWriter::new(&mut file);
         let written = genesis.write_json(&mut out).and_then(|()| out.flush());
@@ -209,80 +214,89 @@ impl DataDir {
     /// Creates an empty folder for `init` to build in, and removes the leftovers of a killed
     /// `init`, including parts that it had already moved. Chain data without such a folder belongs
     /// to another program and is not touched.
-    pub(crate) fn begin_init(&self) -> Result<Self, StorageError> {
-        let init_dir = self.init();
-        self.check_replaceable()?;
+    pub(crate) fn start_init(&self) -> Result<Self, StorageError> {
+        let init_dir = self.init_dir();
+        self.ensure_replaceable()?;
         fs::create_dir_all(&init_dir.root)
             .map_err(|error| StorageError::io(&init_dir.root, error))?;
-        clear_folder(&init_dir.root, Layout::Directory)?;
+        clear_folder(&init_dir.root, FolderLayout::DataDir)?;
         sync_dir(&self.root)?;
         Ok(init_dir)
     }
 
     /// Fails if the directory looks uninitialised but holds a chain.
-    pub(crate) fn check_replaceable(&self) -> Result<(), StorageError> {
-        if self.has_lost_genesis() { Err(self.not_initialised()) } else { Ok(()) }
+    pub(crate) fn ensure_replaceable(&self) -> Result<(), StorageError> {
+        if self.has_lost_genesis() { Err(self.not_initialised_error()) } else { Ok(()) }
     }
 
     /// Returns whether the directory has a chain without a genesis file, and no interrupted `init`
     /// explains that.
     fn has_lost_genesis(&self) -> bool {
         // Foreign files keep the folder of a finished `init` in place.
-        let init_dir = self.init().root;
-        let is_interrupted = list(&init_dir)
-            .is_ok_and(|paths| paths.is_empty() || Layout::Directory.has_files(&init_dir));
-        self.is_partial() && !is_interrupted
+        let init_dir = self.init_dir().root;
+        let is_interrupted = list_dir(&init_dir).is_ok_and(|paths| {
+            paths.is_empty() || FolderLayout::DataDir.has_managed_files(&init_dir)
+        });
+        self.has_chain_without_genesis() && !is_interrupted
     }
 
     /// Returns whether the directory holds parts of a chain, but no genesis file.
-    pub(crate) fn is_partial(&self) -> bool {
-        !self.has_genesis() && self.holds_chain()
+    pub(crate) fn has_chain_without_genesis(&self) -> bool {
+        !self.has_genesis() && self.has_chain_data()
     }
 
-    /// Marks the directory as uninitialised by removing its genesis, until [`Self::adopt_init`] has
-    /// replaced its contents.
-    pub(crate) fn forget_genesis(&self) -> Result<(), StorageError> {
-        remove_file(&self.root.join(GENESIS))?;
+    /// Marks the directory as uninitialised by removing its genesis, until [`Self::finish_init`]
+    /// has replaced its contents.
+    pub(crate) fn remove_genesis(&self) -> Result<(), StorageError> {
+        remove_file_if_exists(&self.root.join(GENESIS_FILE))?;
         sync_dir(&self.root)
     }
 
     /// Moves the files that `init` has built into the data directory. The genesis file is moved
     /// last.
-    pub(crate) fn adopt_init(&self) -> Result<(), StorageError> {
-        let init_dir = self.init();
-        let mut entries = Layout::Directory.entries(&init_dir.root)?;
-        entries.retain(|entry| !entry.path.ends_with(INIT));
-        entries.sort_by_key(|entry| entry.path.ends_with(GENESIS));
+    pub(crate) fn finish_init(&self) -> Result<(), StorageError> {
+        let init_dir = self.init_dir();
+        let mut entries = FolderLayout::DataDir.managed_entries(&init_dir.root)?;
+        entries.retain(|entry| !entry.path.ends_with(INIT_FOLDER));
+        entries.sort_by_key(|entry| entry.path.ends_with(GENESIS_FILE));
         for entry in entries {
             // A run of `init` that was killed may have moved some of it already.
-            match layout::number_of(&entry.path) {
+            match layout::parse_generation_number(&entry.path) {
                 Some(number) if init_dir.generation(number).is_complete() => {
                     self.generation(number).replace_with(&entry.path)?;
-                    self.set_current(number)?;
+                    self.set_current_generation(number)?;
                 }
                 Some(_) => {}
-                None => volumes::replace(&entry, &self.root)?,
+                None => volumes::move_and_replace(&entry, &self.root)?,
             }
             fail::fail_point!("init-moved", |_| Err(StorageError::Injected {
                 point: "init-moved"
             }));
         }
         sync_dir(&self.root)?;
-        remove_folder(&init_dir.root, Layout::Directory)
+        remove_folder(&init_dir.root, FolderLayout::DataDir)
     }
 
     /// Returns the error for a data directory without a genesis file.
-    pub(crate) fn not_initialised(&self) -> StorageError {
+    pub(crate) fn not_initialised_error(&self) -> StorageError {
         if self.has_lost_genesis() {
             let problem =
                 format!("it is missing, and the directory holds a chain. {GENESIS_ADVICE}");
-            return StorageError::corrupt(self.root.join(GENESIS).display().to_string(), problem);
+            return StorageError::corrupt(
+                self.root.join(GENESIS_FILE).display().to_string(),
+                problem,
+            );
         }
-        StorageError::NotInitialised { datadir: self.root.clone(), missing: GENESIS }
+        StorageError::NotInitialised { datadir: self.root.clone(), missing: GENESIS_FILE }
     }
 
     /// Returns the error for a `genesis.json` that is not the one of the stored chain.
-    fn wrong_genesis(&self, got: B256, expected: B256, changes: &[String]) -> StorageError {
+    fn wrong_genesis_file_error(
+        &self,
+        got: B256,
+        expected: B256,
+        changes: &[String],
+    ) -> StorageError {
         let mut problem = format!(
             "it gives the genesis hash {got}, and the chain has {expected}. {GENESIS_ADVICE}"
         );
@@ -292,17 +306,17 @@ impl DataDir {
                 changes.join("; ")
             );
         }
-        StorageError::corrupt(self.root.join(GENESIS).display().to_string(), problem)
+        StorageError::corrupt(self.root.join(GENESIS_FILE).display().to_string(), problem)
     }
 
     /// Returns the error for a data directory that belongs to another chain.
-    pub(crate) fn another_genesis(&self, got: B256, expected: B256) -> StorageError {
-        StorageError::AnotherGenesis { datadir: self.root.clone(), got, expected }
+    pub(crate) fn genesis_mismatch_error(&self, got: B256, expected: B256) -> StorageError {
+        StorageError::GenesisMismatch { datadir: self.root.clone(), got, expected }
     }
 }
 
 /// Returns the sorted paths of a directory's entries.
-pub(crate) fn list(path: &Path) -> Result<Vec<PathBuf>, StorageError> {
+pub(crate) fn list_dir(path: &Path) -> Result<Vec<PathBuf>, StorageError> {
     let read = || fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>();
     let mut paths: Vec<PathBuf> = read().map_err(|error| StorageError::io(path, error))?;
     paths.sort();
@@ -311,19 +325,19 @@ pub(crate) fn list(path: &Path) -> Result<Vec<PathBuf>, StorageError> {
 
 /// Returns a description of the problem if a file is missing or empty, and `None` if it has
 /// content.
-pub(crate) fn absence(path: &Path) -> Result<Option<&'static str>, StorageError> {
+pub(crate) fn describe_missing_or_empty(path: &Path) -> Result<Option<&'static str>, StorageError> {
     match fs::metadata(path) {
         Ok(metadata) => Ok((metadata.len() == 0).then_some("it is empty")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some("it is missing")),
-        Err(error) => Err(StorageError::io(path, error).at_opening()),
+        Err(error) => Err(StorageError::io(path, error).into_inaccessible()),
     }
 }
 
 /// Returns the text of a file, or `None` if it is missing.
-pub(crate) fn read_if_there(path: &Path) -> Result<Option<String>, StorageError> {
+pub(crate) fn read_text_if_exists(path: &Path) -> Result<Option<String>, StorageError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(StorageError::io(path, error).at_opening()),
+        Err(error) => Err(StorageError::io(path, error).into_inaccessible()),
     }
 }

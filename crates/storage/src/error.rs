@@ -1,14 +1,14 @@
 //! Storage errors.
 
 use alloy_primitives::B256;
-use blockraft_primitives::{GenesisError, NodeId, StateError};
+use blockraft_primitives::{GenesisError, NodeId, StateReadError};
 use std::{
     fmt, io,
     path::{Path, PathBuf},
 };
 
-/// An error of the store. A failed write means that this node must stop, unless [`Self::is_full`]
-/// returns `true`.
+/// An error of the store. A failed write means that this node must stop, unless
+/// [`Self::is_out_of_space`] returns `true`.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// A file operation failed.
@@ -52,7 +52,7 @@ pub enum StorageError {
     },
     /// There is not enough free space to start an operation. Nothing was written.
     #[error("{}: too little space on this disk: {} MiB are free, {} MiB are needed", path.display(), free >> 20, needed.div_ceil(1 << 20))]
-    NoRoom {
+    InsufficientSpace {
         /// A file or directory on the disk that lacks space.
         path: PathBuf,
         /// The free space in bytes.
@@ -67,7 +67,7 @@ pub enum StorageError {
          run the command again to continue",
         needed.div_ceil(1 << 20)
     )]
-    MigrationNoRoom {
+    MigrationOutOfSpace {
         /// The error of the write, or of the check before it.
         cause: Box<Self>,
         /// An estimate of the space that the rest of the step takes, in bytes.
@@ -77,13 +77,13 @@ pub enum StorageError {
     #[error(
         "the data directory already has {count} retired generations (abandoned chains), which is the limit"
     )]
-    RetiredLimit {
+    TooManyRetiredGenerations {
         /// The number of retired generations.
         count: usize,
     },
     /// Another process has the directory open.
     #[error("data directory {} is in use by another process", datadir.display())]
-    Locked {
+    DataDirLocked {
         /// The data directory.
         datadir: PathBuf,
     },
@@ -97,7 +97,7 @@ pub enum StorageError {
     },
     /// The directory holds another chain.
     #[error("data directory {} belongs to the chain with genesis hash {got}, not {expected}", datadir.display())]
-    AnotherGenesis {
+    GenesisMismatch {
         /// The data directory.
         datadir: PathBuf,
         /// The genesis hash found in the directory.
@@ -107,7 +107,7 @@ pub enum StorageError {
     },
     /// The directory belongs to another member.
     #[error("data directory {} belongs to node {got}, not {expected}: use that node id, or another --datadir", datadir.display())]
-    AnotherMember {
+    NodeIdMismatch {
         /// The data directory.
         datadir: PathBuf,
         /// The node id that is recorded in the directory.
@@ -121,13 +121,13 @@ pub enum StorageError {
          use its original --cluster-name and genesis file, or back it up and empty it to use it for another cluster",
         datadir.display()
     )]
-    AnotherCluster {
+    ClusterMismatch {
         /// The data directory.
         datadir: PathBuf,
     },
     /// A snapshot belongs to another chain.
     #[error("snapshot is of the chain with genesis hash {got}, not {expected}")]
-    AnotherSnapshotGenesis {
+    SnapshotGenesisMismatch {
         /// Genesis hash in the snapshot.
         got: B256,
         /// Genesis hash of this data directory.
@@ -137,7 +137,7 @@ pub enum StorageError {
     #[error(
         "the backup belongs to a chain with other rules than the given genesis file: it has {differences}"
     )]
-    AnotherBackupRules {
+    BackupRulesMismatch {
         /// The differing keys, each with the backup's value and the given one.
         differences: String,
     },
@@ -156,7 +156,7 @@ pub enum StorageError {
          damaged. Run `blockraft db scrub` there, and take the backup from another member; if that also fails, use a \
          new backup folder"
     )]
-    BackupRoot {
+    BackupStateRootMismatch {
         /// The block whose state was hashed.
         block: u64,
         /// The root of the saved state.
@@ -166,7 +166,7 @@ pub enum StorageError {
     },
     /// `genesis.json` cannot be used.
     #[error("{} (put the file back, or copy it from another member): {source}", path.display())]
-    Genesis {
+    InvalidGenesis {
         /// The path of the genesis file.
         path: PathBuf,
         /// The reason why the file is invalid.
@@ -186,22 +186,22 @@ pub enum StorageError {
     },
     /// The data has a format version that this release does not support.
     #[error(
-        "{place} has format version {got}, expected {expected}: use the release that wrote \
+        "{location} has format version {got}, expected {expected}: use the release that wrote \
          it, or back up and recreate the directory"
     )]
-    Version {
+    UnsupportedVersion {
         /// The file or database that was read.
-        place: String,
+        location: String,
         /// The format version that was found.
         got: u32,
         /// The version this program writes.
         expected: u32,
     },
     /// Stored data is corrupt.
-    #[error("{place} is corrupt: {problem}")]
+    #[error("{location} is corrupt: {problem}")]
     Corrupt {
         /// The file, or the table and key, that holds the corrupt data.
-        place: String,
+        location: String,
         /// Description of the problem.
         problem: String,
     },
@@ -220,7 +220,7 @@ pub enum StorageError {
         "{}: state shard {shard} is at block {got}, behind the chain at {expected}. Put the newer file back, or run `blockraft db repair`",
         path.display()
     )]
-    ShardBehind {
+    ShardBehindChain {
         /// The shard's file.
         path: PathBuf,
         /// The shard's index.
@@ -244,7 +244,7 @@ pub enum StorageError {
     IndexIncomplete,
     /// The target of an unwind is outside the retained state history.
     #[error("cannot go back to block {to}: the history begins at {oldest}, the head is {head}")]
-    Unwind {
+    UnwindOutOfRange {
         /// The target block of the unwind.
         to: u64,
         /// The oldest block whose state is retained.
@@ -259,7 +259,7 @@ pub enum StorageError {
          only voter continues without them after `blockraft recover --accept-log-loss`",
         path.display()
     )]
-    LogBehind {
+    LogBehindDatabase {
         /// The log's last file, or its folder if it has none.
         path: PathBuf,
         /// The index of the first missing entry.
@@ -298,13 +298,13 @@ pub enum StorageError {
 impl StorageError {
     /// Returns whether the error is caused by a lack of space. Such a call may be repeated once
     /// space is available.
-    pub fn is_full(&self) -> bool {
+    pub fn is_out_of_space(&self) -> bool {
         matches!(
             self,
             Self::MapFull { .. }
                 | Self::DiskFull { .. }
-                | Self::NoRoom { .. }
-                | Self::MigrationNoRoom { .. }
+                | Self::InsufficientSpace { .. }
+                | Self::MigrationOutOfSpace { .. }
         )
     }
 
@@ -316,12 +316,12 @@ impl StorageError {
     }
 
     pub(crate) fn corrupt(location: impl Into<String>, problem: impl Into<String>) -> Self {
-        Self::Corrupt { place: location.into(), problem: problem.into() }
+        Self::Corrupt { location: location.into(), problem: problem.into() }
     }
 
     /// Returns the error for damage that cannot be repaired automatically, with the operator's next
     /// step.
-    pub(crate) fn beyond_repair(location: impl Into<String>, problem: impl AsRef<str>) -> Self {
+    pub(crate) fn unrepairable(location: impl Into<String>, problem: impl AsRef<str>) -> Self {
         let advice = "This is not repaired automatically: put an intact copy of the file back, or back up and then empty this \
              member's data directory and restart it to download the chain from the other members. Restore a single \
              node from a backup";
@@ -330,11 +330,11 @@ impl StorageError {
 
     /// Adds the operator's next step to the error of an environment that cannot be opened and has
     /// no repair.
-    pub(crate) fn of_unrepairable_env(self) -> Self {
+    pub(crate) fn into_unrepairable(self) -> Self {
         match self {
-            Self::Corrupt { place: location, problem } => Self::beyond_repair(location, problem),
+            Self::Corrupt { location, problem } => Self::unrepairable(location, problem),
             Self::Mdbx { path, source, .. } => {
-                Self::beyond_repair(path.display().to_string(), source.to_string())
+                Self::unrepairable(path.display().to_string(), source.to_string())
             }
             error => error,
         }
@@ -342,7 +342,7 @@ impl StorageError {
 
     /// Adds the operator's next step to the error of a file operation during the opening of a data
     /// directory.
-    pub(crate) fn at_opening(self) -> Self {
+    pub(crate) fn into_inaccessible(self) -> Self {
         match self {
             Self::Io { path, source } => Self::Inaccessible { path, source },
             error => error,
@@ -352,7 +352,7 @@ impl StorageError {
     /// Reduces the error's path to a file name, for clients that must not learn the server's
     /// directories.
     #[must_use]
-    pub fn without_directories(mut self) -> Self {
+    pub fn redact_directories(mut self) -> Self {
         let name = |path: &Path| PathBuf::from(path.file_name().unwrap_or_default());
         match &mut self {
             Self::Io { path, .. }
@@ -360,8 +360,8 @@ impl StorageError {
             | Self::Mdbx { path, .. }
             | Self::MapFull { path }
             | Self::DiskFull { path }
-            | Self::NoRoom { path, .. } => *path = name(path),
-            Self::Corrupt { place: location, .. } | Self::Version { place: location, .. } => {
+            | Self::InsufficientSpace { path, .. } => *path = name(path),
+            Self::Corrupt { location, .. } | Self::UnsupportedVersion { location, .. } => {
                 *location = name(Path::new(location)).display().to_string();
             }
             _ => {}
@@ -370,37 +370,35 @@ impl StorageError {
     }
 }
 
-impl From<StorageError> for StateError {
+impl From<StorageError> for StateReadError {
     fn from(error: StorageError) -> Self {
         // Calls and traces pass this error on to clients.
-        match error.without_directories() {
-            StorageError::Corrupt { place: location, problem } => {
-                Self::Corrupt { place: location, problem }
-            }
+        match error.redact_directories() {
+            StorageError::Corrupt { location, problem } => Self::Corrupt { location, problem },
             other => Self::Database(other.to_string()),
         }
     }
 }
 
 /// Returns the error for a damaged file of a backup, with the operator's next step.
-pub(crate) fn damaged(path: &Path, problem: impl fmt::Display) -> StorageError {
+pub(crate) fn damaged_backup_error(path: &Path, problem: impl fmt::Display) -> StorageError {
     let advice = "Put an intact copy in its place, or use another backup";
     StorageError::corrupt(format!("backup {}", path.display()), format!("{problem}. {advice}"))
 }
 
 /// Returns the error for a file of a backup that cannot be opened or read.
-pub(crate) fn unreadable(path: &Path, source: io::Error) -> StorageError {
+pub(crate) fn unreadable_backup_error(path: &Path, source: io::Error) -> StorageError {
     StorageError::BackupUnreadable { path: path.to_owned(), source }
 }
 
 /// Attributes malformed content to the file that it came from. Other errors pass unchanged.
-pub(crate) fn blame(path: &Path, error: StorageError) -> StorageError {
+pub(crate) fn attribute_to_backup_file(path: &Path, error: StorageError) -> StorageError {
     match error {
-        StorageError::Corrupt { place: location, problem } if location.is_empty() => {
-            damaged(path, problem)
+        StorageError::Corrupt { location, problem } if location.is_empty() => {
+            damaged_backup_error(path, problem)
         }
-        StorageError::Corrupt { place: location, problem } => {
-            damaged(path, format!("{location}: {problem}"))
+        StorageError::Corrupt { location, problem } => {
+            damaged_backup_error(path, format!("{location}: {problem}"))
         }
         error => error,
     }

@@ -1,7 +1,7 @@
 //! Everything BlockRaFT keeps on disk, over MDBX.
 //!
-//! **Public API**: [`init`] creates a data directory, [`Store`] is an open one, [`RaftLog`] is its
-//! log, and [`StateView`] is the state at one block. All calls are synchronous: reads take
+//! **Public API**: [`init_datadir`] creates a data directory, [`Store`] is an open one, [`RaftLog`]
+//! is its log, and [`StateView`] is the state at one block. All calls are synchronous: reads take
 //! microseconds, [`RaftLog`] writes wait for the disk, and [`Store::persist`] and the calls of
 //! [`transfer`] may block for a long time. This crate starts no thread and reads no clock. Shards
 //! are written in parallel on the caller's rayon pool.
@@ -15,7 +15,7 @@
 //! - An applied step becomes visible to readers immediately and atomically. A view always refers to
 //!   the same block.
 //! - Backups, generations and files are created atomically. A file written through [`PendingFile`]
-//!   or [`write_file`] is on disk with its name when the call returns.
+//!   or [`write_file_durably`] is on disk with its name when the call returns.
 //! - MDBX environments are never opened with a writable map.
 //!
 //! **Terms**: an *environment* is one MDBX file. A *shard* is the environment of a range of
@@ -40,36 +40,44 @@ mod store;
 mod tables;
 mod types;
 
-pub use chain::cache::Cache;
-pub use chain::excerpt::{BlockExcerpt, IncludedTransaction, LogMatcher, Selector};
-pub use chain::maintenance::Sealing;
+pub use chain::cache::BoundedCache;
+pub use chain::excerpt::{BlockExcerpt, EventLogMatcher, IncludedTransaction, TransactionSelector};
+pub use chain::maintenance::SegmentSealPolicy;
 pub use chain::record::BlockRecord;
-pub use chain::repair::{BlockScrub, BlockSource};
+pub use chain::repair::{BlockRecordFetcher, BlockScrubCursor};
 pub use chain::search::BlockSearch;
-pub use chain::search_order::Order;
-pub use damage::Damage;
+pub use chain::search_order::SearchOrder;
+pub use damage::DamageReport;
 pub use datadir::disk::{DiskSpace, disk_space};
-pub use datadir::machine::{free_disk_bytes, memory_limit_bytes, page_read_count};
+pub use datadir::machine::{free_disk_bytes, major_page_fault_count, memory_limit_bytes};
 pub use datadir::marker::MarkerFile;
-pub use datadir::pending::{PendingFile, create_dirs, rename, sync_dir, write_file};
-pub use datadir::removal::remove_file;
-pub use datadir::retired::{Retired, RetiredChain, RetiredCopy, RetiredKind};
+pub use datadir::pending::{
+    PendingFile, create_dirs_durably, rename_durably, sync_dir, write_file_durably,
+};
+pub use datadir::removal::remove_file_if_exists;
+pub use datadir::retired::{
+    RetiredChainInfo, RetiredDataEntry, RetiredDataKind, RetiredGenerationCopy,
+};
 pub use error::StorageError;
 pub use log::RaftLog;
-pub use mdbx::plain::PlainTables;
-pub use mdbx::prefetch::Prefetcher;
-pub use state::shard::{ScanCounts, StaleKeys, TrieWrite, TrieWriteKind};
-pub use store::compact::{Compaction, compact};
-pub use store::fork::StoredBaseValues;
+pub use mdbx::plain::MdbxBaselineTables;
+pub use mdbx::prefetch::PagePrefetcher;
+pub use state::shard::{StaleTrieKeys, StateRecordCounts, TrieTableWrite, TrieWriteKind};
+pub use store::compact::{CompactionReport, compact_datadir};
+pub use store::fork::StoredForkBaseValues;
 pub use store::head_changes::HeadChangeGuard;
-pub use store::maintenance::{EnvironmentSize, Maintenance};
-pub use store::retirement::{list_retired, remove_retired};
-pub use store::staging::Staging;
+pub use store::maintenance::{MaintenanceStore, MdbxEnvironmentSize};
+pub use store::retirement::{list_retired_generations, remove_retired_generation};
+pub use store::staging::StagingDataDir;
 pub use store::trie::{TrieStore, TrieTableLock};
 pub use store::view::StateView;
-pub use store::{Store, has_chain, init, read_genesis, read_identity, read_rules, transfer};
-pub use tables::TableSizes;
+pub use store::{
+    Store, datadir_has_chain, init_datadir, read_datadir_identity, read_genesis_without_accounts,
+    read_stored_genesis, transfer,
+};
+pub use tables::TableStats;
 pub use types::{
-    AppliedStep, Backlog, HistoryVersion, Identity, LogBounds, LogQuery, LogRecord, NamedAccount,
-    NamedSlot, PersistReport, StoreOptions, TransactionLocation,
+    AccountWithPreimage, EventLogQuery, HistoryVersion, NodeIdentity, PersistBacklog,
+    PersistReport, RaftLogBounds, RaftLogRecord, SlotWithPreimage, StateMachineStep, StoreOptions,
+    TransactionLocation,
 };

@@ -11,13 +11,13 @@ mod pending;
 pub(crate) mod recovery;
 
 use crate::{
-    LogBounds, LogRecord, StorageError, StoreOptions,
-    datadir::{self, DirLock},
+    RaftLogBounds, RaftLogRecord, StorageError, StoreOptions,
+    datadir::{self, DataDirLock},
 };
 use bytes::Bytes;
-use files::{Appender, FILE_BYTES, FIRST_FILE, Folder};
-use frame::{Action, EntryInfo, Frame, Marks, entry_checksum};
-use index::{Index, Location};
+use files::{FIRST_FILE_NUMBER, LOG_FILE_BYTES, LogFileAppender, RaftLogFolder};
+use frame::{LogEntryInfo, LogFrame, LogFrameAction, RaftLogMetadata, entry_checksum};
+use index::{LogEntryIndex, LogEntryLocation};
 use parking_lot::{Mutex, RwLock};
 use pending::PendingAppends;
 use std::{
@@ -31,86 +31,87 @@ use std::{
 
 /// The maximum size of a log entry in bytes.
 const ENTRY_BYTES_MAX: usize = 1 << 30;
-/// The number of leading bytes of an entry that [`RaftLog::read_back`] passes to its filter.
-const PREFIX_BYTES: u32 = 64;
+/// The number of leading bytes of an entry that [`RaftLog::read_newest_matching`] passes to its
+/// filter.
+const FILTER_PREFIX_BYTES: u32 = 64;
 
 /// The Raft log of a data directory. This is a handle: clones share one log, and see each other's
 /// writes.
 #[derive(Clone, Debug)]
 pub struct RaftLog {
-    inner: Arc<Inner>,
+    inner: Arc<RaftLogInner>,
 }
 
 /// The state that all handles of a [`RaftLog`] share.
 #[derive(Debug)]
-struct Inner {
-    folder: Folder,
+struct RaftLogInner {
+    folder: RaftLogFolder,
     /// The write lock. A writer holds it from reading `index` until its write is applied to
     /// `index`.
-    writer: Mutex<Writer>,
+    writer: Mutex<LogWriteState>,
     /// The index of the entries on disk. This lock is never held during I/O.
-    index: RwLock<Index>,
+    index: RwLock<LogEntryIndex>,
     /// The committed log id, which may be newer than the one on disk.
     committed: Mutex<Option<Bytes>>,
-    pending: PendingAppends,
+    pending_appends: PendingAppends,
     /// The folder or first file that opening had to create. It is removed again if nothing is
     /// written, so that a missing original can be put back.
-    created: Option<PathBuf>,
+    created_path: Option<PathBuf>,
     /// The data directory's lock, which excludes other processes while the log is open.
-    _lock: Arc<DirLock>,
+    _lock: Arc<DataDirLock>,
 }
 
 /// The state that the log's write lock protects.
 #[derive(Debug)]
-struct Writer {
-    appender: Appender,
+struct LogWriteState {
+    appender: LogFileAppender,
     /// Whether a frame has been written since the log was opened.
     has_written: bool,
 }
 
 /// Reads log entries, and keeps the most recently used file open.
-struct Reader<'l> {
-    log: &'l Inner,
-    open: Option<(u32, File)>,
+struct LogEntryReader<'l> {
+    log: &'l RaftLogInner,
+    open_file: Option<(u32, File)>,
 }
 
 impl RaftLog {
     /// Writes the current format marker into the folder at `path`, so that an earlier release
     /// refuses the directory.
-    pub(crate) fn prepare(path: &Path, options: StoreOptions) -> Result<(), StorageError> {
-        format::prepare(&folder(path, options), options.map_bytes_max)
+    pub(crate) fn prepare_format(path: &Path, options: StoreOptions) -> Result<(), StorageError> {
+        format::verify_or_write_format(&new_log_folder(path, options), options.map_bytes_max)
     }
 
     /// Opens the log, or creates an empty one.
     pub(crate) fn open(
         path: &Path,
         options: StoreOptions,
-        lock: Arc<DirLock>,
+        lock: Arc<DataDirLock>,
     ) -> Result<Self, StorageError> {
         let is_new = !path.exists();
-        Self::prepare(path, options)?;
-        let folder = folder(path, options);
+        Self::prepare_format(path, options)?;
+        let folder = new_log_folder(path, options);
         let created = if is_new {
             Some(path.to_owned())
         } else {
-            folder.numbers()?.is_empty().then(|| folder.file(FIRST_FILE))
+            folder.file_numbers()?.is_empty().then(|| folder.file_path(FIRST_FILE_NUMBER))
         };
         Self::recover(folder, created, lock)
     }
 
     fn recover(
-        folder: Folder,
-        created: Option<PathBuf>,
-        lock: Arc<DirLock>,
+        folder: RaftLogFolder,
+        created_path: Option<PathBuf>,
+        lock: Arc<DataDirLock>,
     ) -> Result<Self, StorageError> {
-        let (index, appender) = recovery::recover(&folder)?;
-        let inner = Inner {
+        let (index, appender) = recovery::recover_log(&folder)?;
+        let inner = RaftLogInner {
             folder,
-            writer: Mutex::new(Writer { appender, has_written: false }),
-            committed: Mutex::new(index.marks.committed.clone()),
+            writer: Mutex::new(LogWriteState { appender, has_written: false }),
+            committed: Mutex::new(index.metadata.committed.clone()),
             index: RwLock::new(index),
-            pending: PendingAppends::default(),
-            created,
+            pending_appends: PendingAppends::default(),
+            created_path,
             _lock: lock,
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -121,7 +122,7 @@ impl RaftLog {
     /// # Errors
     /// [`StorageError::LogGap`] if the entries do not directly follow the last entry, or the last
     /// purged one if the log is empty. An empty log that was never purged accepts any first index.
-    pub fn append(&self, entries: &[LogRecord]) -> Result<(), StorageError> {
+    pub fn append(&self, entries: &[RaftLogRecord]) -> Result<(), StorageError> {
         let Some(first) = entries.first() else { return Ok(()) };
         let mut writer = self.inner.writer.lock();
         let from = self.inner.index.read().next_index().unwrap_or(first.index);
@@ -134,15 +135,19 @@ impl RaftLog {
             if got > limit {
                 return Err(StorageError::TooLarge { table: "log", what: "value", got, limit });
             }
-            Ok(EntryInfo { length: got as u32, checksum: entry_checksum(expected, &entry.bytes) })
+            Ok(LogEntryInfo {
+                length: got as u32,
+                checksum: entry_checksum(expected, &entry.bytes),
+            })
         });
         let infos = infos.collect::<Result<_, _>>()?;
         fail::fail_point!("log-append-before-commit", |_| Err(StorageError::Injected {
             point: "log-append-before-commit"
         }));
-        let metadata = self.inner.marks();
-        let frame = Frame { action: Action::WriteFrom(from), marks: metadata, entries: infos };
-        self.inner.write(&mut writer, frame, entries)
+        let metadata = self.inner.next_metadata();
+        let frame =
+            LogFrame { action: LogFrameAction::WriteFrom(from), marks: metadata, entries: infos };
+        self.inner.write_frame(&mut writer, frame, entries)
     }
 
     /// Reads the entries of an index range in order, up to `bytes_max` in total. Returns at least
@@ -151,7 +156,7 @@ impl RaftLog {
         &self,
         range: Range<u64>,
         bytes_max: usize,
-    ) -> Result<Vec<LogRecord>, StorageError> {
+    ) -> Result<Vec<RaftLogRecord>, StorageError> {
         let mut locations = Vec::new();
         {
             let index = self.inner.index.read();
@@ -165,10 +170,10 @@ impl RaftLog {
                 locations.push((entry_index, location));
             }
         }
-        let mut reader = Reader { log: &self.inner, open: None };
+        let mut reader = LogEntryReader { log: &self.inner, open_file: None };
         let mut records = Vec::with_capacity(locations.len());
         for (index, location) in locations {
-            match reader.entry(index, location)? {
+            match reader.read_entry(index, location)? {
                 Some(record) => records.push(record),
                 // The entry was purged concurrently, and so were all earlier ones.
                 None => records.clear(),
@@ -180,28 +185,29 @@ impl RaftLog {
     /// Returns up to `count_max` entries at or below `last` that `is_wanted` accepts, newest first.
     /// The filter sees only an entry's first 64 bytes, unverified, so rejected entries are not read
     /// in full.
-    pub fn read_back(
+    pub fn read_newest_matching(
         &self,
         last: u64,
         count_max: usize,
         is_wanted: impl Fn(&[u8]) -> bool,
-    ) -> Result<Vec<LogRecord>, StorageError> {
+    ) -> Result<Vec<RaftLogRecord>, StorageError> {
         let range = self.inner.index.read().range();
-        let mut reader = Reader { log: &self.inner, open: None };
+        let mut reader = LogEntryReader { log: &self.inner, open_file: None };
         let mut records = Vec::new();
         for index in (range.start..range.end.min(last.saturating_add(1))).rev() {
             let location = self.inner.index.read().get(index);
             let Some(location) = location.filter(|_| records.len() < count_max) else { break };
-            let prefix = reader.bytes(location, location.info.length.min(PREFIX_BYTES))?;
+            let prefix =
+                reader.read_prefix(location, location.info.length.min(FILTER_PREFIX_BYTES))?;
             if prefix.is_some_and(|prefix| is_wanted(&prefix)) {
-                records.extend(reader.entry(index, location)?);
+                records.extend(reader.read_entry(index, location)?);
             }
         }
         Ok(records)
     }
 
     /// Returns the indices of the first and the last entry in the log.
-    pub fn bounds(&self) -> Result<LogBounds, StorageError> {
+    pub fn bounds(&self) -> Result<RaftLogBounds, StorageError> {
         Ok(self.inner.index.read().bounds())
     }
 
@@ -213,15 +219,15 @@ impl RaftLog {
 
     /// Returns the lowest index from which the remaining entries total at most `bytes`. If the last
     /// entry alone is larger, this is the index after it. Returns `None` for an empty log.
-    pub fn start_of_last(&self, bytes: u64) -> Option<u64> {
-        self.inner.index.read().start_of_last(bytes)
+    pub fn first_index_within_bytes(&self, bytes: u64) -> Option<u64> {
+        self.inner.index.read().first_index_within_bytes(bytes)
     }
 
     /// Returns the number of entries, and the total size of the log's files in bytes.
-    pub(crate) fn usage(&self) -> (u64, u64) {
+    pub(crate) fn entry_count_and_file_bytes(&self) -> (u64, u64) {
         let folder = &self.inner.folder;
-        let length = |number| fs::metadata(folder.file(number)).map_or(0, |file| file.len());
-        let file_bytes = folder.numbers().unwrap_or_default().into_iter().map(length).sum();
+        let length = |number| fs::metadata(folder.file_path(number)).map_or(0, |file| file.len());
+        let file_bytes = folder.file_numbers().unwrap_or_default().into_iter().map(length).sum();
         let range = self.inner.index.read().range();
         (range.end - range.start, file_bytes)
     }
@@ -234,22 +240,26 @@ impl RaftLog {
     /// Durably deletes the entry at `index` and all later entries.
     pub fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
-        self.inner.pending.truncate_from(index);
+        self.inner.pending_appends.truncate_from(index);
         if self.bounds()?.last.is_none_or(|last| index > last) {
             return Ok(());
         }
-        let action = Action::WriteFrom(index);
-        let metadata = self.inner.marks();
-        self.inner.write(&mut writer, Frame { action, marks: metadata, entries: Vec::new() }, &[])
+        let action = LogFrameAction::WriteFrom(index);
+        let metadata = self.inner.next_metadata();
+        self.inner.write_frame(
+            &mut writer,
+            LogFrame { action, marks: metadata, entries: Vec::new() },
+            &[],
+        )
     }
 
     /// Durably drops all entries up to and including `index`, and stores `purged`, the id of that
     /// entry. If the log ends before `index` because a snapshot replaced it, the log continues
-    /// after `index`. An index below the last purged one has no effect. [`Self::remove_purged`]
-    /// frees the space.
+    /// after `index`. An index below the last purged one has no effect.
+    /// [`Self::remove_purged_files`] frees the space.
     pub fn purge_to(&self, index: u64, purged: &[u8]) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
-        let mut metadata = self.inner.marks();
+        let mut metadata = self.inner.next_metadata();
         if metadata.purged.as_ref().is_some_and(|(before, _)| *before > index) {
             return Ok(());
         }
@@ -257,39 +267,50 @@ impl RaftLog {
             let entries = self.inner.index.read();
             entries.get(entries.range().start.max(index + 1))
         };
-        metadata.first_file =
-            first_retained.map_or_else(|| writer.appender.file_number(), |first| first.place.file);
+        metadata.first_file = first_retained
+            .map_or_else(|| writer.appender.file_number(), |first| first.position.file_number);
         metadata.purged = Some((index, Bytes::copy_from_slice(purged)));
-        self.inner.write(&mut writer, Frame { marks: metadata, ..Frame::default() }, &[])?;
-        self.end_install(index)
+        self.inner.write_frame(
+            &mut writer,
+            LogFrame { marks: metadata, ..LogFrame::default() },
+            &[],
+        )?;
+        self.finish_snapshot_install(index)
     }
 
     /// Deletes the files that hold only purged entries, without blocking writes.
-    pub fn remove_purged(&self) -> Result<(), StorageError> {
-        let first_file = self.inner.index.read().marks.first_file;
-        self.inner.folder.remove_below(first_file)
+    pub fn remove_purged_files(&self) -> Result<(), StorageError> {
+        let first_file = self.inner.index.read().metadata.first_file;
+        self.inner.folder.remove_files_below(first_file)
     }
 
     /// Returns the encoded id of the last purged entry, as it was passed to [`Self::purge_to`].
-    pub fn purged(&self) -> Option<Vec<u8>> {
-        self.inner.index.read().marks.purged.as_ref().map(|(_, id)| id.to_vec())
+    pub fn last_purged_id(&self) -> Option<Vec<u8>> {
+        self.inner.index.read().metadata.purged.as_ref().map(|(_, id)| id.to_vec())
     }
 
     /// The index of the last purged entry.
-    pub(crate) fn purged_index(&self) -> Option<u64> {
-        self.inner.index.read().marks.purged.as_ref().map(|(index, _)| *index)
+    pub(crate) fn last_purged_index(&self) -> Option<u64> {
+        self.inner.index.read().metadata.purged.as_ref().map(|(index, _)| *index)
     }
 
     /// Durably stores the encoded Raft vote.
     pub fn save_vote(&self, vote: &[u8]) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
-        let metadata = Marks { vote: Some(Bytes::copy_from_slice(vote)), ..self.inner.marks() };
-        self.inner.write(&mut writer, Frame { marks: metadata, ..Frame::default() }, &[])
+        let metadata = RaftLogMetadata {
+            vote: Some(Bytes::copy_from_slice(vote)),
+            ..self.inner.next_metadata()
+        };
+        self.inner.write_frame(
+            &mut writer,
+            LogFrame { marks: metadata, ..LogFrame::default() },
+            &[],
+        )
     }
 
     /// Returns the encoded Raft vote that was last stored.
     pub fn read_vote(&self) -> Option<Vec<u8>> {
-        self.inner.index.read().marks.vote.as_deref().map(<[u8]>::to_vec)
+        self.inner.index.read().metadata.vote.as_deref().map(<[u8]>::to_vec)
     }
 
     /// Records the committed log id, which reaches the disk with the next write. Raft recovers it
@@ -306,44 +327,50 @@ impl RaftLog {
 
     /// Durably stores the index that a member whose log started empty must reach before it takes
     /// part in elections.
-    pub fn save_needed(&self, index: u64) -> Result<(), StorageError> {
+    pub fn save_catch_up_index(&self, index: u64) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
-        let metadata = Marks { needed: Some(index), ..self.inner.marks() };
-        self.inner.write(&mut writer, Frame { marks: metadata, ..Frame::default() }, &[])
+        let metadata = RaftLogMetadata { needed: Some(index), ..self.inner.next_metadata() };
+        self.inner.write_frame(
+            &mut writer,
+            LogFrame { marks: metadata, ..LogFrame::default() },
+            &[],
+        )
     }
 
-    /// Returns the index stored by [`Self::save_needed`].
-    pub fn read_needed(&self) -> Option<u64> {
-        self.inner.index.read().marks.needed
+    /// Returns the index stored by [`Self::save_catch_up_index`].
+    pub fn read_catch_up_index(&self) -> Option<u64> {
+        self.inner.index.read().metadata.needed
     }
 }
 
-impl Inner {
+impl RaftLogInner {
     /// Returns the metadata for the next frame, with the latest committed log id.
-    fn marks(&self) -> Marks {
+    fn next_metadata(&self) -> RaftLogMetadata {
         let committed = self.committed.lock().clone();
-        Marks { committed, ..self.index.read().marks.clone() }
+        RaftLogMetadata { committed, ..self.index.read().metadata.clone() }
     }
 
-    fn write(
+    fn write_frame(
         &self,
-        writer: &mut Writer,
-        frame: Frame,
-        entries: &[LogRecord],
+        writer: &mut LogWriteState,
+        frame: LogFrame,
+        entries: &[RaftLogRecord],
     ) -> Result<(), StorageError> {
         let position = writer.appender.append(&frame, entries.iter().map(|entry| &entry.bytes[..]));
         let written = position.map(|position| self.index.write().apply(frame, position));
         writer.has_written |= written.is_ok();
-        self.pending.record_write(written.as_ref().is_err_and(StorageError::is_full));
+        self.pending_appends
+            .record_write(written.as_ref().is_err_and(StorageError::is_out_of_space));
         written
     }
 }
 
-impl Drop for Inner {
+impl Drop for RaftLogInner {
     /// Writes a last frame, so that damage in the one before it is never taken for an interrupted
     /// write.
     fn drop(&mut self) {
-        let frame = Frame { marks: self.index.get_mut().marks.clone(), ..Frame::default() };
+        let frame =
+            LogFrame { marks: self.index.get_mut().metadata.clone(), ..LogFrame::default() };
         let writer = self.writer.get_mut();
         if writer.has_written
             && let Err(error) = writer.appender.close(&frame)
@@ -353,11 +380,11 @@ impl Drop for Inner {
                 "failed to close the Raft log cleanly; the next start will run crash recovery"
             );
         }
-        if let Some(created) = self.created.as_ref().filter(|_| !writer.has_written)
+        if let Some(created) = self.created_path.as_ref().filter(|_| !writer.has_written)
             && let Err(error) = if created.is_dir() {
-                datadir::remove_folder(created, datadir::Layout::Log)
+                datadir::remove_folder(created, datadir::FolderLayout::RaftLog)
             } else {
-                datadir::remove_file(created)
+                datadir::remove_file_if_exists(created)
             }
         {
             tracing::debug!(%error, "failed to remove an empty Raft log");
@@ -365,49 +392,66 @@ impl Drop for Inner {
     }
 }
 
-impl Reader<'_> {
+impl LogEntryReader<'_> {
     /// Reads an entry and verifies its checksum. Returns `None` if its file was purged meanwhile.
-    fn entry(&mut self, index: u64, location: Location) -> Result<Option<LogRecord>, StorageError> {
-        let Some(bytes) = self.bytes(location, location.info.length)? else { return Ok(None) };
+    fn read_entry(
+        &mut self,
+        index: u64,
+        location: LogEntryLocation,
+    ) -> Result<Option<RaftLogRecord>, StorageError> {
+        let Some(bytes) = self.read_prefix(location, location.info.length)? else {
+            return Ok(None);
+        };
         let got = entry_checksum(index, &bytes);
         let expected = location.info.checksum;
         if got != expected {
-            let file = self.log.folder.file(location.place.file);
+            let file = self.log.folder.file_path(location.position.file_number);
             let problem =
                 format!("its checksum in {} is {got:08x}, expected {expected:08x}", file.display());
-            return Err(StorageError::beyond_repair(format!("log entry {index}"), problem));
+            return Err(StorageError::unrepairable(format!("log entry {index}"), problem));
         }
-        Ok(Some(LogRecord { index, bytes: bytes.into() }))
+        Ok(Some(RaftLogRecord { index, bytes: bytes.into() }))
     }
 
     /// Reads the first `length` bytes of an entry. Returns `None` if its file was purged meanwhile.
-    fn bytes(&mut self, location: Location, length: u32) -> Result<Option<Vec<u8>>, StorageError> {
-        let number = location.place.file;
+    fn read_prefix(
+        &mut self,
+        location: LogEntryLocation,
+        length: u32,
+    ) -> Result<Option<Vec<u8>>, StorageError> {
+        let number = location.position.file_number;
         let folder = &self.log.folder;
         let mut bytes = vec![0; length as usize];
         let mut read = || {
-            let file = match self.open.take() {
+            let file = match self.open_file.take() {
                 Some((open, file)) if open == number => file,
-                _ => File::open(folder.file(number))?,
+                _ => File::open(folder.file_path(number))?,
             };
-            self.open.insert((number, file)).1.read_exact_at(&mut bytes, location.place.offset)
+            self.open_file
+                .insert((number, file))
+                .1
+                .read_exact_at(&mut bytes, location.position.offset)
         };
         match read() {
             Ok(()) => Ok(Some(bytes)),
             Err(error)
                 if error.kind() == io::ErrorKind::NotFound
-                    && number < self.log.index.read().marks.first_file =>
+                    && number < self.log.index.read().metadata.first_file =>
             {
                 Ok(None)
             }
-            Err(error) => Err(StorageError::io(&folder.file(number), error)),
+            Err(error) => Err(StorageError::io(&folder.file_path(number), error)),
         }
     }
 }
 
 /// Describes the log's folder at `path`.
-pub(crate) fn folder(path: &Path, options: StoreOptions) -> Folder {
-    Folder { path: path.to_owned(), is_durable: options.is_durable, file_bytes: FILE_BYTES }
+pub(crate) fn new_log_folder(path: &Path, options: StoreOptions) -> RaftLogFolder {
+    RaftLogFolder {
+        path: path.to_owned(),
+        is_durable: options.is_durable,
+        file_bytes: LOG_FILE_BYTES,
+    }
 }
 
 #[cfg(test)]

@@ -23,26 +23,27 @@ mod unwind_tracker;
 pub(crate) mod view;
 
 use crate::{
-    AppliedStep, Backlog, Damage, Identity, NamedAccount, NamedSlot, PersistReport, RaftLog,
-    StateView, StorageError, StoreOptions, TransactionLocation,
+    AccountWithPreimage, DamageReport, NodeIdentity, PersistBacklog, PersistReport, RaftLog,
+    SlotWithPreimage, StateMachineStep, StateView, StorageError, StoreOptions, TransactionLocation,
     datadir::{
-        DataDir, DirLock,
+        DataDir, DataDirLock,
         disk::{DiskSpace, disk_space},
         machine::free_disk_bytes,
     },
     migrate,
-    state::shard::{hash_address, shard_of},
+    state::shard::{hash_address, shard_index_of},
     store::{
-        database::Database,
-        head_changes::{HeadChangeGuard, HeadChanges},
-        opening::{check_is_newest, open_chain, stored_rules},
+        database::GenerationDatabase,
+        head_changes::{HeadChangeGuard, HeadChangeSeqLock},
+        opening::{ensure_chain_not_outdated, load_genesis_rules, open_current_chain},
     },
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{
-    AppliedPosition, ClusterGenesis, Development, DiffIndex, Finality, MemoryState, NodeId,
-    PoolRecord, SealedBlock, Settings, SettingsRecord, StateDiff, StateError, node_number,
+    AppliedPosition, ClusterGenesis, DevelopmentChainState, FinalityHashes, MemoryState, NodeId,
+    PoolTransactionRecord, ReplicatedSettings, SealedBlock, SettingsRecord, StateDiff,
+    StateDiffIndex, StateReadError, node_number,
 };
 use parking_lot::RwLock;
 use std::{path::Path, sync::Arc};
@@ -51,72 +52,77 @@ use std::{path::Path, sync::Arc};
 /// genesis and node id.
 ///
 /// # Errors
-/// [`StorageError::AnotherGenesis`] when the directory holds another chain,
-/// [`StorageError::AnotherMember`] when it belongs to another member, [`StorageError::Locked`] when
-/// a process has it open.
-pub fn init(
+/// [`StorageError::GenesisMismatch`] when the directory holds another chain,
+/// [`StorageError::NodeIdMismatch`] when it belongs to another member,
+/// [`StorageError::DataDirLocked`] when a process has it open.
+pub fn init_datadir(
     datadir: &Path,
     genesis: &ClusterGenesis,
-    identity: &Identity,
+    identity: &NodeIdentity,
 ) -> Result<(), StorageError> {
-    let _lock = DirLock::take(datadir)?;
+    let _lock = DataDirLock::acquire(datadir)?;
     let dir = DataDir::new(datadir);
-    retirement::resume(&dir, StoreOptions::default())?;
+    retirement::resume_retirement(&dir, StoreOptions::default())?;
     if dir.has_genesis() {
-        let stored =
-            stored_rules(&dir, &open_chain(&dir, &dir.current()?, StoreOptions::default())?)?;
+        let stored = load_genesis_rules(
+            &dir,
+            &open_current_chain(&dir, &dir.current_generation()?, StoreOptions::default())?,
+        )?;
         if stored.hash() != genesis.hash() {
-            return Err(dir.another_genesis(stored.hash(), genesis.hash()));
+            return Err(dir.genesis_mismatch_error(stored.hash(), genesis.hash()));
         }
         let stored = dir.read_identity()?;
         let datadir = datadir.to_owned();
         let got = node_number(stored.node_id);
         let expected = node_number(identity.node_id);
         if got != expected {
-            return Err(StorageError::AnotherMember { datadir, got, expected });
+            return Err(StorageError::NodeIdMismatch { datadir, got, expected });
         }
         if stored.cluster_id != identity.cluster_id {
-            return Err(StorageError::AnotherCluster { datadir });
+            return Err(StorageError::ClusterMismatch { datadir });
         }
         return Ok(());
     }
-    let init_dir = dir.begin_init()?;
-    Database::create(&init_dir.generation(0), genesis, StoreOptions::default())?;
+    let init_dir = dir.start_init()?;
+    GenerationDatabase::create(&init_dir.generation(0), genesis, StoreOptions::default())?;
     init_dir.write_genesis(genesis)?;
-    init_dir.bind(identity, genesis)?;
+    init_dir.write_identity_and_rules(identity, genesis)?;
     // The genesis must read back unchanged, or the directory could never be opened.
-    if init_dir.read_rules(genesis.header.state_root)?.hash() != genesis.hash() {
+    if init_dir.read_genesis_rules(genesis.header.state_root)?.hash() != genesis.hash() {
         return Err(StorageError::corrupt(
             "genesis.json",
             "the stored genesis file does not reproduce the genesis hash",
         ));
     }
-    let log = dir.log();
+    let log = dir.log_folder();
     let options = StoreOptions::default();
-    migrate::log::with_migration(&log, options, || RaftLog::prepare(&log, options))?;
+    migrate::log::with_log_migration(&log, options, || RaftLog::prepare_format(&log, options))?;
     fail::fail_point!("init-built", |_| Err(StorageError::Injected { point: "init-built" }));
-    dir.adopt_init()
+    dir.finish_init()
 }
 
 /// Reads a data directory's genesis without parsing its accounts, whose root the caller passes as
 /// `state_root`. Does not lock the directory.
-pub fn read_rules(datadir: &Path, state_root: B256) -> Result<ClusterGenesis, StorageError> {
-    DataDir::new(datadir).read_rules(state_root)
+pub fn read_genesis_without_accounts(
+    datadir: &Path,
+    state_root: B256,
+) -> Result<ClusterGenesis, StorageError> {
+    DataDir::new(datadir).read_genesis_rules(state_root)
 }
 
 /// Reads the identity of a directory without locking it.
-pub fn read_identity(datadir: &Path) -> Result<Identity, StorageError> {
+pub fn read_datadir_identity(datadir: &Path) -> Result<NodeIdentity, StorageError> {
     DataDir::new(datadir).read_identity()
 }
 
 /// Returns whether a data directory holds a chain. Does not lock the directory.
-pub fn has_chain(datadir: &Path) -> bool {
+pub fn datadir_has_chain(datadir: &Path) -> bool {
     DataDir::new(datadir).has_genesis()
 }
 
 /// Reads a data directory's genesis, or returns `None` if it holds no chain. Does not lock the
 /// directory.
-pub fn read_genesis(datadir: &Path) -> Result<Option<ClusterGenesis>, StorageError> {
+pub fn read_stored_genesis(datadir: &Path) -> Result<Option<ClusterGenesis>, StorageError> {
     DataDir::new(datadir).read_genesis()
 }
 
@@ -125,74 +131,76 @@ pub fn read_genesis(datadir: &Path) -> Result<Option<ClusterGenesis>, StorageErr
 /// [`Self::apply`] and [`Self::install`].
 #[derive(Clone, Debug)]
 pub struct Store {
-    inner: Arc<Inner>,
+    inner: Arc<StoreInner>,
 }
 
 /// The state that all clones of a [`Store`] share.
 #[derive(Debug)]
-pub(crate) struct Inner {
+pub(crate) struct StoreInner {
     pub(crate) dir: DataDir,
-    /// The chain's genesis, without its accounts. [`Store::restart`] replaces it.
+    /// The chain's genesis, without its accounts. [`Store::reset_to_new_genesis`] replaces it.
     genesis: RwLock<Arc<ClusterGenesis>>,
-    identity: Identity,
+    identity: NodeIdentity,
     options: StoreOptions,
     log: RaftLog,
     /// The state machine's current settings.
-    settings: RwLock<Arc<Settings>>,
-    development: RwLock<Arc<Development>>,
-    /// The database of the generation in use. [`Store::install`] replaces it.
-    database: RwLock<Arc<Database>>,
-    lock: Arc<DirLock>,
-    head_changes: HeadChanges,
+    settings: RwLock<Arc<ReplicatedSettings>>,
+    development: RwLock<Arc<DevelopmentChainState>>,
+    /// The database of the generation in use. [`Store::install_generation`] replaces it.
+    database: RwLock<Arc<GenerationDatabase>>,
+    dir_lock: Arc<DataDirLock>,
+    head_change_lock: HeadChangeSeqLock,
 }
 
 impl Store {
     /// Opens a data directory with the default options.
     pub fn open(datadir: &Path) -> Result<Self, StorageError> {
-        Self::open_with(datadir, StoreOptions::default())
+        Self::open_with_options(datadir, StoreOptions::default())
     }
 
     /// Locks and opens a data directory, and recovers from any interrupted write.
     ///
     /// # Errors
-    /// [`StorageError::Locked`] while another process (or another store of this one) has it open.
-    pub fn open_with(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
-        Self::open_files(datadir, options).map_err(StorageError::at_opening)
+    /// [`StorageError::DataDirLocked`] while another process (or another store of this one) has it
+    /// open.
+    pub fn open_with_options(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
+        Self::open_and_recover(datadir, options).map_err(StorageError::into_inaccessible)
     }
 
-    fn open_files(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
+    fn open_and_recover(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
         let dir = DataDir::new(datadir);
         if !datadir.exists() {
-            return Err(dir.not_initialised());
+            return Err(dir.not_initialised_error());
         }
-        let lock = Arc::new(DirLock::take(datadir)?);
+        let dir_lock = Arc::new(DataDirLock::acquire(datadir)?);
         if !dir.has_genesis() {
-            return Err(dir.not_initialised());
+            return Err(dir.not_initialised_error());
         }
         let identity = dir.read_identity()?;
-        retirement::resume(&dir, options)?;
-        let current = dir.current()?;
-        let chain = open_chain(&dir, &current, options)?;
-        let genesis = Arc::new(stored_rules(&dir, &chain)?);
-        let log = migrate::log::open(&dir.log(), options, &lock)?;
-        check_is_newest(&dir, &current, &chain, &log, options)?;
-        migrate::blocks::convert(&chain)?;
+        retirement::resume_retirement(&dir, options)?;
+        let current = dir.current_generation()?;
+        let chain = open_current_chain(&dir, &current, options)?;
+        let genesis = Arc::new(load_genesis_rules(&dir, &chain)?);
+        let log = migrate::log::open_or_migrate_log(&dir.log_folder(), options, &dir_lock)?;
+        ensure_chain_not_outdated(&dir, &current, &chain, &log, options)?;
+        migrate::blocks::convert_legacy_blocks(&chain)?;
         drop(chain);
-        let database = Database::open(current, genesis.clone(), options, lock.clone())?;
+        let database =
+            GenerationDatabase::open(current, genesis.clone(), options, dir_lock.clone())?;
         if options.is_durable {
-            dir.check_accounts_or_bind(&genesis)?;
+            dir.verify_accounts_or_record_rules(&genesis)?;
         }
         let genesis = with_merge_block(genesis, &database)?;
-        let settings = RwLock::new(stored_settings(&genesis, &database)?);
-        let development = RwLock::new(stored_development(&database)?);
+        let settings = RwLock::new(load_settings(&genesis, &database)?);
+        let development = RwLock::new(load_development_state(&database)?);
         // Remove leftovers only after the current generation has opened successfully.
         dir.remove_leftovers(&database.generation)?;
         migrate::remove_obsolete_files(&dir)?;
         if options.is_durable {
-            retirement::update_fence(&dir, options)?;
+            retirement::update_downgrade_fence(&dir, options)?;
         }
         let database = RwLock::new(Arc::new(database));
-        let inner = Inner {
+        let inner = StoreInner {
             dir,
             genesis: RwLock::new(genesis),
             identity,
@@ -201,8 +209,8 @@ impl Store {
             settings,
             development,
             database,
-            lock,
-            head_changes: HeadChanges::default(),
+            dir_lock,
+            head_change_lock: HeadChangeSeqLock::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -213,19 +221,19 @@ impl Store {
         self.inner.genesis.read().clone()
     }
 
-    /// Returns the cluster's replicated settings as of [`Self::applied`].
-    pub fn settings(&self) -> Arc<Settings> {
+    /// Returns the cluster's replicated settings as of [`Self::applied_position`].
+    pub fn settings(&self) -> Arc<ReplicatedSettings> {
         self.inner.settings.read().clone()
     }
 
     /// Returns the state that test methods have set on a development chain, as of
-    /// [`Self::applied`]. It is empty on a production chain.
-    pub fn development(&self) -> Arc<Development> {
+    /// [`Self::applied_position`]. It is empty on a production chain.
+    pub fn development_state(&self) -> Arc<DevelopmentChainState> {
         self.inner.development.read().clone()
     }
 
     /// Returns the cluster id and node id that the data directory belongs to.
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &NodeIdentity {
         &self.inner.identity
     }
 
@@ -236,7 +244,7 @@ impl Store {
     pub fn set_node_id(&mut self, node_id: NodeId) -> Result<(), StorageError> {
         let inner =
             Arc::get_mut(&mut self.inner).expect("the id is set before the store is shared");
-        let identity = Identity { node_id, ..inner.identity };
+        let identity = NodeIdentity { node_id, ..inner.identity };
         inner.dir.write_identity(&identity)?;
         inner.identity = identity;
         Ok(())
@@ -246,7 +254,7 @@ impl Store {
     /// Both may be the same disk.
     pub fn free_disk_bytes(&self) -> Result<[(&'static str, u64); 2], StorageError> {
         let state = free_disk_bytes(&self.database().generation.root)?;
-        Ok([("log", free_disk_bytes(&self.inner.dir.log())?), ("state", state)])
+        Ok([("log", free_disk_bytes(&self.inner.dir.log_folder())?), ("state", state)])
     }
 
     /// Returns a handle to the Raft log.
@@ -257,23 +265,26 @@ impl Store {
     /// Deletes the snapshot files that an earlier release left in the directory, once the log no
     /// longer continues them.
     pub fn remove_outdated_snapshots(&self) -> Result<(), StorageError> {
-        migrate::snapshot::remove_outdated(self.dir(), self.inner.log.bounds()?.first.unwrap_or(0))
+        migrate::snapshot::remove_outdated_snapshots(
+            self.dir(),
+            self.inner.log.bounds()?.first.unwrap_or(0),
+        )
     }
 
     /// Returns the position of the last applied log entry, which may not be persisted yet.
-    pub fn applied(&self) -> AppliedPosition {
-        self.database().live.read().applied.clone()
+    pub fn applied_position(&self) -> AppliedPosition {
+        self.database().live_state.read().applied.clone()
     }
 
-    /// Returns the log index of [`Self::applied`].
+    /// Returns the log index of [`Self::applied_position`].
     pub fn applied_index(&self) -> Option<u64> {
-        self.database().live.read().applied.position.map(|position| position.index)
+        self.database().live_state.read().applied.position.map(|position| position.index)
     }
 
-    /// Returns the stored transaction pool as of [`Self::persisted`], sorted by id. It is used to
-    /// load the pool at startup.
-    pub fn pool_records(&self) -> Result<Vec<PoolRecord>, StorageError> {
-        self.database().chain.pool()
+    /// Returns the stored transaction pool as of [`Self::persisted_position`], sorted by id. It is
+    /// used to load the pool at startup.
+    pub fn pool_records(&self) -> Result<Vec<PoolTransactionRecord>, StorageError> {
+        self.database().chain.read_pool()
     }
 
     /// Applies one step of the state machine. It is visible to readers immediately, and is written
@@ -281,19 +292,19 @@ impl Store {
     ///
     /// # Panics
     /// If the block does not follow the head, its diff is not sorted, or the settings are invalid.
-    pub fn apply(&self, step: AppliedStep) {
+    pub fn apply(&self, step: StateMachineStep) {
         let settings = step.settings.clone();
         let development = step.development.clone();
         self.database_with_log().apply(step);
-        self.set_development(development);
+        self.set_development_state(development);
         if let Some(record) = settings {
-            let settings = Settings::new(&self.genesis(), SettingsRecord::clone(&record));
+            let settings = ReplicatedSettings::new(&self.genesis(), SettingsRecord::clone(&record));
             let settings = settings.expect("settings are checked before they are applied");
             *self.inner.settings.write() = Arc::new(settings);
         }
     }
 
-    fn set_development(&self, development: Option<Arc<Development>>) {
+    fn set_development_state(&self, development: Option<Arc<DevelopmentChainState>>) {
         if let Some(development) = development {
             *self.inner.development.write() = development;
         }
@@ -306,23 +317,24 @@ impl Store {
     /// afterwards.
     ///
     /// # Errors
-    /// [`StorageError::Unwind`] if block `to` does not exist or is older than the retained history.
-    pub fn unwind(&self, to: u64, step: AppliedStep) -> Result<(), StorageError> {
+    /// [`StorageError::UnwindOutOfRange`] if block `to` does not exist or is older than the
+    /// retained history.
+    pub fn unwind(&self, to: u64, step: StateMachineStep) -> Result<(), StorageError> {
         let development = step.development.clone();
         self.database_with_log().unwind(to, step)?;
-        self.set_development(development);
+        self.set_development_state(development);
         Ok(())
     }
 
     /// Returns how much is applied but not yet persisted. The caller must stop applying when this
     /// exceeds [`blockraft_primitives::limits::OVERLAY_BLOCK_COUNT_MAX`].
-    pub fn backlog(&self) -> Backlog {
-        self.database().live.read().backlog
+    pub fn unpersisted_backlog(&self) -> PersistBacklog {
+        self.database().live_state.read().backlog
     }
 
-    /// Persists a bounded batch of queued steps. Call it again while [`Self::backlog`] is not
-    /// empty. After an error the steps stay queued, and the call may be retried if
-    /// [`StorageError::is_full`] is true.
+    /// Persists a bounded batch of queued steps. Call it again while [`Self::unpersisted_backlog`]
+    /// is not empty. After an error the steps stay queued, and the call may be retried if
+    /// [`StorageError::is_out_of_space`] is true.
     pub fn persist(&self) -> Result<PersistReport, StorageError> {
         self.database().persist()
     }
@@ -336,43 +348,44 @@ impl Store {
 
     /// Returns the last applied position that is synced to disk. The Raft log may be purged up to
     /// it.
-    pub fn persisted(&self) -> AppliedPosition {
-        self.database().durable.read().applied.clone()
+    pub fn persisted_position(&self) -> AppliedPosition {
+        self.database().persisted_meta.read().applied.clone()
     }
 
     /// Returns the safe and finalized blocks that a consensus client last set.
-    pub fn finality(&self) -> Finality {
+    pub fn finality(&self) -> FinalityHashes {
         *self.database().chain.finality.lock()
     }
 
     /// Sets the safe and finalized blocks. Only the thread that calls [`Self::apply`] may call
     /// this, before it applies the corresponding step.
-    pub fn set_finality(&self, finality: Finality) {
+    pub fn set_finality(&self, finality: FinalityHashes) {
         *self.database().chain.finality.lock() = finality;
     }
 
     /// Begins a multi-step change of the head, which ends when the guard is dropped.
-    /// [`Self::read_stable`] never observes the intermediate states.
+    /// [`Self::read_with_stable_head`] never observes the intermediate states.
     pub fn begin_head_change(&self) -> HeadChangeGuard<'_> {
-        self.inner.head_changes.begin(self.head_number())
+        self.inner.head_change_lock.begin_change(self.head_number())
     }
 
     /// Runs `read` so that it does not observe a multi-step change of the head, such as a reorg. It
     /// waits for a change in progress, and retries if one overlapped the read, so `read` must have
     /// no side effects.
-    pub fn read_stable<T>(&self, read: impl Fn() -> T) -> T {
-        self.inner.head_changes.read_stable(read)
+    pub fn read_with_stable_head<T>(&self, read: impl Fn() -> T) -> T {
+        self.inner.head_change_lock.read_with_stable_head(read)
     }
 
-    /// Runs `read` without blocking. Returns `None` if [`Self::read_stable`] would wait or retry.
-    pub fn try_read_stable<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
-        self.inner.head_changes.try_read_stable(read)
+    /// Runs `read` without blocking. Returns `None` if [`Self::read_with_stable_head`] would wait
+    /// or retry.
+    pub fn try_read_with_stable_head<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
+        self.inner.head_change_lock.try_read_with_stable_head(read)
     }
 
     /// Returns the head block number to report to clients, without waiting. During a multi-step
     /// change of the head, it is the number from before the change.
-    pub fn settled_head_number(&self) -> u64 {
-        self.inner.head_changes.head_before().unwrap_or_else(|| self.head_number())
+    pub fn stable_head_number(&self) -> u64 {
+        self.inner.head_change_lock.head_before_change().unwrap_or_else(|| self.head_number())
     }
 
     /// Returns the header of the head block.
@@ -382,21 +395,21 @@ impl Store {
 
     /// Returns [`Self::head`] without copying it.
     pub fn shared_head(&self) -> Arc<Sealed<Header>> {
-        self.database().live.read().head.clone()
+        self.database().live_state.read().head.clone()
     }
 
     /// Returns the number of the head block.
     pub fn head_number(&self) -> u64 {
-        self.database().live.read().head.number
+        self.database().live_state.read().head.number
     }
 
     /// Returns the number of the oldest block whose state can be read.
-    pub fn oldest_state(&self) -> u64 {
-        self.database().oldest_state()
+    pub fn oldest_state_block(&self) -> u64 {
+        self.database().oldest_state_block()
     }
 
     /// Returns the configured number of blocks below the head whose state is retained.
-    pub fn history_blocks(&self) -> u64 {
+    pub fn state_retention_blocks(&self) -> u64 {
         self.database().options.history_blocks
     }
 
@@ -404,20 +417,25 @@ impl Store {
     ///
     /// # Errors
     /// [`StateError::UnknownBlock`] above the head, [`StateError::Pruned`] below the history.
-    pub fn view(&self, number: u64) -> Result<StateView, StateError> {
-        let edits = self.inner.development.read().edits_on(number).map(|edits| edits.index.clone());
-        self.view_with(number, edits)
+    pub fn state_view(&self, number: u64) -> Result<StateView, StateReadError> {
+        let edits = self
+            .inner
+            .development
+            .read()
+            .edits_on_block(number)
+            .map(|edits| edits.diff_index.clone());
+        self.state_view_with_edits(number, edits)
     }
 
     /// Returns the state that a block's header commits to, with `edits` applied on top if given.
     ///
     /// # Errors
-    /// The same as [`Self::view`].
-    pub fn view_with(
+    /// The same as [`Self::state_view`].
+    pub fn state_view_with_edits(
         &self,
         number: u64,
-        edits: Option<Arc<DiffIndex>>,
-    ) -> Result<StateView, StateError> {
+        edits: Option<Arc<StateDiffIndex>>,
+    ) -> Result<StateView, StateReadError> {
         StateView::new(self.database(), number, edits)
     }
 
@@ -427,8 +445,8 @@ impl Store {
     }
 
     /// Returns the number of the block with this hash.
-    pub fn number_of(&self, hash: &B256) -> Result<Option<u64>, StorageError> {
-        self.database().number_of(hash)
+    pub fn block_number_by_hash(&self, hash: &B256) -> Result<Option<u64>, StorageError> {
+        self.database().block_number_by_hash(hash)
     }
 
     /// Returns a block with its transactions and receipts, or `None` above the head.
@@ -441,21 +459,28 @@ impl Store {
 
     /// Returns the RLP-encoded block access list (EIP-7928) of a block. Returns `None` before
     /// Amsterdam, for a block that was imported without one, and for a block more than
-    /// [`blockraft_primitives::limits::ACCESS_LIST_BLOCK_COUNT`] blocks below the head.
-    pub fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
-        self.database().access_list(number)
+    /// [`blockraft_primitives::limits::BAL_RETENTION_BLOCK_COUNT`] blocks below the head.
+    pub fn block_access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
+        self.database().block_access_list(number)
     }
 
     /// Returns the block number and index of the transaction with this hash.
-    pub fn transaction(&self, hash: &B256) -> Result<Option<TransactionLocation>, StorageError> {
-        self.database().transaction(hash)
+    pub fn transaction_location(
+        &self,
+        hash: &B256,
+    ) -> Result<Option<TransactionLocation>, StorageError> {
+        self.database().transaction_location(hash)
     }
 
     /// Returns the values at block `number` of all keys that changed after it. Applied to the
     /// head's state, they give the state at `number`. If more than `key_limit` keys changed, the
     /// block is reported as pruned.
-    pub fn changes_since(&self, number: u64, key_limit: usize) -> Result<StateDiff, StateError> {
-        self.database().changes_since(number, key_limit)
+    pub fn reverse_diff_since(
+        &self,
+        number: u64,
+        key_limit: usize,
+    ) -> Result<StateDiff, StateReadError> {
+        self.database().reverse_diff_since(number, key_limit)
     }
 
     /// Returns the diff that reverts a persisted block: the previous values of the keys that it
@@ -464,29 +489,29 @@ impl Store {
     /// # Errors
     /// [`StateError::Pruned`] if the block is older than the retained history or is not yet
     /// persisted.
-    pub fn reverse_diff(&self, number: u64) -> Result<StateDiff, StateError> {
+    pub fn reverse_diff(&self, number: u64) -> Result<StateDiff, StateReadError> {
         self.database().reverse_diff(number)
     }
 
     /// Returns the head's whole state, including the edits that clients made. It is loaded into
     /// memory, so this is only for development chains.
-    pub fn dump(&self) -> Result<MemoryState, StorageError> {
+    pub fn dump_state(&self) -> Result<MemoryState, StorageError> {
         let database = self.database();
         let mut state = MemoryState::default();
-        let _writer = database.writer.lock();
+        let _writer = database.write_lock.lock();
         let head = loop {
             let (head, is_persisted) = {
-                let live = database.live.read();
-                (live.head.number, live.queue.is_empty())
+                let live = database.live_state.read();
+                (live.head.number, live.unpersisted_steps.is_empty())
             };
             if is_persisted {
                 break head;
             }
             database.persist_locked()?;
         };
-        database.shards.iter().try_for_each(|shard| shard.dump(&mut state))?;
-        if let Some(edits) = self.development().edits_on(head) {
-            state.apply(&edits.diff());
+        database.shards.iter().try_for_each(|shard| shard.dump_state(&mut state))?;
+        if let Some(edits) = self.development_state().edits_on_block(head) {
+            state.apply(&edits.merged_diff());
         }
         Ok(state)
     }
@@ -502,9 +527,9 @@ impl Store {
         from: &B256,
         number: u64,
         count_max: usize,
-    ) -> Result<Vec<NamedSlot>, StateError> {
+    ) -> Result<Vec<SlotWithPreimage>, StateReadError> {
         let account = hash_address(address);
-        self.database().shard(&account).slots_at(&account, from, number, count_max)
+        self.database().shard_of_key(&account).slots_at(&account, from, number, count_max)
     }
 
     /// Like [`Self::slots_at`], but returns accounts in the order of their hashed addresses.
@@ -513,29 +538,29 @@ impl Store {
         from: &B256,
         number: u64,
         count_max: usize,
-    ) -> Result<Vec<NamedAccount>, StateError> {
+    ) -> Result<Vec<AccountWithPreimage>, StateReadError> {
         let database = self.database();
         let mut found = Vec::new();
-        for shard in &database.shards[shard_of(from, database.shards.len())..] {
+        for shard in &database.shards[shard_index_of(from, database.shards.len())..] {
             shard.accounts_at(from, number, count_max, &mut found)?;
         }
         Ok(found)
     }
 
     /// Returns the bytecode with this hash, or `None` if no contract has ever had it.
-    pub fn code(&self, hash: &B256) -> Result<Option<Bytes>, StateError> {
-        self.database().known_code(hash)
+    pub fn code_by_hash(&self, hash: &B256) -> Result<Option<Bytes>, StateReadError> {
+        self.database().find_code(hash)
     }
 
     /// Returns the corrupt records in one partition of the flat state. Each record is checked in
     /// isolation.
-    pub fn damaged_records(&self, partition: u8) -> Vec<Damage> {
+    pub fn find_damaged_records(&self, partition: u8) -> Vec<DamageReport> {
         let database = self.database();
         let mut damage = Vec::new();
-        let shard = &database.shards[self.shard_of(partition)];
+        let shard = &database.shards[self.shard_of_partition(partition)];
         shard.scan_partition(
             partition,
-            &crate::Prefetcher::background(),
+            &crate::PagePrefetcher::for_background_scan(),
             &mut |_, _, _| {},
             &mut damage,
         );
@@ -543,10 +568,10 @@ impl Store {
     }
 
     /// Returns the index of the shard that holds a partition.
-    pub fn shard_of(&self, partition: u8) -> usize {
+    pub fn shard_of_partition(&self, partition: u8) -> usize {
         let mut hashed = B256::ZERO;
         hashed[0] = partition;
-        shard_of(&hashed, self.database().shards.len())
+        shard_index_of(&hashed, self.database().shards.len())
     }
 
     pub(crate) fn dir(&self) -> &DataDir {
@@ -557,10 +582,10 @@ impl Store {
     /// may each be on their own disk.
     pub fn disk_space(&self) -> Result<DiskSpace, StorageError> {
         let generation = &self.database().generation;
-        let mut fullest = disk_space(&self.inner.dir.log())?;
-        for path in [generation.chain(), generation.shard(0)] {
+        let mut fullest = disk_space(&self.inner.dir.log_folder())?;
+        for path in [generation.chain_folder(), generation.shard_folder(0)] {
             let space = disk_space(&path)?;
-            if space.free < fullest.free {
+            if space.free_bytes < fullest.free_bytes {
                 fullest = space;
             }
         }
@@ -568,49 +593,51 @@ impl Store {
     }
 
     /// Returns the number of the last persisted block.
-    pub fn persisted_head(&self) -> u64 {
-        self.database().durable.read().head.0
+    pub fn persisted_head_number(&self) -> u64 {
+        self.database().persisted_meta.read().head.0
     }
 
-    fn database(&self) -> Arc<Database> {
+    fn database(&self) -> Arc<GenerationDatabase> {
         self.inner.database.read().clone()
     }
 
     /// Returns the database for a step of the state machine, tied to the log that the step comes
     /// from.
-    fn database_with_log(&self) -> Arc<Database> {
+    fn database_with_log(&self) -> Arc<GenerationDatabase> {
         let database = self.database();
-        database.log.get_or_init(|| self.raft_log());
+        database.raft_log.get_or_init(|| self.raft_log());
         database
     }
 }
 
-fn stored_settings(
+fn load_settings(
     genesis: &ClusterGenesis,
-    database: &Database,
-) -> Result<Arc<Settings>, StorageError> {
-    let settings = Settings::new(genesis, database.chain.settings()?);
+    database: &GenerationDatabase,
+) -> Result<Arc<ReplicatedSettings>, StorageError> {
+    let settings = ReplicatedSettings::new(genesis, database.chain.read_settings()?);
     let settings = settings.map_err(|error| StorageError::corrupt("settings", error.to_string()));
     Ok(Arc::new(settings?))
 }
 
-fn stored_development(database: &Database) -> Result<Arc<Development>, StorageError> {
-    let stored =
-        Some(database.chain.development()?).filter(|stored| *stored != Development::default());
-    Ok(Arc::new(stored.unwrap_or_else(|| Development::of_genesis(&database.genesis))))
+fn load_development_state(
+    database: &GenerationDatabase,
+) -> Result<Arc<DevelopmentChainState>, StorageError> {
+    let stored = Some(database.chain.read_development()?)
+        .filter(|stored| *stored != DevelopmentChainState::default());
+    Ok(Arc::new(stored.unwrap_or_else(|| DevelopmentChainState::from_genesis(&database.genesis))))
 }
 
 /// Adds the merge block number to the genesis, for chains on which proof of work ends at a total
 /// difficulty.
 fn with_merge_block(
     genesis: Arc<ClusterGenesis>,
-    database: &Database,
+    database: &GenerationDatabase,
 ) -> Result<Arc<ClusterGenesis>, StorageError> {
     if genesis.spec.terminal_total_difficulty().is_none() {
         return Ok(genesis);
     }
-    let Some(block) = database.merge_block()? else { return Ok(genesis) };
-    let spec = genesis.spec.merged_at(Some(block));
+    let Some(block) = database.find_merge_block()? else { return Ok(genesis) };
+    let spec = genesis.spec.with_merge_block(Some(block));
     let spec = spec.map_err(|error| StorageError::corrupt("genesis.json", error.to_string()))?;
     Ok(Arc::new(ClusterGenesis { spec, ..ClusterGenesis::clone(&genesis) }))
 }

@@ -17,7 +17,7 @@ pub(crate) const FORMAT_VERSION: u32 = 3;
 /// The number of records and the size of one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct TableSizes {
+pub struct TableStats {
     /// The table's name, as defined in this file.
     pub name: &'static str,
     /// The number of records in the table.
@@ -28,75 +28,75 @@ pub struct TableSizes {
 
 /// The definition of a table in one of the MDBX environments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Table {
+pub(crate) struct TableDefinition {
     /// The table's name in MDBX.
     pub(crate) name: &'static str,
     /// The table's position in its environment's list of tables.
-    pub(crate) slot: usize,
+    pub(crate) index: usize,
 }
 
 // The environment in the log's folder.
 
 /// The Raft log of format 3, which is empty after the migration: `index (8)` ->
 /// `crc32c of index and entry (4), entry`.
-pub(crate) const LOG_ENTRIES: Table = Table { name: "entries", slot: 0 };
+pub(crate) const LOG_ENTRIES: TableDefinition = TableDefinition { name: "entries", index: 0 };
 /// The metadata in the log's folder: `version` -> the directory's format (4). In format 3 also the
 /// log's marks: `vote`, `committed`, `purged`, `needed`.
-pub(crate) const LOG_META: Table = Table { name: "meta", slot: 1 };
+pub(crate) const LOG_META: TableDefinition = TableDefinition { name: "meta", index: 1 };
 
 /// Tables of the log environment.
-pub(crate) const LOG_TABLES: &[Table] = &[LOG_ENTRIES, LOG_META];
+pub(crate) const LOG_TABLES: &[TableDefinition] = &[LOG_ENTRIES, LOG_META];
 
 // The chain. The first six tables are those of format 3, which only `migrate/` reads and then
 // empties.
 
 /// The headers of format 3: `block (8)` -> `hash (32), header RLP`.
-pub(crate) const HEADERS: Table = Table { name: "headers", slot: 0 };
+pub(crate) const HEADERS: TableDefinition = TableDefinition { name: "headers", index: 0 };
 /// The block bodies of format 3: `block (8)` -> the body, see `body.rs`.
-pub(crate) const BODIES: Table = Table { name: "bodies", slot: 1 };
-/// The receipts of format 3: `block (8)` -> the output of `encode_receipts`.
-pub(crate) const RECEIPTS: Table = Table { name: "receipts", slot: 2 };
+pub(crate) const BODIES: TableDefinition = TableDefinition { name: "bodies", index: 1 };
+/// The receipts of format 3: `block (8)` -> the output of `encode_stored_receipts`.
+pub(crate) const RECEIPTS: TableDefinition = TableDefinition { name: "receipts", index: 2 };
 /// The block hash index of format 3: `block hash (32)` -> `block (8)`.
-pub(crate) const BLOCK_HASHES: Table = Table { name: "block_hashes", slot: 3 };
+pub(crate) const BLOCK_HASHES: TableDefinition = TableDefinition { name: "block_hashes", index: 3 };
 /// The transaction index of format 3: `transaction hash (32)` -> `block (8), index (4)`.
-pub(crate) const TRANSACTIONS: Table = Table { name: "transactions", slot: 4 };
+pub(crate) const TRANSACTIONS: TableDefinition = TableDefinition { name: "transactions", index: 4 };
 /// The event log index of format 3, which is never read:
 /// `section (4), fingerprint (8), block within section (2)` -> nothing.
-pub(crate) const LOG_INDEX: Table = Table { name: "log_index", slot: 5 };
+pub(crate) const LOG_INDEX: TableDefinition = TableDefinition { name: "log_index", index: 5 };
 /// The replicated pool at the applied position: `admission id (8)` -> pool record.
-pub(crate) const POOL: Table = Table { name: "pool", slot: 6 };
+pub(crate) const POOL: TableDefinition = TableDefinition { name: "pool", index: 6 };
 /// The chain's metadata. `state` -> the chain's progress, see `chain::ChainMeta`. Written in the
 /// same transaction as the data that it describes. `settings` -> the settings changed through the
 /// log, as JSON (`SettingsRecord`); absent if there are none. `finality` ->
 /// `safe (32), finalized (32)`: the blocks that a consensus client last set; absent if it set none.
 /// `development` -> the development state (`Development`); absent on a production chain.
-pub(crate) const CHAIN_META: Table = Table { name: "meta", slot: 7 };
+pub(crate) const CHAIN_META: TableDefinition = TableDefinition { name: "meta", index: 7 };
 
 /// The block access lists of recent blocks, from Amsterdam on: `block (8)` -> RLP.
-pub(crate) const ACCESS_LISTS: Table = Table { name: "access_lists", slot: 8 };
+pub(crate) const ACCESS_LISTS: TableDefinition = TableDefinition { name: "access_lists", index: 8 };
 
 /// Block 0 and the blocks that are not in a segment yet: `block (8), part (1)` ->
 /// `bytes, crc32c of key and bytes (4)`. The parts are:
 /// 0. `hash (32), header RLP`. The hash is kept so that it is not computed again.
 /// 1. The transactions with their senders, the ommers, and from Shanghai on the withdrawals. See
 ///    `body.rs`.
-/// 2. The output of `encode_receipts`; then the index keys (6 each) of the accounts
+/// 2. The output of `encode_stored_receipts`; then the index keys (6 each) of the accounts
 ///    that only code has changed.
 /// 3. All index keys of the block (6 each), from which the in-memory index is loaded at startup.
-pub(crate) const BLOCKS: Table = Table { name: "blocks", slot: 9 };
+pub(crate) const BLOCKS: TableDefinition = TableDefinition { name: "blocks", index: 9 };
 /// The catalog of the segment files in `chain/segments/`: `last block (8)` ->
 /// `postcard of catalog::Listed, crc32c (4)`.
-pub(crate) const SEGMENTS: Table = Table { name: "segment_list", slot: 10 };
+pub(crate) const SEGMENTS: TableDefinition = TableDefinition { name: "segment_list", index: 10 };
 /// The metadata of block storage: `extent` -> the block ranges by location; `runs` -> the files of
 /// the index; `head` -> a copy of the last header. Each with a checksum, see `catalog.rs`.
-pub(crate) const BLOCK_META: Table = Table { name: "block_meta", slot: 11 };
+pub(crate) const BLOCK_META: TableDefinition = TableDefinition { name: "block_meta", index: 11 };
 
 /// A fork's base values that were replicated through the log: `key (32)` ->
 /// `bytes, crc32c of key and bytes (4)`. See `base_values.rs`.
-pub(crate) const BASE_VALUES: Table = Table { name: "base_values", slot: 12 };
+pub(crate) const BASE_VALUES: TableDefinition = TableDefinition { name: "base_values", index: 12 };
 
 /// Tables of the chain environment.
-pub(crate) const CHAIN_TABLES: &[Table] = &[
+pub(crate) const CHAIN_TABLES: &[TableDefinition] = &[
     HEADERS,
     BODIES,
     RECEIPTS,
@@ -119,38 +119,39 @@ pub(crate) const CHAIN_TABLES: &[Table] = &[
 /// storing it here is smaller than a table of its own. The history index says at which blocks the
 /// key changed, see `history_index.rs`. A *tombstone* has `[0]` for the account: it was removed
 /// within the history.
-pub(crate) const ACCOUNTS: Table = Table { name: "accounts", slot: 0 };
+pub(crate) const ACCOUNTS: TableDefinition = TableDefinition { name: "accounts", index: 0 };
 /// The storage slots of the flat state: `hashed address (32), hashed slot (32)` -> `length of slot
 /// (1), slot, length of value (1), value, history index`, numbers without leading zeros. A
 /// tombstone has the value zero.
-pub(crate) const STORAGE: Table = Table { name: "storage", slot: 1 };
+pub(crate) const STORAGE: TableDefinition = TableDefinition { name: "storage", index: 1 };
 /// Contract code: `code hash (32)` -> code. It is stored in the shard of its hash, because it is
 /// looked up only by hash.
-pub(crate) const CODES: Table = Table { name: "codes", slot: 2 };
+pub(crate) const CODES: TableDefinition = TableDefinition { name: "codes", index: 2 };
 /// The values of keys before each block, in key order:
 /// `block (8), highest key in the chunk (32 or 64)` -> `crc32c (4), records`. See
 /// `reverse_diff.rs`. The table is only appended to and truncated at its ends. A key's history
 /// index leads to the block; the chunk with the key in it is the first at or after block and key.
-pub(crate) const REVERSE_DIFFS: Table = Table { name: "reverse_diffs", slot: 3 };
+pub(crate) const REVERSE_DIFFS: TableDefinition =
+    TableDefinition { name: "reverse_diffs", index: 3 };
 /// The keys that each block removed: `block (8), key (32 or 64)` -> nothing. When the block is
 /// pruned from the history, the key's tombstone is deleted too, unless the key has changed since.
-pub(crate) const REMOVALS: Table = Table { name: "removals", slot: 4 };
+pub(crate) const REMOVED_KEYS: TableDefinition = TableDefinition { name: "removals", index: 4 };
 /// A shard's metadata: `marker` -> `version (4), shard (1), shards (1), block (8), block hash (32),
 /// oldest (8)`, which gives the shard's latest block and the oldest block whose state it can still
 /// serve.
-pub(crate) const SHARD_META: Table = Table { name: "meta", slot: 5 };
+pub(crate) const SHARD_META: TableDefinition = TableDefinition { name: "meta", index: 5 };
 
 /// The upper levels of the state trie: a cache that is rebuilt when in doubt, see
 /// `state/shard/trie_table.rs`. `path, one nibble a byte (2 to 127)` -> record of the trie crate.
 /// The paths of a storage trie follow the 64 nibbles of its account. `0xfe, key (32 or 64)` ->
 /// nothing: the records above this key are stale. `0xff, partition (1)` ->
 /// `block (8), sum of the records' crc32c (4), crc32c (4)`: the partition's marker.
-pub(crate) const TRIE: Table = Table { name: "trie", slot: 6 };
+pub(crate) const TRIE_NODES: TableDefinition = TableDefinition { name: "trie", index: 6 };
 
 /// The tables of a state shard that hold no derived data.
-pub(crate) const SHARD_TABLES: &[Table] =
-    &[ACCOUNTS, STORAGE, CODES, REVERSE_DIFFS, REMOVALS, SHARD_META];
+pub(crate) const PRIMARY_SHARD_TABLES: &[TableDefinition] =
+    &[ACCOUNTS, STORAGE, CODES, REVERSE_DIFFS, REMOVED_KEYS, SHARD_META];
 
 /// All tables of a state shard.
-pub(crate) const ALL_SHARD_TABLES: &[Table] =
-    &[ACCOUNTS, STORAGE, CODES, REVERSE_DIFFS, REMOVALS, SHARD_META, TRIE];
+pub(crate) const ALL_SHARD_TABLES: &[TableDefinition] =
+    &[ACCOUNTS, STORAGE, CODES, REVERSE_DIFFS, REMOVED_KEYS, SHARD_META, TRIE_NODES];

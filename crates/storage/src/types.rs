@@ -1,14 +1,16 @@
 //! The value types of this crate's public API.
 
 use alloy_primitives::{Address, B256, U256};
-pub use blockraft_primitives::AppliedStep;
-use blockraft_primitives::{Account, AdmissionId, AppliedPosition, NodeId, PoolRecord, limits};
+pub use blockraft_primitives::StateMachineStep;
+use blockraft_primitives::{
+    Account, AdmissionId, AppliedPosition, NodeId, PoolTransactionRecord, limits,
+};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The identity of a data directory. Written once by [`crate::init`], never changed.
+/// The identity of a data directory. Written once by [`crate::init_datadir`], never changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// The id of the cluster. Members refuse a peer with another cluster id.
     pub cluster_id: B256,
     /// The id of this node in the cluster.
@@ -23,7 +25,7 @@ pub struct StoreOptions {
     pub history_blocks: u64,
     /// The number of latest blocks that are retained with their receipts; `u64::MAX` retains all. A
     /// block whose state is retained is never pruned.
-    pub blocks_kept: u64,
+    pub retained_blocks: u64,
     /// The maximum size in bytes of each MDBX environment's memory map, and so of its file. The map
     /// is also limited to the size of the disk, except on small disks.
     pub map_bytes_max: usize,
@@ -37,7 +39,7 @@ impl Default for StoreOptions {
     fn default() -> Self {
         Self {
             history_blocks: limits::HISTORY_BLOCK_COUNT_DEFAULT,
-            blocks_kept: u64::MAX,
+            retained_blocks: u64::MAX,
             map_bytes_max: limits::MDBX_MAP_BYTES_MAX,
             is_durable: true,
         }
@@ -46,11 +48,11 @@ impl Default for StoreOptions {
 
 /// The amount of applied data that is not yet persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Backlog {
+pub struct PersistBacklog {
     /// The number of blocks that are not yet persisted.
-    pub blocks: usize,
+    pub block_count: usize,
     /// The number of accounts and slots that the unpersisted blocks changed.
-    pub keys: usize,
+    pub key_count: usize,
 }
 
 /// The result of [`crate::Store::persist`].
@@ -59,9 +61,9 @@ pub struct PersistReport {
     /// The applied log position that is now on disk.
     pub applied: AppliedPosition,
     /// The number of blocks that this call wrote.
-    pub blocks: usize,
+    pub block_count: usize,
     /// The number of accounts and slots that the written blocks changed, before coalescing.
-    pub keys: usize,
+    pub key_count: usize,
 }
 
 /// The position of a transaction in the chain.
@@ -75,11 +77,11 @@ pub struct TransactionLocation {
 
 /// The filter of `eth_getLogs`. An empty list matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogQuery {
+pub struct EventLogQuery {
     /// The first block of the searched range.
-    pub from: u64,
+    pub from_block: u64,
     /// The last block of the searched range, inclusive.
-    pub to: u64,
+    pub to_block: u64,
     /// The accepted addresses of the contract that emitted a log.
     pub addresses: Vec<Address>,
     /// The accepted topics at each position.
@@ -88,7 +90,7 @@ pub struct LogQuery {
 
 /// One entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogRecord {
+pub struct RaftLogRecord {
     /// The entry's index in the Raft log.
     pub index: u64,
     /// The encoded entry, which this crate does not interpret.
@@ -97,19 +99,19 @@ pub struct LogRecord {
 
 /// The range of entries in the Raft log. Both bounds are `None` if the log is empty.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogBounds {
+pub struct RaftLogBounds {
     /// The index of the first entry in the log.
     pub first: Option<u64>,
     /// The index of the last entry in the log.
     pub last: Option<u64>,
 }
 
-/// The net effect of many [`PoolChange`]s on one stored record.
-pub(crate) type PoolEffect<'a> = (AdmissionId, Option<&'a PoolRecord>);
+/// The net effect of many [`StoredPoolChange`]s on one stored record.
+pub(crate) type PoolRecordUpdate<'a> = (AdmissionId, Option<&'a PoolTransactionRecord>);
 
 /// A non-empty slot with the preimage of its hashed key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NamedSlot {
+pub struct SlotWithPreimage {
     /// keccak256 of the slot's number, by which slots are sorted.
     pub hash: B256,
     /// The storage slot's number.
@@ -120,7 +122,7 @@ pub struct NamedSlot {
 
 /// An account with the preimage of its hashed address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NamedAccount {
+pub struct AccountWithPreimage {
     /// keccak256 of the address, by which accounts are sorted.
     pub hash: B256,
     /// The account's address.
@@ -133,5 +135,5 @@ pub struct NamedAccount {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct HistoryVersion {
     pub(crate) generation: u64,
-    pub(crate) unwinds: usize,
+    pub(crate) unwind_count: usize,
 }

@@ -1,7 +1,7 @@
 //! HTTP and JSON-RPC requests. Each uses a new connection, so a client stays valid when its node
 //! restarts.
 
-use crate::TIMEOUT;
+use crate::WAIT_TIMEOUT;
 use http_body_util::BodyExt;
 use hyper::{Request, client::conn::http1, http::request::Builder};
 use hyper_util::rt::TokioIo;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::{error::Error, thread};
 use tokio::{net::TcpStream, runtime, time::timeout};
 
-type Failure = Box<dyn Error + Send + Sync>;
+type HttpRequestError = Box<dyn Error + Send + Sync>;
 
 /// A blocking JSON-RPC client that exposes responses as plain JSON.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ impl RpcClient {
     }
 
     /// Creates a client for a port on the loopback interface.
-    pub fn local(port: u16) -> Self {
+    pub fn localhost(port: u16) -> Self {
         Self::new(&format!("http://127.0.0.1:{port}"))
     }
 
@@ -41,20 +41,20 @@ impl RpcClient {
 
     /// Posts a request or a batch verbatim, and returns the response. Fails unless it is JSON with
     /// HTTP status 200.
-    pub fn post(&self, body: &str) -> Result<Value, Failure> {
+    pub fn post(&self, body: &str) -> Result<Value, HttpRequestError> {
         let mut request =
             Request::builder().method("POST").header("content-type", "application/json");
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
-        match send(&self.url, request, body)? {
+        match send_blocking(&self.url, request, body)? {
             (200, body) => Ok(serde_json::from_str(&body)?),
             (status, body) => Err(format!("HTTP status {status}: {body}").into()),
         }
     }
 
     /// Calls a method, and returns the whole response with its `result` or `error`.
-    pub fn response(&self, method: &str, params: Value) -> Result<Value, Failure> {
+    pub fn call_raw(&self, method: &str, params: Value) -> Result<Value, HttpRequestError> {
         let mut request = json!({ "jsonrpc": "2.0", "id": 1, "method": method });
         request["params"] = params;
         self.post(&request.to_string())
@@ -62,7 +62,7 @@ impl RpcClient {
 
     /// Calls a method, and returns its result or the text of any failure.
     pub fn try_call(&self, method: &str, params: Value) -> Result<Value, String> {
-        let mut response = self.response(method, params).map_err(|error| error.to_string())?;
+        let mut response = self.call_raw(method, params).map_err(|error| error.to_string())?;
         match response.get("error") {
             Some(error) => Err(error.to_string()),
             None => response.get_mut("result").map(Value::take).ok_or_else(|| response.to_string()),
@@ -80,22 +80,32 @@ impl RpcClient {
 }
 
 /// Sends a GET request, and returns the status and the body of the response.
-pub fn http_get(url: &str) -> Result<(u16, String), Failure> {
-    send(url, Request::builder(), "")
+pub fn http_get(url: &str) -> Result<(u16, String), HttpRequestError> {
+    send_blocking(url, Request::builder(), "")
 }
 
 /// Sends an HTTP request, and returns the response's status and body. It runs on its own thread,
 /// because the caller may be inside a runtime.
-fn send(url: &str, request: Builder, body: &str) -> Result<(u16, String), Failure> {
-    let run = || -> Result<_, Failure> {
+fn send_blocking(
+    url: &str,
+    request: Builder,
+    body: &str,
+) -> Result<(u16, String), HttpRequestError> {
+    let run = || -> Result<_, HttpRequestError> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         // One call may execute a full block of the benchmark suite.
-        runtime.block_on(async { timeout(5 * TIMEOUT, exchange(url, request, body)).await })?
+        runtime.block_on(async {
+            timeout(5 * WAIT_TIMEOUT, send_http_request(url, request, body)).await
+        })?
     };
     thread::scope(|scope| scope.spawn(run).join().unwrap())
 }
 
-async fn exchange(url: &str, request: Builder, body: &str) -> Result<(u16, String), Failure> {
+async fn send_http_request(
+    url: &str,
+    request: Builder,
+    body: &str,
+) -> Result<(u16, String), HttpRequestError> {
     let url = url.trim_start_matches("http://");
     let (host, path) = url.split_once('/').unwrap_or((url, ""));
     let request =

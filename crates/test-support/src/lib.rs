@@ -1,10 +1,11 @@
 //! Shared code of the workspace's tests. `tests/support.py` is its counterpart for Python scripts.
 //!
-//! **Public API:** [`packs`] reads the public suites, [`skip()`] reports a skipped test,
-//! [`free_ports`] reserves ports, [`Process`] guards a child process, [`NodeProcess`] starts a node
-//! and waits for it, [`RpcClient`] and [`http_get`] send requests, [`until`] and [`eventually`]
-//! poll, and [`ForeignFiles`] detects deleted files. [`shell_lines`] and [`run_script`] run the
-//! shell blocks of a page, and [`PowerDisk`] drops unflushed writes.
+//! **Public API:** [`packs`] reads the public suites, [`report_skipped_test()`] reports a skipped
+//! test, [`reserve_ports`] reserves ports, [`ChildProcessGuard`] guards a child process,
+//! [`NodeProcess`] starts a node and waits for it, [`RpcClient`] and [`http_get`] send requests,
+//! [`wait_until`] and [`eventually`] poll, and [`ForeignFileCanaries`] detects deleted files.
+//! [`extract_shell_lines`] and [`run_shell_script`] run the shell blocks of a page, and
+//! [`PowerLossDisk`] drops unflushed writes.
 //!
 //! **Invariants:** this crate is only a development dependency. It depends on no other crate of the
 //! workspace, so the tests of a low crate never wait for a higher one to compile. Functions fail
@@ -26,12 +27,14 @@ mod skip;
 mod transactions;
 
 pub use client::{RpcClient, http_get};
-pub use foreign_files::ForeignFiles;
+pub use foreign_files::ForeignFileCanaries;
 pub use node::NodeProcess;
-pub use pages::{run_script, shell_lines};
-pub use poll::{TIMEOUT, eventually, until};
-pub use ports::{free_ports, has_loopback_aliases};
-pub use power::PowerDisk;
-pub use process::{Process, signal, wait_for_pid};
-pub use skip::skip;
-pub use transactions::{CHAIN_ID, sender, transfer, unsigned_transaction};
+pub use pages::{extract_shell_lines, run_shell_script};
+pub use poll::{WAIT_TIMEOUT, eventually, wait_until};
+pub use ports::{has_loopback_aliases, reserve_ports};
+pub use power::PowerLossDisk;
+pub use process::{ChildProcessGuard, send_signal, wait_for_pid_exit};
+pub use skip::report_skipped_test;
+pub use transactions::{
+    TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_transfer,
+};

@@ -1,6 +1,6 @@
 //! A node under test: its process, its captured output, and methods that wait for it to start.
 
-use crate::{Process, RpcClient, until};
+use crate::{ChildProcessGuard, RpcClient, wait_until};
 use serde_json::{Deserializer, Value, json};
 use std::{
     fs,
@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 /// wait ends as soon as the process exits.
 #[derive(Debug)]
 pub struct NodeProcess {
-    process: Process,
+    process: ChildProcessGuard,
     stdout: NamedTempFile,
     stderr: NamedTempFile,
 }
@@ -22,12 +22,12 @@ pub struct NodeProcess {
 impl NodeProcess {
     /// Spawns a node that is killed on drop.
     pub fn spawn(command: &mut Command) -> Self {
-        Self::capture(command, Process::spawn)
+        Self::spawn_with_captured_output(command, ChildProcessGuard::spawn)
     }
 
     /// Spawns a node that receives SIGTERM on drop.
     pub fn spawn_graceful(command: &mut Command) -> Self {
-        Self::capture(command, Process::spawn_graceful)
+        Self::spawn_with_captured_output(command, ChildProcessGuard::spawn_graceful)
     }
 
     /// Polls until `probe` returns a value. If the node exits first, returns its exit status and
@@ -37,7 +37,7 @@ impl NodeProcess {
         &mut self,
         mut probe: impl FnMut(&Self) -> Option<T>,
     ) -> Result<T, String> {
-        until("the node's start", || match self.exit_status() {
+        wait_until("the node's start", || match self.exit_status() {
             Some(status) => Some(Err(format!("{status}\n{}", self.output()))),
             None => probe(self).map(Ok),
         })
@@ -57,19 +57,19 @@ impl NodeProcess {
     /// node exits.
     #[track_caller]
     pub fn wait_for_rpc(&mut self, port: u16) -> RpcClient {
-        let client = RpcClient::local(port);
+        let client = RpcClient::localhost(port);
         self.wait_until(|_| client.try_call("eth_chainId", json!([])).ok()).unwrap();
         client
     }
 
     /// Returns the standard output so far.
     pub fn stdout(&self) -> String {
-        read(&self.stdout)
+        read_captured_output(&self.stdout)
     }
 
     /// Returns the standard error so far.
     pub fn stderr(&self) -> String {
-        read(&self.stderr)
+        read_captured_output(&self.stderr)
     }
 
     /// Returns the standard output, followed by the standard error.
@@ -77,7 +77,10 @@ impl NodeProcess {
         self.stdout() + &self.stderr()
     }
 
-    fn capture(command: &mut Command, spawn: fn(&mut Command) -> Process) -> Self {
+    fn spawn_with_captured_output(
+        command: &mut Command,
+        spawn: fn(&mut Command) -> ChildProcessGuard,
+    ) -> Self {
         let stdout = NamedTempFile::new().unwrap();
         let stderr = NamedTempFile::new().unwrap();
         command.stdout(stdout.reopen().unwrap()).stderr(stderr.reopen().unwrap());
@@ -86,15 +89,15 @@ impl NodeProcess {
 }
 
 impl Deref for NodeProcess {
-    type Target = Process;
+    type Target = ChildProcessGuard;
 
-    fn deref(&self) -> &Process {
+    fn deref(&self) -> &ChildProcessGuard {
         &self.process
     }
 }
 
 impl DerefMut for NodeProcess {
-    fn deref_mut(&mut self) -> &mut Process {
+    fn deref_mut(&mut self) -> &mut ChildProcessGuard {
         &mut self.process
     }
 }
@@ -108,6 +111,6 @@ impl Drop for NodeProcess {
     }
 }
 
-fn read(file: &NamedTempFile) -> String {
+fn read_captured_output(file: &NamedTempFile) -> String {
     String::from_utf8_lossy(&fs::read(file).unwrap()).into_owned()
 }

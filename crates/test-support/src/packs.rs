@@ -1,7 +1,7 @@
 //! Finds and reads the public test suites, as packs (`.tar.zst` archives) or as upstream checkouts,
 //! for the tests of every crate. See `tests/suites/README.md`.
 
-use crate::skip;
+use crate::report_skipped_test;
 use serde_json::Value;
 use std::{
     env,
@@ -12,20 +12,20 @@ use std::{
     thread,
 };
 
-const MANIFEST: &str = include_str!("../../../tests/suites/manifest.toml");
+const SUITE_MANIFEST: &str = include_str!("../../../tests/suites/manifest.toml");
 
 /// The size limit for a file in a checkout. Larger files are skipped, as `fetch.py` omits them from
 /// a pack.
-const FILE_BYTES_MAX: u64 = 4 << 20;
+const CHECKOUT_FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The first bytes of the placeholder that Git LFS leaves for a file that it has not downloaded.
-const LFS_POINTER: &[u8] = b"version https://git-lfs";
+const LFS_POINTER_PREFIX: &[u8] = b"version https://git-lfs";
 
 /// The location of a public test suite on this machine.
 #[derive(Debug)]
-pub enum Source {
+pub enum TestSuiteSource {
     /// A `.tar.zst` file.
-    Pack(PathBuf),
+    Archive(PathBuf),
     /// A checkout of the upstream repository.
     Checkout {
         /// The location of the checkout.
@@ -37,12 +37,12 @@ pub enum Source {
     },
 }
 
-impl Source {
+impl TestSuiteSource {
     /// Looks in `folder` for the pack, and then for a checkout with the name of the suite's
     /// repository.
     pub fn find_in(folder: &Path, pack: &str) -> Option<Self> {
         if folder.join(pack).exists() {
-            return Some(Self::Pack(folder.join(pack)));
+            return Some(Self::Archive(folder.join(pack)));
         }
         let (_owner, repository) = manifest_values(pack, "repository")?.first()?.split_once('/')?;
         let path = folder.join(repository);
@@ -53,9 +53,9 @@ impl Source {
     }
 
     /// Calls `visit` with the path in the pack and the content of each regular file.
-    pub fn visit_files(&self, visit: &mut Visitor<'_>) -> io::Result<()> {
+    pub fn visit_files(&self, visit: &mut SuiteFileVisitor<'_>) -> io::Result<()> {
         match self {
-            Self::Pack(path) => visit_pack(path, visit),
+            Self::Archive(path) => visit_pack(path, visit),
             Self::Checkout { path, root, folders } => folders.iter().try_for_each(|name| {
                 visit_folder(&path.join(name), &Path::new(root).join(name), visit)
             }),
@@ -64,18 +64,18 @@ impl Source {
 }
 
 /// A callback that takes the path and the content of a file.
-pub type Visitor<'a> = dyn FnMut(String, &mut dyn io::Read) -> io::Result<()> + 'a;
+pub type SuiteFileVisitor<'a> = dyn FnMut(String, &mut dyn io::Read) -> io::Result<()> + 'a;
 
 /// The path of a file within its pack, and its content.
-pub type PackedFile = (String, Vec<u8>);
+pub type TestSuiteFile = (String, Vec<u8>);
 
 /// Streams the files of a pack whose paths satisfy `is_wanted`, in archive order. Reports a skip
 /// and returns `None` if the pack is missing.
-pub fn files<F: Fn(&str) -> bool + Send + 'static>(
+pub fn stream_suite_files<F: Fn(&str) -> bool + Send + 'static>(
     pack: &str,
     is_wanted: F,
-) -> Option<impl Iterator<Item = PackedFile> + Send + use<F>> {
-    let source = find(pack)?;
+) -> Option<impl Iterator<Item = TestSuiteFile> + Send + use<F>> {
+    let source = find_suite(pack)?;
     let (sender, files) = sync_channel(64);
     thread::spawn(move || {
         if let Err(error) = send_files(&source, is_wanted, &sender) {
@@ -87,13 +87,13 @@ pub fn files<F: Fn(&str) -> bool + Send + 'static>(
 
 /// Unpacks the files of a pack whose paths satisfy `is_wanted` into `target`, and returns their
 /// paths there, sorted. Reports a skip and returns `None` if the pack is missing.
-pub fn unpack(
+pub fn unpack_suite_files(
     pack: &str,
     target: &Path,
     mut is_wanted: impl FnMut(&str) -> bool,
 ) -> Option<Vec<PathBuf>> {
     let mut paths = Vec::new();
-    let unpacked = find(pack)?.visit_files(&mut |name, content| {
+    let unpacked = find_suite(pack)?.visit_files(&mut |name, content| {
         if is_wanted(&name) {
             let path = target.join(name);
             fs::create_dir_all(path.parent().unwrap_or(target))?;
@@ -116,9 +116,9 @@ pub fn read_json(path: &Path) -> Value {
 
 /// Sends the wanted files of a pack, until the receiver is dropped.
 fn send_files(
-    source: &Source,
+    source: &TestSuiteSource,
     is_wanted: impl Fn(&str) -> bool,
-    sender: &SyncSender<io::Result<PackedFile>>,
+    sender: &SyncSender<io::Result<TestSuiteFile>>,
 ) -> io::Result<()> {
     source.visit_files(&mut |name, content| {
         if is_wanted(&name) {
@@ -131,7 +131,7 @@ fn send_files(
 }
 
 /// Visits the regular files of a pack.
-fn visit_pack(pack: &Path, visit: &mut Visitor<'_>) -> io::Result<()> {
+fn visit_pack(pack: &Path, visit: &mut SuiteFileVisitor<'_>) -> io::Result<()> {
     for entry in tar::Archive::new(zstd::Decoder::new(File::open(pack)?)?).entries()? {
         let mut entry = entry?;
         if entry.header().entry_type().is_file() {
@@ -143,7 +143,7 @@ fn visit_pack(pack: &Path, visit: &mut Visitor<'_>) -> io::Result<()> {
 
 /// Visits the files below `folder` in the order of their names, with `prefix` in place of the
 /// folder's path.
-fn visit_folder(folder: &Path, prefix: &Path, visit: &mut Visitor<'_>) -> io::Result<()> {
+fn visit_folder(folder: &Path, prefix: &Path, visit: &mut SuiteFileVisitor<'_>) -> io::Result<()> {
     let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
     entries.sort_by_key(fs::DirEntry::file_name);
     for entry in entries {
@@ -151,9 +151,9 @@ fn visit_folder(folder: &Path, prefix: &Path, visit: &mut Visitor<'_>) -> io::Re
         let metadata = entry.metadata()?;
         if metadata.is_dir() {
             visit_folder(&entry.path(), &name, visit)?;
-        } else if metadata.is_file() && metadata.len() < FILE_BYTES_MAX {
+        } else if metadata.is_file() && metadata.len() < CHECKOUT_FILE_BYTES_MAX {
             let mut file = BufReader::new(File::open(entry.path())?);
-            if !file.fill_buf()?.starts_with(LFS_POINTER) {
+            if !file.fill_buf()?.starts_with(LFS_POINTER_PREFIX) {
                 visit(name.to_string_lossy().into_owned(), &mut file)?;
             }
         }
@@ -164,25 +164,27 @@ fn visit_folder(folder: &Path, prefix: &Path, visit: &mut Visitor<'_>) -> io::Re
 /// Returns the strings of a key in the manifest's section for a pack, or `None` if the pack is not
 /// public.
 fn manifest_values(pack: &str, key: &str) -> Option<Vec<&'static str>> {
-    let (_, section) = MANIFEST.split_once(&format!("[{}]", pack.trim_end_matches(".tar.zst")))?;
+    let (_, section) =
+        SUITE_MANIFEST.split_once(&format!("[{}]", pack.trim_end_matches(".tar.zst")))?;
     let value = section.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(" = "))?;
     Some(value.split('"').skip(1).step_by(2).collect())
 }
 
 /// Returns the source of a pack's files. Reports a skip and returns `None` if there is none.
-fn find(pack: &str) -> Option<Source> {
-    let folder = env::var_os("BLOCKRAFT_FIXTURES").map(PathBuf::from).or_else(|| cached("suites"));
-    let found = folder.and_then(|folder| Source::find_in(&folder, pack));
+fn find_suite(pack: &str) -> Option<TestSuiteSource> {
+    let folder =
+        env::var_os("BLOCKRAFT_FIXTURES").map(PathBuf::from).or_else(|| test_cache_path("suites"));
+    let found = folder.and_then(|folder| TestSuiteSource::find_in(&folder, pack));
     if found.is_none() {
         let is_public = manifest_values(pack, "repository").is_some();
         let requirement = format!("{pack} (see tests/suites/README.md)");
-        skip(&requirement, is_public.then_some("tests/suites/fetch.py"));
+        report_skipped_test(&requirement, is_public.then_some("tests/suites/fetch.py"));
     }
     found
 }
 
 /// Returns a path in the cache that the scripts in `tests/` fill.
-pub fn cached(name: &str) -> Option<PathBuf> {
+pub fn test_cache_path(name: &str) -> Option<PathBuf> {
     let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     Some(cache.or_else(|| Some(env::home_dir()?.join(".cache")))?.join("blockraft").join(name))
 }

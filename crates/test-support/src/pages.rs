@@ -1,6 +1,6 @@
 //! Extracts and runs the shell blocks of Markdown pages.
 
-use crate::{Process, poll::try_until};
+use crate::{ChildProcessGuard, poll::try_wait_until};
 use std::{
     env,
     fs::{self, File},
@@ -8,14 +8,14 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// The time limit of a script, in multiples of [`crate::TIMEOUT`].
-const TIMEOUT_COUNT: usize = 4;
+/// The time limit of a script, in multiples of [`crate::WAIT_TIMEOUT`].
+const SCRIPT_TIMEOUT_FACTOR: usize = 4;
 
 /// Returns the lines of a page's `sh` blocks, with continuation lines joined.
 ///
 /// # Panics
 /// If a fenced block is marked neither as `sh` nor as data, so that no shell block is overlooked.
-pub fn shell_lines(page: &str) -> Vec<String> {
+pub fn extract_shell_lines(page: &str) -> Vec<String> {
     let page = page.replace("\\\n", "");
     let mut lines = page.lines().map(str::trim);
     let mut commands = Vec::new();
@@ -38,11 +38,11 @@ pub fn shell_lines(page: &str) -> Vec<String> {
 ///
 /// # Panics
 /// If the script fails or hangs. Its process group is killed in any case.
-pub fn run_script(script: &str, dir: &Path, program: &str) -> String {
+pub fn run_shell_script(script: &str, dir: &Path, program: &str) -> String {
     let programs = Path::new(program).parent().unwrap().display();
     let log = dir.join("transcript");
     let output = File::create(&log).unwrap();
-    let mut shell = Process::spawn_group(
+    let mut shell = ChildProcessGuard::spawn_group(
         Command::new("sh")
             .args(["-ec", script])
             .current_dir(dir)
@@ -53,7 +53,7 @@ pub fn run_script(script: &str, dir: &Path, program: &str) -> String {
             .stdout(output.try_clone().unwrap())
             .stderr(output),
     );
-    let status = (0..TIMEOUT_COUNT).find_map(|_| try_until(|| shell.exit_status()));
+    let status = (0..SCRIPT_TIMEOUT_FACTOR).find_map(|_| try_wait_until(|| shell.exit_status()));
     let transcript = fs::read_to_string(log).unwrap();
     assert!(
         status.is_some_and(|status| status.success()),
@@ -69,12 +69,12 @@ mod tests {
     #[test]
     fn markdown_parser_extracts_only_shell_code_blocks() {
         let page = "a\n```sh\nb \\\nc\n```\n```text\nd\n```\n- e\n  ~~~sh\n  f\n  ~~~\n";
-        assert_eq!(shell_lines(page), ["b c", "f"]);
+        assert_eq!(extract_shell_lines(page), ["b c", "f"]);
     }
 
     #[test]
     #[should_panic(expected = "mark this block")]
     fn markdown_code_block_without_a_language_is_rejected() {
-        shell_lines("```\nblockraft dev\n```\n");
+        extract_shell_lines("```\nblockraft dev\n```\n");
     }
 }

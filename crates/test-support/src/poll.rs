@@ -6,14 +6,14 @@ use std::{
 };
 
 /// How long a test waits for a condition before it fails. It is long enough for a busy machine.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-const INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Blocks until `probe` returns a value. Panics after [`TIMEOUT`].
+/// Blocks until `probe` returns a value. Panics after [`WAIT_TIMEOUT`].
 #[track_caller]
-pub fn until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
-    let Some(value) = try_until(probe) else { panic!("{what}: not within {TIMEOUT:?}") };
+pub fn wait_until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
+    let Some(value) = try_wait_until(probe) else { panic!("{what}: not within {WAIT_TIMEOUT:?}") };
     value
 }
 
@@ -30,18 +30,18 @@ pub async fn eventually<T>(
             return value;
         }
         assert!(Instant::now() < deadline, "{what}: not within {timeout:?}");
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Blocks until `probe` returns a value. Returns `None` after [`TIMEOUT`].
-pub(crate) fn try_until<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + TIMEOUT;
+/// Blocks until `probe` returns a value. Returns `None` after [`WAIT_TIMEOUT`].
+pub(crate) fn try_wait_until<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let value = probe();
         if value.is_some() || Instant::now() >= deadline {
             return value;
         }
-        thread::sleep(INTERVAL);
+        thread::sleep(POLL_INTERVAL);
     }
 }

@@ -15,16 +15,16 @@ use tokio::net::TcpSocket;
 
 /// The range from which tests reserve ports. It lies below the ephemeral range, and below the
 /// benchmarks' ports.
-const PORTS: Range<u16> = 10_000..18_000;
+const TEST_PORT_RANGE: Range<u16> = 10_000..18_000;
 
 /// Reserves `count` consecutive ports until this process exits, and returns the first.
-pub fn free_ports(count: u16) -> u16 {
+pub fn reserve_ports(count: u16) -> u16 {
     // Locks do not exclude the process that holds them, so it visits each port only once.
-    static NEXT: Mutex<u16> = Mutex::new(PORTS.start);
+    static NEXT: Mutex<u16> = Mutex::new(TEST_PORT_RANGE.start);
     let mut next = NEXT.lock();
-    let first = (*next..=PORTS.end - count)
-        .find(|&first| try_lock(first, count) && (first..first + count).all(is_free))
-        .unwrap_or_else(|| panic!("no {count} consecutive ports are free in {PORTS:?}"));
+    let first = (*next..=TEST_PORT_RANGE.end - count)
+        .find(|&first| try_lock_ports(first, count) && (first..first + count).all(is_port_free))
+        .unwrap_or_else(|| panic!("no {count} consecutive ports are free in {TEST_PORT_RANGE:?}"));
     *next = first + count;
     first
 }
@@ -37,12 +37,12 @@ pub fn has_loopback_aliases() -> bool {
     };
     let has_aliases = can_bind(2) && can_bind(3);
     if !has_aliases {
-        crate::skip("the loopback addresses 127.0.0.2 and 127.0.0.3", None);
+        crate::report_skipped_test("the loopback addresses 127.0.0.2 and 127.0.0.3", None);
     }
     has_aliases
 }
 
-fn try_lock(first: u16, count: u16) -> bool {
+fn try_lock_ports(first: u16, count: u16) -> bool {
     // The path ignores `TMPDIR`, which may differ between processes that share the ports.
     static FILE: LazyLock<File> = LazyLock::new(|| {
         let path = format!("/tmp/blockraft-test-ports-{}.lock", Uid::current());
@@ -61,7 +61,7 @@ fn try_lock(first: u16, count: u16) -> bool {
 
 /// Returns whether a port can be bound. It does not listen, because a child process that another
 /// thread is spawning would briefly inherit the listener and keep the port busy.
-fn is_free(port: u16) -> bool {
+fn is_port_free(port: u16) -> bool {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
     socket.bind((Ipv4Addr::LOCALHOST, port).into()).is_ok()
@@ -74,11 +74,11 @@ mod tests {
 
     #[test]
     fn reserved_ports_are_not_given_out_again_in_any_process() {
-        let first = free_ports(3);
+        let first = reserve_ports(3);
         if let Ok(reserved) = env::var("PORTS_OF_PARENT") {
             return assert!(first.abs_diff(reserved.parse().unwrap()) >= 3);
         }
-        assert!(free_ports(1) >= first + 3);
+        assert!(reserve_ports(1) >= first + 3);
         let mut child = Command::new(env::current_exe().unwrap());
         child.arg(thread::current().name().unwrap()).env("PORTS_OF_PARENT", first.to_string());
         let output = String::from_utf8(child.output().unwrap().stdout).unwrap();
@@ -88,6 +88,6 @@ mod tests {
     #[test]
     fn a_port_with_a_listener_is_not_free() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        assert!(!is_free(listener.local_addr().unwrap().port()));
+        assert!(!is_port_free(listener.local_addr().unwrap().port()));
     }
 }

@@ -1,6 +1,6 @@
 //! Child processes that never outlive their test.
 
-use crate::poll::{try_until, until};
+use crate::poll::{try_wait_until, wait_until};
 use nix::{
     sys::signal::{Signal, kill, killpg},
     unistd::Pid,
@@ -15,13 +15,13 @@ use std::{
 
 /// A child process that is terminated and reaped on drop, also when the test panics.
 #[derive(Debug)]
-pub struct Process {
+pub struct ChildProcessGuard {
     child: Child,
     drop_signal: Signal,
     is_group_leader: bool,
 }
 
-impl Process {
+impl ChildProcessGuard {
     /// Spawns a process that is killed on drop.
     pub fn spawn(command: &mut Command) -> Self {
         let child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
@@ -52,20 +52,20 @@ impl Process {
     /// Waits for the process to exit. Panics if it does not exit in time.
     #[track_caller]
     pub fn wait_for_exit(&mut self) -> ExitStatus {
-        until(&format!("the exit of process {}", self.id()), || self.exit_status())
+        wait_until(&format!("the exit of process {}", self.id()), || self.exit_status())
     }
 
     /// Sends a signal such as `TERM` unless the process has exited, and waits for its exit.
     #[track_caller]
     pub fn stop(&mut self, signal_name: &str) -> ExitStatus {
         if self.exit_status().is_none() {
-            signal(self.id(), signal_name);
+            send_signal(self.id(), signal_name);
         }
         self.wait_for_exit()
     }
 }
 
-impl Deref for Process {
+impl Deref for ChildProcessGuard {
     type Target = Child;
 
     fn deref(&self) -> &Child {
@@ -73,13 +73,13 @@ impl Deref for Process {
     }
 }
 
-impl DerefMut for Process {
+impl DerefMut for ChildProcessGuard {
     fn deref_mut(&mut self) -> &mut Child {
         &mut self.child
     }
 }
 
-impl Drop for Process {
+impl Drop for ChildProcessGuard {
     fn drop(&mut self) {
         let pid = Pid::from_raw(self.id().cast_signed());
         if self.is_group_leader {
@@ -89,7 +89,7 @@ impl Drop for Process {
             return;
         }
         let _ = kill(pid, self.drop_signal);
-        if try_until(|| self.exit_status()).is_none() {
+        if try_wait_until(|| self.exit_status()).is_none() {
             let _ = self.child.kill();
             let _ = self.child.wait();
             assert!(thread::panicking(), "process {} ignored {}", self.id(), self.drop_signal);
@@ -98,7 +98,7 @@ impl Drop for Process {
 }
 
 /// Sends a signal such as `STOP` to a process that the test started, directly or through a child.
-pub fn signal(pid: u32, name: &str) {
+pub fn send_signal(pid: u32, name: &str) {
     let signal: Signal = format!("SIG{name}").parse().expect("the name of a signal");
     kill(Pid::from_raw(pid.cast_signed()), signal)
         .unwrap_or_else(|error| panic!("cannot send {signal} to process {pid}: {error}"));
@@ -106,8 +106,8 @@ pub fn signal(pid: u32, name: &str) {
 
 /// Waits until the child of another process has exited, and has released its ports and locks.
 #[track_caller]
-pub fn wait_for_pid(pid: u32) {
-    until(&format!("the exit of process {pid}"), || {
+pub fn wait_for_pid_exit(pid: u32) {
+    wait_until(&format!("the exit of process {pid}"), || {
         // Linux shows the exit before the parent reaps the process. Files stay open until the last
         // thread has ended.
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();

@@ -12,7 +12,7 @@ use std::{
 ///
 /// # Panics
 /// With `CI=true`, if there is an `install` command that would have provided the requirement.
-pub fn skip(requirement: &str, install: Option<&str>) {
+pub fn report_skipped_test(requirement: &str, install: Option<&str>) {
     let test = thread::current();
     let remedy = install.map(|command| format!("; run {command}")).unwrap_or_default();
     let line =

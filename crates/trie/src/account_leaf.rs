@@ -2,12 +2,12 @@
 
 use crate::{
     TrieError, TrieSource, encode,
-    leaf::{Leaf, encode_uint},
-    load::{FlatLeaf, Loader, Piece},
-    record::{RecordUpdate, Weight},
-    source::Span,
+    leaf::{TrieLeaf, encode_uint},
+    load::{FlatStateLeaf, LoadedSubtrie, TrieLoader},
+    record::{BranchTableUpdate, NodeWeight},
+    source::KeyPrefixRange,
     storage_trie::StorageTrie,
-    tick::Tick,
+    tick::TrieTick,
 };
 use alloy_primitives::{B256, KECCAK256_EMPTY, U256};
 use alloy_trie::EMPTY_ROOT_HASH;
@@ -22,34 +22,34 @@ pub(crate) struct AccountLeaf {
     nonce: u64,
     /// The low 128 bits of the balance.
     balance_low: [u64; 2],
-    extra: ExtraIndex,
+    extra_index: SideTableIndex,
 }
 
 /// One-based index of an account's extra fields in its subtrie's side table. Zero means none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ExtraIndex(u32);
+pub(crate) struct SideTableIndex(u32);
 
 /// The extra fields of an account that has code, storage, or a balance of at least 2^128 wei.
 #[derive(Clone, Debug)]
-pub(crate) struct AccountExtra {
+pub(crate) struct AccountExtraFields {
     code_hash: B256,
     balance_high: [u64; 2],
     pub(crate) storage: Option<Box<StorageTrie>>,
     /// The tick of the account's last change.
-    changed: Tick,
+    changed_at: TrieTick,
     /// The storage root as of the last hashing.
     pub(crate) storage_root: B256,
     /// Whether `storage_root` must be recomputed.
     pub(crate) storage_dirty: bool,
 }
 
-impl Default for AccountExtra {
+impl Default for AccountExtraFields {
     fn default() -> Self {
         Self {
             code_hash: KECCAK256_EMPTY,
             balance_high: [0; 2],
             storage: None,
-            changed: Tick::ZERO,
+            changed_at: TrieTick::ZERO,
             storage_root: EMPTY_ROOT_HASH,
             storage_dirty: false,
         }
@@ -58,46 +58,47 @@ impl Default for AccountExtra {
 
 /// The side table of extra account fields for one subtrie.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Extras {
-    items: Vec<AccountExtra>,
-    free: Vec<ExtraIndex>,
+pub(crate) struct AccountSideTable {
+    entries: Vec<AccountExtraFields>,
+    free_indices: Vec<SideTableIndex>,
     /// Entries whose storage root must be recomputed. May contain duplicates.
-    pub(crate) dirty: Vec<ExtraIndex>,
+    pub(crate) dirty_indices: Vec<SideTableIndex>,
 }
 
-impl Extras {
-    pub(crate) fn get(&self, index: ExtraIndex) -> Option<&AccountExtra> {
-        (index.0 != 0).then(|| &self.items[index.0 as usize - 1])
+impl AccountSideTable {
+    pub(crate) fn get(&self, index: SideTableIndex) -> Option<&AccountExtraFields> {
+        (index.0 != 0).then(|| &self.entries[index.0 as usize - 1])
     }
 
-    pub(crate) fn get_mut(&mut self, index: ExtraIndex) -> Option<&mut AccountExtra> {
-        (index.0 != 0).then(|| &mut self.items[index.0 as usize - 1])
+    pub(crate) fn get_mut(&mut self, index: SideTableIndex) -> Option<&mut AccountExtraFields> {
+        (index.0 != 0).then(|| &mut self.entries[index.0 as usize - 1])
     }
 
-    fn insert(&mut self) -> ExtraIndex {
-        self.free.pop().unwrap_or_else(|| {
-            crate::arena::reserve(&mut self.items, 1);
-            self.items.push(AccountExtra::default());
-            ExtraIndex(self.items.len() as u32)
+    fn allocate(&mut self) -> SideTableIndex {
+        self.free_indices.pop().unwrap_or_else(|| {
+            crate::arena::reserve_by_eighth(&mut self.entries, 1);
+            self.entries.push(AccountExtraFields::default());
+            SideTableIndex(self.entries.len() as u32)
         })
     }
 
-    fn remove(&mut self, index: ExtraIndex) {
+    fn remove(&mut self, index: SideTableIndex) {
         if let Some(extra) = self.get_mut(index) {
-            *extra = AccountExtra::default();
-            self.free.push(index);
+            *extra = AccountExtraFields::default();
+            self.free_indices.push(index);
         }
     }
 
     pub(crate) fn storages_mut(&mut self) -> impl Iterator<Item = &mut StorageTrie> {
-        self.items.iter_mut().filter_map(|extra| extra.storage.as_deref_mut())
+        self.entries.iter_mut().filter_map(|extra| extra.storage.as_deref_mut())
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.items.capacity() * size_of::<AccountExtra>()
-            + (self.free.capacity() + self.dirty.capacity()) * size_of::<ExtraIndex>()
+        self.entries.capacity() * size_of::<AccountExtraFields>()
+            + (self.free_indices.capacity() + self.dirty_indices.capacity())
+                * size_of::<SideTableIndex>()
             + self
-                .items
+                .entries
                 .iter()
                 .filter_map(|extra| extra.storage.as_deref())
                 .map(StorageTrie::memory_bytes)
@@ -110,8 +111,8 @@ impl AccountLeaf {
         Self { key, ..Default::default() }
     }
 
-    pub(crate) fn account(&self, side_table: &Extras) -> Account {
-        let extra = side_table.get(self.extra);
+    pub(crate) fn account(&self, side_table: &AccountSideTable) -> Account {
+        let extra = side_table.get(self.extra_index);
         let [high_0, high_1] = extra.map_or([0; 2], |e| e.balance_high);
         Account {
             nonce: self.nonce,
@@ -121,14 +122,14 @@ impl AccountLeaf {
     }
 
     /// Sets nonce, balance and code hash, and leaves the storage unchanged.
-    pub(crate) fn set_account(&mut self, account: &Account, side_table: &mut Extras) {
+    pub(crate) fn set_account(&mut self, account: &Account, side_table: &mut AccountSideTable) {
         let [low_0, low_1, high_0, high_1] = *account.balance.as_limbs();
         self.nonce = account.nonce;
         self.balance_low = [low_0, low_1];
-        if self.extra == ExtraIndex(0) && (account.has_code() || (high_0 | high_1) != 0) {
-            self.extra = side_table.insert();
+        if self.extra_index == SideTableIndex(0) && (account.has_code() || (high_0 | high_1) != 0) {
+            self.extra_index = side_table.allocate();
         }
-        if let Some(extra) = side_table.get_mut(self.extra) {
+        if let Some(extra) = side_table.get_mut(self.extra_index) {
             extra.code_hash = account.code_hash;
             extra.balance_high = [high_0, high_1];
         }
@@ -136,110 +137,128 @@ impl AccountLeaf {
 
     /// Returns the account's storage trie for modification, creating it if needed, and marks its
     /// root dirty.
-    pub(crate) fn storage_mut<'a>(&mut self, side_table: &'a mut Extras) -> &'a mut StorageTrie {
-        if self.extra == ExtraIndex(0) {
-            self.extra = side_table.insert();
+    pub(crate) fn storage_mut<'a>(
+        &mut self,
+        side_table: &'a mut AccountSideTable,
+    ) -> &'a mut StorageTrie {
+        if self.extra_index == SideTableIndex(0) {
+            self.extra_index = side_table.allocate();
         }
         self.mark_storage_dirty(side_table);
-        let extra = side_table.get_mut(self.extra).expect("just inserted");
+        let extra = side_table.get_mut(self.extra_index).expect("just inserted");
         extra.storage.get_or_insert_default()
     }
 
     /// Records the tick of a change to the account or its storage.
-    pub(crate) fn touch(&self, side_table: &mut Extras, clock: Tick) {
-        if let Some(extra) = self.extra_mut(side_table) {
-            extra.changed = clock;
+    pub(crate) fn record_change(&self, side_table: &mut AccountSideTable, clock: TrieTick) {
+        if let Some(extra) = self.extra_fields_mut(side_table) {
+            extra.changed_at = clock;
         }
     }
 
     /// Sets the account's storage trie, which is already hashed to `root`.
-    pub(crate) fn set_clean_storage(
+    pub(crate) fn set_hashed_storage(
         &mut self,
         storage: StorageTrie,
         root: B256,
-        side_table: &mut Extras,
+        side_table: &mut AccountSideTable,
     ) {
-        if self.extra == ExtraIndex(0) {
-            self.extra = side_table.insert();
+        if self.extra_index == SideTableIndex(0) {
+            self.extra_index = side_table.allocate();
         }
-        let extra = side_table.get_mut(self.extra).expect("just inserted");
+        let extra = side_table.get_mut(self.extra_index).expect("just inserted");
         extra.storage = Some(Box::new(storage));
         extra.storage_root = root;
     }
 
     /// Clears the storage. Returns whether there was any.
-    pub(crate) fn wipe_storage(&mut self, side_table: &mut Extras) -> bool {
+    pub(crate) fn wipe_storage(&mut self, side_table: &mut AccountSideTable) -> bool {
         let had_storage = self.has_storage(side_table);
         if had_storage {
             self.mark_storage_dirty(side_table);
-            side_table.get_mut(self.extra).expect("has storage").storage = None;
+            side_table.get_mut(self.extra_index).expect("has storage").storage = None;
         }
         had_storage
     }
 
-    pub(crate) fn has_storage(&self, side_table: &Extras) -> bool {
-        self.extra(side_table).is_some_and(|e| e.storage.is_some())
+    pub(crate) fn has_storage(&self, side_table: &AccountSideTable) -> bool {
+        self.extra_fields(side_table).is_some_and(|e| e.storage.is_some())
     }
 
     /// Returns the storage trie without marking it dirty, for operations that do not change its
     /// root.
     pub(crate) fn clean_storage_mut<'a>(
         &self,
-        side_table: &'a mut Extras,
+        side_table: &'a mut AccountSideTable,
     ) -> Option<&'a mut StorageTrie> {
-        self.extra_mut(side_table)?.storage.as_deref_mut()
+        self.extra_fields_mut(side_table)?.storage.as_deref_mut()
     }
 
-    pub(crate) fn extra<'a>(&self, side_table: &'a Extras) -> Option<&'a AccountExtra> {
-        side_table.get(self.extra)
+    pub(crate) fn extra_fields<'a>(
+        &self,
+        side_table: &'a AccountSideTable,
+    ) -> Option<&'a AccountExtraFields> {
+        side_table.get(self.extra_index)
     }
 
-    fn extra_mut<'a>(&self, side_table: &'a mut Extras) -> Option<&'a mut AccountExtra> {
-        side_table.get_mut(self.extra)
+    fn extra_fields_mut<'a>(
+        &self,
+        side_table: &'a mut AccountSideTable,
+    ) -> Option<&'a mut AccountExtraFields> {
+        side_table.get_mut(self.extra_index)
     }
 
     /// Frees the account's side table entry. Call it before dropping the leaf.
-    pub(crate) fn release(&mut self, side_table: &mut Extras) {
-        side_table.remove(self.extra);
-        self.extra = ExtraIndex(0);
+    pub(crate) fn free_extra_fields(&mut self, side_table: &mut AccountSideTable) {
+        side_table.remove(self.extra_index);
+        self.extra_index = SideTableIndex(0);
     }
 
-    fn mark_storage_dirty(&self, side_table: &mut Extras) {
-        let extra = side_table.get_mut(self.extra).expect("an account with storage has an extra");
+    fn mark_storage_dirty(&self, side_table: &mut AccountSideTable) {
+        let extra =
+            side_table.get_mut(self.extra_index).expect("an account with storage has an extra");
         if !extra.storage_dirty {
             extra.storage_dirty = true;
-            side_table.dirty.push(self.extra);
+            side_table.dirty_indices.push(self.extra_index);
         }
     }
 }
 
-impl Leaf for AccountLeaf {
-    type SideTable = Extras;
+impl TrieLeaf for AccountLeaf {
+    type SideTable = AccountSideTable;
 
-    fn weight(&self, side_table: &mut Extras) -> Weight {
-        Weight::ONE
-            .plus(self.clean_storage_mut(side_table).map_or(Weight::ZERO, StorageTrie::weight))
+    fn weight(&self, side_table: &mut AccountSideTable) -> NodeWeight {
+        NodeWeight::ONE.saturating_add(
+            self.clean_storage_mut(side_table).map_or(NodeWeight::ZERO, StorageTrie::weight),
+        )
     }
 
-    fn last_change(&self, side_table: &Extras) -> Option<Tick> {
-        self.extra(side_table).filter(|extra| extra.storage.is_some()).map(|extra| extra.changed)
+    fn last_change(&self, side_table: &AccountSideTable) -> Option<TrieTick> {
+        self.extra_fields(side_table)
+            .filter(|extra| extra.storage.is_some())
+            .map(|extra| extra.changed_at)
     }
 
-    fn storage_records(&self, side_table: &mut Extras, since: Tick, out: &mut RecordUpdate) {
+    fn collect_storage_records(
+        &self,
+        side_table: &mut AccountSideTable,
+        since: TrieTick,
+        out: &mut BranchTableUpdate,
+    ) {
         if let Some(storage) = self.clean_storage_mut(side_table) {
-            storage.records(self.key, since, out);
+            storage.collect_records(self.key, since, out);
         }
     }
 
-    fn move_to(&self, from: &mut Extras, to: &mut Extras) -> Self {
+    fn move_to(&self, from: &mut AccountSideTable, to: &mut AccountSideTable) -> Self {
         let mut leaf = self.clone();
-        if let Some(extra) = from.get_mut(self.extra) {
+        if let Some(extra) = from.get_mut(self.extra_index) {
             let extra = std::mem::take(extra);
             let is_dirty = extra.storage_dirty;
-            leaf.extra = to.insert();
-            *to.get_mut(leaf.extra).expect("just inserted") = extra;
+            leaf.extra_index = to.allocate();
+            *to.get_mut(leaf.extra_index).expect("just inserted") = extra;
             if is_dirty {
-                to.dirty.push(leaf.extra);
+                to.dirty_indices.push(leaf.extra_index);
             }
         }
         leaf
@@ -249,39 +268,41 @@ impl Leaf for AccountLeaf {
         &self.key
     }
 
-    fn encode_value(&self, side_table: &Extras, out: &mut Vec<u8>) {
-        let root = side_table.get(self.extra).map_or(&EMPTY_ROOT_HASH, |extra| &extra.storage_root);
+    fn encode_value(&self, side_table: &AccountSideTable, out: &mut Vec<u8>) {
+        let root =
+            side_table.get(self.extra_index).map_or(&EMPTY_ROOT_HASH, |extra| &extra.storage_root);
         encode_account(&self.account(side_table), root, out);
     }
 }
 
-impl FlatLeaf for AccountLeaf {
+impl FlatStateLeaf for AccountLeaf {
     /// The account, and whether it has storage.
     type Value = (Account, bool);
 
-    fn read(
+    fn visit_range(
         source: &dyn TrieSource,
-        span: &Span,
+        span: &KeyPrefixRange,
         visit: &mut dyn FnMut(B256, Self::Value) -> bool,
     ) -> Result<(), TrieError> {
         let mut visit = |key, account, has_storage| visit(key, (account, has_storage));
-        source.accounts(span.key, span.last(), &mut visit)
+        source.visit_accounts(span.first_key, span.last_key(), &mut visit)
     }
 
-    fn load(
+    fn from_flat_state(
         key: B256,
         value: &Self::Value,
-        side_table: &mut Extras,
-        loader: &Loader<'_>,
+        side_table: &mut AccountSideTable,
+        loader: &TrieLoader<'_>,
         has_records: bool,
     ) -> Result<Self, TrieError> {
         let (account, has_storage) = value;
         let mut leaf = Self::new(key);
         leaf.set_account(account, side_table);
         if *has_storage {
-            let Piece { trie, top, .. } = loader.load(&Span::storage(key), has_records)?;
-            leaf.set_clean_storage(StorageTrie::loaded(trie), top.root_hash(), side_table);
-            leaf.touch(side_table, loader.tick);
+            let LoadedSubtrie { trie, top, .. } =
+                loader.load(&KeyPrefixRange::storage(key), has_records)?;
+            leaf.set_hashed_storage(StorageTrie::from_loaded(trie), top.root_hash(), side_table);
+            leaf.record_change(side_table, loader.tick);
         }
         Ok(leaf)
     }
@@ -295,7 +316,7 @@ pub(crate) fn encode_account(account: &Account, storage_root: &B256, out: &mut V
     out.extend_from_slice(&[0xf8, 0]);
     encode_uint(&U256::from(account.nonce), out);
     encode_uint(&account.balance, out);
-    encode::string(storage_root.as_slice(), out);
-    encode::string(account.code_hash.as_slice(), out);
+    encode::encode_string(storage_root.as_slice(), out);
+    encode::encode_string(account.code_hash.as_slice(), out);
     out[1] = (out.len() - 2) as u8;
 }

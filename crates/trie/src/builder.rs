@@ -2,15 +2,15 @@
 
 use crate::{
     StateTrie, SubtrieRoot, TrieError, TrieSource,
-    account_leaf::{AccountLeaf, Extras},
+    account_leaf::{AccountLeaf, AccountSideTable},
     leaf::SlotLeaf,
-    load::{Loader, MemoryBudget, Piece, RecordSink},
-    record::RecordUpdate,
-    source::Span,
-    state_trie::hash_storages,
+    load::{BranchRecordSink, LoadedSubtrie, TrieLoader, TrieMemoryBudget},
+    record::BranchTableUpdate,
+    source::KeyPrefixRange,
+    state_trie::refresh_storage_roots,
     storage_trie::StorageTrie,
-    subtrie::{HashBuffers, Subtrie, SubtrieTop},
-    tick::Tick,
+    subtrie::{NodeHashBuffers, Subtrie, SubtrieTopNode},
+    tick::TrieTick,
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
@@ -22,21 +22,21 @@ use rayon::prelude::*;
 pub struct SubtrieBuilder {
     prefix: u8,
     leaves: Vec<AccountLeaf>,
-    extras: Extras,
+    side_table: AccountSideTable,
 }
 
 /// One hashed partition of the state trie, ready to be inserted into a [`StateTrie`].
 #[derive(Clone, Debug)]
 pub struct BuiltSubtrie {
     pub(crate) prefix: u8,
-    pub(crate) part: Subtrie<AccountLeaf>,
-    pub(crate) top: SubtrieTop,
+    pub(crate) subtrie: Subtrie<AccountLeaf>,
+    pub(crate) top: SubtrieTopNode,
 }
 
 impl SubtrieBuilder {
     /// Creates a builder for the accounts whose hashed address starts with `prefix`.
     pub fn new(prefix: u8) -> Self {
-        Self { prefix, leaves: Vec::new(), extras: Extras::default() }
+        Self { prefix, leaves: Vec::new(), side_table: AccountSideTable::default() }
     }
 
     /// Adds an account. Accounts come in the order of their hashed addresses, slots in the order of
@@ -50,7 +50,7 @@ impl SubtrieBuilder {
         account: &Account,
         storage: impl IntoIterator<Item = (B256, U256)>,
     ) -> Result<(), TrieError> {
-        let error = |key| TrieError::LeafOrder { prefix: self.prefix, key };
+        let error = |key| TrieError::LeafOutOfOrder { prefix: self.prefix, key };
         let in_order = self.leaves.last().is_none_or(|last| last.key < hashed_address);
         if !in_order || hashed_address.0[0] != self.prefix {
             return Err(error(hashed_address));
@@ -65,10 +65,10 @@ impl SubtrieBuilder {
             }
         }
         let mut leaf = AccountLeaf::new(hashed_address);
-        leaf.set_account(account, &mut self.extras);
+        leaf.set_account(account, &mut self.side_table);
         if !slots.is_empty() {
             slots.shrink_to_fit();
-            *leaf.storage_mut(&mut self.extras) = StorageTrie::build(slots);
+            *leaf.storage_mut(&mut self.side_table) = StorageTrie::build(slots);
         }
         self.leaves.push(leaf);
         Ok(())
@@ -78,11 +78,11 @@ impl SubtrieBuilder {
     pub fn finish(self) -> BuiltSubtrie {
         let mut leaves = self.leaves;
         leaves.shrink_to_fit();
-        let mut subtrie = Subtrie::build(leaves, self.extras, Tick::ZERO);
-        hash_storages(&mut [&mut subtrie]);
-        let mut tops = Subtrie::hash_group(&mut [&mut subtrie], &mut HashBuffers::new());
+        let mut subtrie = Subtrie::build(leaves, self.side_table, TrieTick::ZERO);
+        refresh_storage_roots(&mut [&mut subtrie]);
+        let mut tops = Subtrie::hash_group(&mut [&mut subtrie], &mut NodeHashBuffers::new());
         let top = tops.pop().expect("one top for one subtrie");
-        BuiltSubtrie { prefix: self.prefix, part: subtrie, top }
+        BuiltSubtrie { prefix: self.prefix, subtrie, top }
     }
 }
 
@@ -95,18 +95,19 @@ impl BuiltSubtrie {
     pub fn load(
         prefix: u8,
         source: &dyn TrieSource,
-        budget: &MemoryBudget,
-        sink: Option<&RecordSink<'_>>,
+        budget: &TrieMemoryBudget,
+        sink: Option<&BranchRecordSink<'_>>,
     ) -> Result<Self, TrieError> {
-        let loader = Loader { source, budget, sink, tick: Tick::LOADED };
-        let Piece { trie, top, .. } = loader.load(&Span::partition(prefix), true)?;
-        Ok(Self { prefix, part: trie, top })
+        let loader = TrieLoader { source, budget, sink, tick: TrieTick::LOADED };
+        let LoadedSubtrie { trie, top, .. } =
+            loader.load(&KeyPrefixRange::partition(prefix), true)?;
+        Ok(Self { prefix, subtrie: trie, top })
     }
 
     /// Returns the branch records of the partition's in-memory nodes.
-    pub fn records(&mut self) -> RecordUpdate {
-        let mut update = RecordUpdate::new(&Span::partition(self.prefix));
-        self.part.records(None, Tick::ZERO, &mut update);
+    pub fn branch_records(&mut self) -> BranchTableUpdate {
+        let mut update = BranchTableUpdate::new(&KeyPrefixRange::partition(self.prefix));
+        self.subtrie.collect_records(None, TrieTick::ZERO, &mut update);
         update
     }
 
@@ -144,13 +145,13 @@ impl StateTrie {
 
     /// Returns a snapshot of one subtrie, which [`Self::replace_subtrie`] can restore.
     pub fn copy_subtrie(&mut self, prefix: u8) -> BuiltSubtrie {
-        self.accounts.hash_parts(|p| p == prefix, hash_storages);
-        let top = self.accounts.top(prefix).clone();
-        BuiltSubtrie { prefix, part: self.accounts.parts()[usize::from(prefix)].clone(), top }
+        self.accounts.hash_subtries(|p| p == prefix, refresh_storage_roots);
+        let top = self.accounts.subtrie_top(prefix).clone();
+        BuiltSubtrie { prefix, subtrie: self.accounts.subtries()[usize::from(prefix)].clone(), top }
     }
 
     /// Replaces the subtrie that has the prefix of `built`.
     pub fn replace_subtrie(&mut self, built: BuiltSubtrie) {
-        self.accounts.replace_part(built.prefix, built.part, built.top);
+        self.accounts.replace_subtrie(built.prefix, built.subtrie, built.top);
     }
 }

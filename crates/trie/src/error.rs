@@ -15,7 +15,7 @@ pub enum TrieError {
     },
     /// A leaf was supplied out of key order, twice, or to the wrong subtrie.
     #[error("leaf {key} is out of order in subtrie {prefix:#04x}")]
-    LeafOrder {
+    LeafOutOfOrder {
         /// The subtrie that was being built.
         prefix: u8,
         /// The hashed address or slot.
@@ -24,10 +24,10 @@ pub enum TrieError {
     /// Reading from the disk source or writing branch records failed. If this happened during an
     /// update, the trie must be discarded.
     #[error("{0}")]
-    Source(String),
+    SourceFailed(String),
     /// The flat state below a stub does not hash to its reference. The trie must be discarded.
     #[error("flat state below the first {nibbles} nibbles of {key} is not the trie's")]
-    FlatStateDiffers {
+    FlatStateMismatch {
         /// A hashed address or slot.
         key: B256,
         /// The number of significant nibbles in `key`.
@@ -35,7 +35,7 @@ pub enum TrieError {
     },
     /// Some subtrie roots are missing or duplicated.
     #[error("state root from {got} different subtries ({given} given), expected 256")]
-    IncompleteRoots {
+    IncompleteSubtrieRoots {
         /// Number of distinct subtrie prefixes among the given roots.
         got: usize,
         /// Number of subtrie roots given, including duplicates.

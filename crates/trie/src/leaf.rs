@@ -2,31 +2,31 @@
 
 use crate::{
     encode,
-    record::{RecordUpdate, Weight},
-    tick::Tick,
+    record::{BranchTableUpdate, NodeWeight},
+    tick::TrieTick,
 };
 use alloy_primitives::{B256, U256};
 
 /// A leaf of a trie: a hashed key and its value.
-pub(crate) trait Leaf: Clone + Default + std::fmt::Debug + Send + Sync {
+pub(crate) trait TrieLeaf: Clone + Default + std::fmt::Debug + Send + Sync {
     /// Per-subtrie storage for data that does not fit in the leaves themselves.
     type SideTable: Clone + Default + std::fmt::Debug + Send + Sync;
     /// The hashed address or slot.
     fn key(&self) -> &B256;
     /// Returns the leaf's weight: one, plus the weight of its storage.
-    fn weight(&self, _side_table: &mut Self::SideTable) -> Weight {
-        Weight::ONE
+    fn weight(&self, _side_table: &mut Self::SideTable) -> NodeWeight {
+        NodeWeight::ONE
     }
     /// The tick of the last change, if the leaf has storage.
-    fn last_change(&self, _side_table: &Self::SideTable) -> Option<Tick> {
+    fn last_change(&self, _side_table: &Self::SideTable) -> Option<TrieTick> {
         None
     }
     /// Adds the records of the leaf's storage trie that changed after `since` to `out`.
-    fn storage_records(
+    fn collect_storage_records(
         &self,
         _side_table: &mut Self::SideTable,
-        _since: Tick,
-        _out: &mut RecordUpdate,
+        _since: TrieTick,
+        _out: &mut BranchTableUpdate,
     ) {
     }
     /// Moves the leaf from one subtrie to another.
@@ -45,7 +45,7 @@ pub(crate) struct SlotLeaf {
     pub(crate) value: U256,
 }
 
-impl Leaf for SlotLeaf {
+impl TrieLeaf for SlotLeaf {
     type SideTable = ();
 
     fn key(&self) -> &B256 {
@@ -61,5 +61,5 @@ impl Leaf for SlotLeaf {
 /// Appends the RLP of an integer: its big-endian bytes without leading zeros, as a string.
 pub(crate) fn encode_uint(value: &U256, out: &mut Vec<u8>) {
     let bytes = value.to_be_bytes::<32>();
-    encode::string(&bytes[value.leading_zeros() / 8..], out);
+    encode::encode_string(&bytes[value.leading_zeros() / 8..], out);
 }

@@ -2,8 +2,8 @@
 //! records to flush, and evicts nodes incrementally.
 
 use crate::{
-    BuiltSubtrie, StateTrie, TrieSource, parallel::ROW, record::RecordUpdate, source::Span,
-    state_trie::EvictionCursor, subtrie::Eviction, tick::Tick,
+    BuiltSubtrie, StateTrie, TrieSource, parallel::SUBTRIES_PER_ROW, record::BranchTableUpdate,
+    source::KeyPrefixRange, state_trie::EvictionCursor, subtrie::EvictionBounds, tick::TrieTick,
 };
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ pub struct EvictionStep {
     /// The number of bytes of memory that this step freed.
     pub freed_bytes: usize,
     /// The partition that this step completed, if any.
-    pub finished: Option<u8>,
+    pub finished_partition: Option<u8>,
 }
 
 impl StateTrie {
@@ -22,30 +22,30 @@ impl StateTrie {
         partitions: impl IntoIterator<Item = BuiltSubtrie>,
         source: Arc<dyn TrieSource>,
     ) -> Self {
-        let clock = Tick(Tick::LOADED.0 + 1);
+        let clock = TrieTick(TrieTick::LOADED.0 + 1);
         Self { source: Some(source), clock, ..Self::from_subtries(partitions) }
     }
 
     /// Returns the number of keys written or proved since the trie was created, as a measure of its
     /// growth.
-    pub const fn touched_keys(&self) -> u64 {
-        self.touched_keys
+    pub const fn touched_key_count(&self) -> u64 {
+        self.touched_key_count
     }
 
     /// Hashes pending changes and advances the clock. The returned tick is at least that of every
     /// change so far, and below that of every later one.
-    pub fn tick(&mut self) -> Tick {
+    pub fn advance_clock(&mut self) -> TrieTick {
         self.root();
         let next = self.clock.0.checked_add(1).expect("a tick stands for many keys");
-        std::mem::replace(&mut self.clock, Tick(next))
+        std::mem::replace(&mut self.clock, TrieTick(next))
     }
 
     /// Returns the changes to a partition's records between the tick `since` and the last
-    /// [`Self::tick`]. They also apply to records of any later tick. The trie must not have changed
-    /// since the last tick.
-    pub fn records(&mut self, prefix: u8, since: Tick) -> RecordUpdate {
-        let mut update = RecordUpdate::new(&Span::partition(prefix));
-        self.accounts.part_at_mut(prefix).records(None, since, &mut update);
+    /// [`Self::advance_clock`]. They also apply to records of any later tick. The trie must not
+    /// have changed since the last tick.
+    pub fn branch_records_since(&mut self, prefix: u8, since: TrieTick) -> BranchTableUpdate {
+        let mut update = BranchTableUpdate::new(&KeyPrefixRange::partition(prefix));
+        self.accounts.subtrie_mut(prefix).collect_records(None, since, &mut update);
         update
     }
 
@@ -53,26 +53,26 @@ impl StateTrie {
     /// 16 steps. The source's flat state must have all changes up to `persisted`, and its table
     /// those up to each partition's entry in `flushed`; nodes with later changes stay in memory.
     /// The root and all proofs are unaffected.
-    pub fn evict(&mut self, persisted: Tick, flushed: &[Tick; 256]) -> EvictionStep {
+    pub fn evict(&mut self, persisted: TrieTick, flushed: &[TrieTick; 256]) -> EvictionStep {
         self.root();
-        let EvictionCursor { prefix, row } = self.cursor;
-        let bounds = Eviction { persisted, flushed: flushed[usize::from(prefix)] };
-        let subtrie = self.accounts.part_at_mut(prefix);
-        let before = subtrie.memory_bytes() + subtrie.side.memory_bytes();
+        let EvictionCursor { prefix, row } = self.eviction_cursor;
+        let bounds = EvictionBounds { persisted, flushed: flushed[usize::from(prefix)] };
+        let subtrie = self.accounts.subtrie_mut(prefix);
+        let before = subtrie.memory_bytes() + subtrie.side_table.memory_bytes();
         if row == 0 {
             subtrie.evict(&bounds);
         }
         let mut has_more = false;
-        for storage in subtrie.side.storages_mut() {
-            has_more |= storage.evict(row, &bounds) && row + 1 < ROW;
+        for storage in subtrie.side_table.storages_mut() {
+            has_more |= storage.evict(row, &bounds) && row + 1 < SUBTRIES_PER_ROW;
         }
-        self.cursor = if has_more {
+        self.eviction_cursor = if has_more {
             EvictionCursor { prefix, row: row + 1 }
         } else {
             EvictionCursor { prefix: prefix.wrapping_add(1), row: 0 }
         };
         let freed_bytes =
-            before.saturating_sub(subtrie.memory_bytes() + subtrie.side.memory_bytes());
-        EvictionStep { freed_bytes, finished: (!has_more).then_some(prefix) }
+            before.saturating_sub(subtrie.memory_bytes() + subtrie.side_table.memory_bytes());
+        EvictionStep { freed_bytes, finished_partition: (!has_more).then_some(prefix) }
     }
 }

@@ -2,13 +2,13 @@
 
 use crate::{
     StateTrie, TrieError,
-    account_leaf::{AccountLeaf, Extras},
-    arena::Kind,
-    encode::{self, NodeRef, common_prefix, nibble},
-    leaf::Leaf,
-    state_context::StateContext,
-    storage_trie::{StorageTrie, slot_key},
-    subtrie::{LEAVES_THERE, Subtrie},
+    account_leaf::{AccountLeaf, AccountSideTable},
+    arena::NodeKind,
+    encode::{self, NodeRef, common_prefix_len, nibble_at},
+    leaf::TrieLeaf,
+    state_context::StateUpdateContext,
+    storage_trie::{StorageTrie, hash_slot},
+    subtrie::{STUB_NOT_RELOADED, Subtrie},
 };
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
@@ -23,7 +23,7 @@ impl StateTrie {
     pub fn prove(&mut self, address: Address, slots: &[U256]) -> Result<AccountProof, TrieError> {
         self.root();
         let key = keccak256(address);
-        self.reveal(&key, &slots.iter().copied().map(slot_key).collect::<Vec<_>>())?;
+        self.reload_paths(&key, &slots.iter().copied().map(hash_slot).collect::<Vec<_>>())?;
         let storage_root = self.storage_root(address).unwrap_or(EMPTY_ROOT_HASH);
         let storage = self.storage_trie(&key);
         Ok(AccountProof {
@@ -39,28 +39,28 @@ impl StateTrie {
     /// # Errors
     /// Fails if a stub cannot be reloaded.
     pub fn read_account(&mut self, address: Address) -> Result<Option<Account>, TrieError> {
-        self.reveal(&keccak256(address), &[])?;
+        self.reload_paths(&keccak256(address), &[])?;
         Ok(self.account(address))
     }
 
     /// Reloads the stubs on the paths to an account and to the given hashed slots.
-    pub(crate) fn reveal(&mut self, key: &B256, slots: &[B256]) -> Result<(), TrieError> {
-        self.touched_keys += 1 + slots.len() as u64;
+    pub(crate) fn reload_paths(&mut self, key: &B256, slots: &[B256]) -> Result<(), TrieError> {
+        self.touched_key_count += 1 + slots.len() as u64;
         let context =
-            StateContext { source: self.source.as_deref(), account: None, clock: self.clock };
-        let reveal_slots = |leaf: &mut AccountLeaf, side_table: &mut Extras| {
+            StateUpdateContext { source: self.source.as_deref(), account: None, clock: self.clock };
+        let reveal_slots = |leaf: &mut AccountLeaf, side_table: &mut AccountSideTable| {
             if let Some(storage) = leaf.clean_storage_mut(side_table) {
-                let context = context.of_storage(*key);
-                slots.iter().try_for_each(|slot| storage.reveal(slot, &context))?;
+                let context = context.for_storage(*key);
+                slots.iter().try_for_each(|slot| storage.reload_path(slot, &context))?;
             }
             Ok(false)
         };
-        self.accounts.part_at_mut(key.0[0]).upsert(key, &context, |_| None, reveal_slots)
+        self.accounts.subtrie_mut(key.0[0]).upsert(key, &context, |_| None, reveal_slots)
     }
 }
 
 fn prove_slot(storage: Option<&StorageTrie>, slot: U256) -> SlotProof {
-    let key = slot_key(slot);
+    let key = hash_slot(slot);
     SlotProof {
         slot,
         value: storage.map_or(U256::ZERO, |storage| storage.get(&key)),
@@ -68,10 +68,10 @@ fn prove_slot(storage: Option<&StorageTrie>, slot: U256) -> SlotProof {
     }
 }
 
-impl<L: Leaf> Subtrie<L> {
+impl<L: TrieLeaf> Subtrie<L> {
     /// Appends the proof nodes on the path from the root towards `key`. The trie must be hashed.
     /// Nodes that are inlined in their parents are not repeated.
-    pub(crate) fn prove(&self, key: &B256, mut start: usize, nodes: &mut Vec<Bytes>) {
+    pub(crate) fn append_proof(&self, key: &B256, mut start: usize, nodes: &mut Vec<Bytes>) {
         assert!(!self.root_dirty, "a proof is taken from a hashed trie");
         let mut rlp = Vec::new();
         let mut value = Vec::new();
@@ -79,37 +79,37 @@ impl<L: Leaf> Subtrie<L> {
         let mut is_root = start == 0;
         loop {
             match node {
-                Kind::Empty => return,
-                Kind::Stub(_) => unreachable!("{LEAVES_THERE}"),
-                Kind::Leaf(index) => {
+                NodeKind::Empty => return,
+                NodeKind::Stub(_) => unreachable!("{STUB_NOT_RELOADED}"),
+                NodeKind::Leaf(index) => {
                     let leaf = &self.arena.leaves[index as usize];
-                    leaf.encode_value(&self.side, &mut value);
-                    encode::leaf(leaf.key(), start, &value, &mut rlp);
-                    nodes.push(encode::to_bytes(&rlp));
+                    leaf.encode_value(&self.side_table, &mut value);
+                    encode::encode_leaf(leaf.key(), start, &value, &mut rlp);
+                    nodes.push(encode::copy_node(&rlp));
                     return;
                 }
-                Kind::Branch(index) => {
+                NodeKind::Branch(index) => {
                     let branch = &self.arena.branches[index as usize];
                     let depth = usize::from(branch.depth);
                     self.encode_branch(index, &mut rlp);
-                    let branch_rlp = encode::to_bytes(&rlp);
+                    let branch_rlp = encode::copy_node(&rlp);
                     if depth > start {
-                        let existing_key = self.any_key(node);
-                        let branch_ref = NodeRef::to(&rlp);
-                        encode::extension(existing_key, start, depth, &branch_ref, &mut rlp);
-                        nodes.push(encode::to_bytes(&rlp));
-                        if common_prefix(key, existing_key) < depth || branch_ref.is_inline() {
+                        let existing_key = self.any_key_below(node);
+                        let branch_ref = NodeRef::from_rlp(&rlp);
+                        encode::encode_extension(existing_key, start, depth, &branch_ref, &mut rlp);
+                        nodes.push(encode::copy_node(&rlp));
+                        if common_prefix_len(key, existing_key) < depth || branch_ref.is_inline() {
                             return;
                         }
                         nodes.push(branch_rlp);
                     } else if is_root || branch_rlp.len() >= 32 {
                         nodes.push(branch_rlp);
                     }
-                    let digit = nibble(key, depth);
-                    if !branch.has(digit) || branch.inline & (1 << digit) != 0 {
+                    let digit = nibble_at(key, depth);
+                    if !branch.has_child(digit) || branch.inline_mask & (1 << digit) != 0 {
                         return;
                     }
-                    node = self.arena.children[branch.place(digit)].kind();
+                    node = self.arena.children[branch.child_position(digit)].kind();
                     start = depth + 1;
                     is_root = false;
                 }

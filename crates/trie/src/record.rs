@@ -10,17 +10,17 @@
 
 use crate::{
     encode::NodeRef,
-    source::{Span, TriePath},
+    source::{KeyPrefixRange, TriePath},
 };
 
 /// Maximum weight of a light node, which bounds the flat state reads needed to reload one. A higher
 /// value would shrink the table but slow down access to cold keys.
 const LIGHT_WEIGHT_MAX: u8 = 64;
-const CHILD_BYTES: usize = 1 + 32;
+const RECORD_CHILD_BYTES: usize = 1 + 32;
 
 /// A replacement of all records in the on-disk branch table below one trie path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecordUpdate {
+pub struct BranchTableUpdate {
     /// The path prefix whose records are replaced.
     pub prefix: TriePath,
     /// The new records, sorted by path. `None` keeps the existing records that start with that
@@ -30,9 +30,9 @@ pub struct RecordUpdate {
 
 /// The number of accounts and slots below a node, saturating at the smallest heavy value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Weight(u8);
+pub(crate) struct NodeWeight(u8);
 
-impl Weight {
+impl NodeWeight {
     pub(crate) const ZERO: Self = Self(0);
     pub(crate) const ONE: Self = Self(1);
 
@@ -40,20 +40,20 @@ impl Weight {
         self.0 > LIGHT_WEIGHT_MAX
     }
 
-    pub(crate) fn plus(self, other: Self) -> Self {
+    pub(crate) fn saturating_add(self, other: Self) -> Self {
         Self(self.0.saturating_add(other.0).min(LIGHT_WEIGHT_MAX + 1))
     }
 }
 
 /// A heavy branch as stored on disk: the reference and weight of each child, indexed by nibble.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Record(pub(crate) [Option<(NodeRef, Weight)>; 16]);
+pub(crate) struct BranchRecord(pub(crate) [Option<(NodeRef, NodeWeight)>; 16]);
 
-impl Record {
+impl BranchRecord {
     fn encode(&self) -> Vec<u8> {
         let mut mask = 0u16;
         let mut inline = 0u16;
-        let mut out = Vec::with_capacity(4 + 16 * CHILD_BYTES);
+        let mut out = Vec::with_capacity(4 + 16 * RECORD_CHILD_BYTES);
         out.extend_from_slice(&[0; 4]);
         for (digit, child) in self.0.iter().enumerate() {
             let Some((node, weight)) = child else { continue };
@@ -82,27 +82,30 @@ impl Record {
             if *weight == 0 || is_inline && !(0xc0..0xc0 + 31).contains(&node[0]) {
                 return None;
             }
-            children[digit] = Some((NodeRef::stored(node, is_inline), Weight(*weight)));
+            children[digit] = Some((NodeRef::from_stored(node, is_inline), NodeWeight(*weight)));
         }
         (rest.is_empty() && mask.count_ones() >= 2).then_some(Self(children))
     }
 
-    pub(crate) fn weight(&self) -> Weight {
-        self.0.iter().flatten().fold(Weight::ZERO, |sum, (_, weight)| sum.plus(*weight))
+    pub(crate) fn weight(&self) -> NodeWeight {
+        self.0
+            .iter()
+            .flatten()
+            .fold(NodeWeight::ZERO, |sum, (_, weight)| sum.saturating_add(*weight))
     }
 }
 
-impl RecordUpdate {
-    pub(crate) fn new(span: &Span) -> Self {
+impl BranchTableUpdate {
+    pub(crate) fn new(span: &KeyPrefixRange) -> Self {
         Self { prefix: span.path(), records: Vec::new() }
     }
 
-    pub(crate) fn keep(&mut self, span: &Span) {
+    pub(crate) fn retain_existing(&mut self, span: &KeyPrefixRange) {
         self.records.push((span.path(), None));
     }
 
     /// Adds a record if it has at least two children and their total weight is heavy.
-    pub(crate) fn put(&mut self, span: &Span, record: &Record) {
+    pub(crate) fn push_if_heavy(&mut self, span: &KeyPrefixRange, record: &BranchRecord) {
         if record.0.iter().flatten().count() >= 2 && record.weight().is_heavy() {
             self.records.push((span.path(), Some(record.encode())));
         }
@@ -117,13 +120,13 @@ mod tests {
     #[test]
     fn trie_record_encoding_is_stable_and_rejects_malformed_bytes() {
         let mut children = [None; 16];
-        children[1] = Some((NodeRef::hash(B256::repeat_byte(0xaa)), Weight(65)));
-        children[15] = Some((NodeRef::inline(&[0xc2, 0x20, 0x01]), Weight::ONE));
-        let bytes = Record(children).encode();
+        children[1] = Some((NodeRef::from_hash(B256::repeat_byte(0xaa)), NodeWeight(65)));
+        children[15] = Some((NodeRef::from_inline_rlp(&[0xc2, 0x20, 0x01]), NodeWeight::ONE));
+        let bytes = BranchRecord(children).encode();
         let expected = format!("8002800041{}01c22001{}", "aa".repeat(32), "00".repeat(29));
         assert_eq!(hex::encode(&bytes), expected);
-        assert_eq!(Record::decode(&bytes).map(|record| record.0), Some(children));
-        assert!((0..bytes.len()).all(|len| Record::decode(&bytes[..len]).is_none()));
-        assert!(Record::decode(&[&bytes[..], &[0]].concat()).is_none());
+        assert_eq!(BranchRecord::decode(&bytes).map(|record| record.0), Some(children));
+        assert!((0..bytes.len()).all(|len| BranchRecord::decode(&bytes[..len]).is_none()));
+        assert!(BranchRecord::decode(&[&bytes[..], &[0]].concat()).is_none());
     }
 }

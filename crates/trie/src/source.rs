@@ -3,7 +3,7 @@
 
 use crate::{
     TrieError,
-    encode::{self, KEY_NIBBLES, nibble},
+    encode::{self, KEY_NIBBLES, nibble_at},
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
@@ -16,8 +16,8 @@ pub trait TrieSource: Debug + Send + Sync {
     /// whether the account has storage.
     ///
     /// # Errors
-    /// [`TrieError::Source`].
-    fn accounts(
+    /// [`TrieError::SourceFailed`].
+    fn visit_accounts(
         &self,
         from: B256,
         to: B256,
@@ -27,8 +27,8 @@ pub trait TrieSource: Debug + Send + Sync {
     /// Visits the non-zero slots of an account in a range of hashed slots.
     ///
     /// # Errors
-    /// [`TrieError::Source`].
-    fn slots(
+    /// [`TrieError::SourceFailed`].
+    fn visit_slots(
         &self,
         account: B256,
         from: B256,
@@ -40,13 +40,13 @@ pub trait TrieSource: Debug + Send + Sync {
     /// `prefix`, which has two nibbles or more.
     ///
     /// # Errors
-    /// [`TrieError::Source`].
-    fn first_record(&self, prefix: &[u8]) -> Result<Option<(TriePath, Vec<u8>)>, TrieError>;
+    /// [`TrieError::SourceFailed`].
+    fn first_branch_record(&self, prefix: &[u8]) -> Result<Option<(TriePath, Vec<u8>)>, TrieError>;
 
     /// Returns whether any key in a range has changed in the flat state since the branch table was
     /// written. With `account`, the range covers that account's slots; without, it covers accounts,
     /// including their slots.
-    fn is_stale(&self, account: Option<B256>, from: B256, to: B256) -> bool;
+    fn has_stale_keys(&self, account: Option<B256>, from: B256, to: B256) -> bool;
 }
 
 /// The path of a node, with one nibble per byte. In a storage trie it starts with the 64 nibbles of
@@ -55,18 +55,18 @@ pub type TriePath = Vec<u8>;
 
 /// The range of all keys in one trie that share a prefix of nibbles.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Span {
+pub(crate) struct KeyPrefixRange {
     /// The owner of a storage trie; `None` in the account trie.
     pub(crate) account: Option<B256>,
     /// The lowest key in the range: the shared prefix, padded with zeros.
-    pub(crate) key: B256,
+    pub(crate) first_key: B256,
     /// The number of shared nibbles.
     pub(crate) depth: usize,
 }
 
-impl Span {
+impl KeyPrefixRange {
     pub(crate) fn new(account: Option<B256>, key: &B256, depth: usize) -> Self {
-        Self { account, key: encode::truncate_key(key, depth), depth }
+        Self { account, first_key: encode::truncate_key(key, depth), depth }
     }
 
     /// Returns the range of all accounts in one partition.
@@ -81,14 +81,15 @@ impl Span {
 
     /// Returns the subrange whose next nibble after the shared prefix is `digit`.
     pub(crate) fn child(&self, digit: usize) -> Self {
-        let mut key = self.key;
-        key.0[self.depth / 2] |= (digit as u8) << if self.depth.is_multiple_of(2) { 4 } else { 0 };
-        Self { key, depth: self.depth + 1, ..*self }
+        let mut first_key = self.first_key;
+        first_key.0[self.depth / 2] |=
+            (digit as u8) << if self.depth.is_multiple_of(2) { 4 } else { 0 };
+        Self { first_key, depth: self.depth + 1, ..*self }
     }
 
     /// Returns the highest key in the range.
-    pub(crate) fn last(&self) -> B256 {
-        let mut last = self.key;
+    pub(crate) fn last_key(&self) -> B256 {
+        let mut last = self.first_key;
         last.0[self.depth.div_ceil(2)..].fill(0xff);
         if !self.depth.is_multiple_of(2) {
             last.0[self.depth / 2] |= 0x0f;
@@ -98,8 +99,8 @@ impl Span {
 
     pub(crate) fn path(&self) -> TriePath {
         let owner =
-            self.account.iter().flat_map(|key| (0..KEY_NIBBLES).map(|index| nibble(key, index)));
-        let prefix = (0..self.depth).map(|index| nibble(&self.key, index));
+            self.account.iter().flat_map(|key| (0..KEY_NIBBLES).map(|index| nibble_at(key, index)));
+        let prefix = (0..self.depth).map(|index| nibble_at(&self.first_key, index));
         owner.chain(prefix).map(|digit| digit as u8).collect()
     }
 }

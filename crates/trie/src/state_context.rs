@@ -2,46 +2,51 @@
 
 use crate::{
     TrieError, TrieSource,
-    arena::Stub,
+    arena::NodeStub,
     encode::{self, NodeRef},
-    load::{FlatLeaf, Loader, MemoryBudget},
-    source::Span,
-    subtrie::{Context, Subtrie},
-    tick::Tick,
+    load::{FlatStateLeaf, TrieLoader, TrieMemoryBudget},
+    source::KeyPrefixRange,
+    subtrie::{Subtrie, UpdateContext},
+    tick::TrieTick,
 };
 use alloy_primitives::B256;
 
 /// The current tick and the disk source for an update of the account trie or of a storage trie.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct StateContext<'a> {
+pub(crate) struct StateUpdateContext<'a> {
     /// The source of evicted nodes; `None` in a trie without stubs.
     pub(crate) source: Option<&'a dyn TrieSource>,
     /// The owner of a storage trie.
     pub(crate) account: Option<B256>,
-    pub(crate) clock: Tick,
+    pub(crate) clock: TrieTick,
 }
 
-impl StateContext<'_> {
+impl StateUpdateContext<'_> {
     /// Returns the context for updating an account's storage trie.
-    pub(crate) const fn of_storage(&self, account: B256) -> Self {
+    pub(crate) const fn for_storage(&self, account: B256) -> Self {
         Self { account: Some(account), ..*self }
     }
 }
 
-impl<L: FlatLeaf> Context<L> for StateContext<'_> {
-    fn clock(&self) -> Tick {
+impl<L: FlatStateLeaf> UpdateContext<L> for StateUpdateContext<'_> {
+    fn clock(&self) -> TrieTick {
         self.clock
     }
 
-    fn read_back(
+    fn load_stub(
         &self,
-        stub: &Stub,
+        stub: &NodeStub,
         start: usize,
         expected: NodeRef,
     ) -> Result<Subtrie<L>, TrieError> {
         let source = self.source.expect("a trie with stubs has a source");
-        let loader = Loader { source, budget: &MemoryBudget::new(0), sink: None, tick: Tick::ZERO };
-        let span = Span::new(self.account, &stub.key, stub.depth.into());
+        let loader = TrieLoader {
+            source,
+            budget: &TrieMemoryBudget::new(0),
+            sink: None,
+            tick: TrieTick::ZERO,
+        };
+        let span = KeyPrefixRange::new(self.account, &stub.key, stub.depth.into());
         // The table is only a cache: if its record is wrong, retry from the flat state.
         let attempts: &[bool] = if stub.weight.is_heavy() { &[true, false] } else { &[false] };
         for has_records in attempts {
@@ -51,8 +56,8 @@ impl<L: FlatLeaf> Context<L> for StateContext<'_> {
             }
         }
         Err(match self.account {
-            Some(key) => TrieError::FlatStateDiffers { key, nibbles: encode::KEY_NIBBLES },
-            None => TrieError::FlatStateDiffers { key: span.key, nibbles: span.depth },
+            Some(key) => TrieError::FlatStateMismatch { key, nibbles: encode::KEY_NIBBLES },
+            None => TrieError::FlatStateMismatch { key: span.first_key, nibbles: span.depth },
         })
     }
 }

@@ -2,17 +2,17 @@
 
 use crate::{
     TrieSource,
-    account_leaf::{AccountLeaf, Extras},
+    account_leaf::{AccountLeaf, AccountSideTable},
     error::TrieError,
-    parallel::Forest,
-    state_context::StateContext,
-    storage_trie::{self, StorageTrie, slot_key},
+    parallel::PartitionedTrie,
+    state_context::StateUpdateContext,
+    storage_trie::{self, StorageTrie, hash_slot},
     subtrie::Subtrie,
-    tick::Tick,
+    tick::TrieTick,
 };
 use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
-use blockraft_keccak::hash_all;
+use blockraft_keccak::keccak256_batch;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, StateDiff};
 use std::sync::Arc;
 
@@ -23,13 +23,13 @@ use std::sync::Arc;
 /// on the caller's rayon pool. Results do not depend on the number of threads.
 #[derive(Clone, Debug, Default)]
 pub struct StateTrie {
-    pub(crate) accounts: Forest<AccountLeaf>,
+    pub(crate) accounts: PartitionedTrie<AccountLeaf>,
     /// The source of evicted nodes; `None` if the whole trie is in memory.
     pub(crate) source: Option<Arc<dyn TrieSource>>,
     /// The tick that new changes get.
-    pub(crate) clock: Tick,
-    pub(crate) cursor: EvictionCursor,
-    pub(crate) touched_keys: u64,
+    pub(crate) clock: TrieTick,
+    pub(crate) eviction_cursor: EvictionCursor,
+    pub(crate) touched_key_count: u64,
 }
 
 /// The position of the next eviction step: a partition, and one of the 16 rows of its split storage
@@ -46,12 +46,12 @@ impl StateTrie {
         Self::default()
     }
 
-    /// Applies `diff` to a trie without a source. See [`Self::push`].
+    /// Applies `diff` to a trie without a source. See [`Self::try_update`].
     ///
     /// # Panics
     /// Panics if a stub cannot be reloaded.
     pub fn update(&mut self, diff: &StateDiff) {
-        self.push(diff).expect("a trie without a source reads nothing");
+        self.try_update(diff).expect("a trie without a source reads nothing");
     }
 
     /// Applies `diff` without hashing. It may be called many times before [`Self::root`], for
@@ -61,45 +61,48 @@ impl StateTrie {
     ///
     /// # Errors
     /// Fails if a stub cannot be reloaded, after which the trie must be discarded.
-    pub fn push(&mut self, diff: &StateDiff) -> Result<(), TrieError> {
-        let keys = hash_all(&diff.accounts, |change, out| {
+    pub fn try_update(&mut self, diff: &StateDiff) -> Result<(), TrieError> {
+        let keys = keccak256_batch(&diff.accounts, |change, out| {
             out.extend_from_slice(change.address.as_slice());
         });
-        self.touched_keys += diff.key_count() as u64;
+        self.touched_key_count += diff.key_count() as u64;
         let context =
-            StateContext { source: self.source.as_deref(), account: None, clock: self.clock };
-        self.accounts.apply(&keys, |subtrie, key, index| {
-            apply(subtrie, key, &diff.accounts[index], &context)
+            StateUpdateContext { source: self.source.as_deref(), account: None, clock: self.clock };
+        self.accounts.update_keys(&keys, |subtrie, key, index| {
+            apply_account_diff(subtrie, key, &diff.accounts[index], &context)
         })
     }
 
     /// Hashes pending changes and returns the state root.
     pub fn root(&mut self) -> B256 {
-        self.accounts.hash(hash_storages)
+        self.accounts.compute_root(refresh_storage_roots)
     }
 
     /// Returns the account as of the last update. The trie must have no stubs.
     pub fn account(&self, address: Address) -> Option<Account> {
-        let (key, subtrie) = self.part_of(address);
-        subtrie.get(&key).map(|leaf| leaf.account(&subtrie.side))
+        let (key, subtrie) = self.key_and_subtrie(address);
+        subtrie.get(&key).map(|leaf| leaf.account(&subtrie.side_table))
     }
 
     /// Returns a storage slot as of the last update, or zero if it is unset. The trie must have no
     /// stubs.
     pub fn storage(&self, address: Address, slot: U256) -> U256 {
         let storage = self.storage_trie(&keccak256(address));
-        storage.map_or(U256::ZERO, |storage| storage.get(&slot_key(slot)))
+        storage.map_or(U256::ZERO, |storage| storage.get(&hash_slot(slot)))
     }
 
     /// Returns an account's storage root, or `None` if the account does not exist. Hashes pending
     /// changes first.
     pub fn storage_root(&mut self, address: Address) -> Option<B256> {
         let key = keccak256(address);
-        let subtrie = self.accounts.part_at_mut(key.0[0]);
-        hash_storages(&mut [subtrie]);
-        let subtrie = self.accounts.part(&key);
+        let subtrie = self.accounts.subtrie_mut(key.0[0]);
+        refresh_storage_roots(&mut [subtrie]);
+        let subtrie = self.accounts.subtrie_for_key(&key);
         let leaf = subtrie.get(&key)?;
-        Some(leaf.extra(&subtrie.side).map_or(EMPTY_ROOT_HASH, |extra| extra.storage_root))
+        Some(
+            leaf.extra_fields(&subtrie.side_table)
+                .map_or(EMPTY_ROOT_HASH, |extra| extra.storage_root),
+        )
     }
 
     /// Returns the number of accounts in memory.
@@ -110,13 +113,13 @@ impl StateTrie {
     /// Counts the non-zero slots by visiting every account. The trie must have no stubs.
     pub fn slot_count(&self) -> usize {
         self.accounts
-            .parts()
+            .subtries()
             .iter()
             .map(|subtrie| {
                 subtrie
                     .leaves()
                     .iter()
-                    .filter_map(|leaf| leaf.extra(&subtrie.side)?.storage.as_deref())
+                    .filter_map(|leaf| leaf.extra_fields(&subtrie.side_table)?.storage.as_deref())
                     .map(StorageTrie::slot_count)
                     .sum::<usize>()
             })
@@ -126,49 +129,54 @@ impl StateTrie {
     /// Returns the trie's memory usage in bytes, including unused vector capacity.
     pub fn memory_bytes(&self) -> usize {
         self.accounts.memory_bytes()
-            + self.accounts.parts().iter().map(|subtrie| subtrie.side.memory_bytes()).sum::<usize>()
+            + self
+                .accounts
+                .subtries()
+                .iter()
+                .map(|subtrie| subtrie.side_table.memory_bytes())
+                .sum::<usize>()
     }
 
     /// Checks that the state root equals `expected`.
     ///
     /// # Errors
     /// Fails if the roots differ.
-    pub fn check_root(&mut self, expected: B256) -> Result<(), TrieError> {
+    pub fn verify_root(&mut self, expected: B256) -> Result<(), TrieError> {
         let got = self.root();
         if got == expected { Ok(()) } else { Err(TrieError::RootMismatch { got, expected }) }
     }
 
     pub(crate) fn storage_trie(&self, key: &B256) -> Option<&StorageTrie> {
-        let subtrie = self.accounts.part(key);
-        subtrie.get(key)?.extra(&subtrie.side)?.storage.as_deref()
+        let subtrie = self.accounts.subtrie_for_key(key);
+        subtrie.get(key)?.extra_fields(&subtrie.side_table)?.storage.as_deref()
     }
 
-    fn part_of(&self, address: Address) -> (B256, &Subtrie<AccountLeaf>) {
+    fn key_and_subtrie(&self, address: Address) -> (B256, &Subtrie<AccountLeaf>) {
         let key = keccak256(address);
-        (key, self.accounts.part(&key))
+        (key, self.accounts.subtrie_for_key(&key))
     }
 }
 
 /// Applies the change of one account to its subtrie.
-fn apply(
+fn apply_account_diff(
     subtrie: &mut Subtrie<AccountLeaf>,
     key: &B256,
     diff: &AccountDiff,
-    context: &StateContext<'_>,
+    context: &StateUpdateContext<'_>,
 ) -> Result<(), TrieError> {
     if diff.change == AccountChange::Deleted {
         if let Some(mut leaf) = subtrie.remove(key, context)? {
-            leaf.release(&mut subtrie.side);
+            leaf.free_extra_fields(&mut subtrie.side_table);
         }
         return Ok(());
     }
-    let insert = |side_table: &mut Extras| {
+    let insert = |side_table: &mut AccountSideTable| {
         let AccountChange::Set(account) = &diff.change else { return None };
         let mut leaf = AccountLeaf::new(*key);
         leaf.set_account(account, side_table);
         write_storage(&mut leaf, diff, side_table, context)
             .expect("a new account has nothing to read");
-        leaf.touch(side_table, context.clock);
+        leaf.record_change(side_table, context.clock);
         Some(leaf)
     };
     subtrie.upsert(key, context, insert, |leaf, side_table| {
@@ -181,7 +189,7 @@ fn apply(
         }
         changed |= write_storage(leaf, diff, side_table, context)?;
         if changed {
-            leaf.touch(side_table, context.clock);
+            leaf.record_change(side_table, context.clock);
         }
         Ok(changed)
     })
@@ -192,8 +200,8 @@ fn apply(
 fn write_storage(
     leaf: &mut AccountLeaf,
     diff: &AccountDiff,
-    side_table: &mut Extras,
-    context: &StateContext<'_>,
+    side_table: &mut AccountSideTable,
+    context: &StateUpdateContext<'_>,
 ) -> Result<bool, TrieError> {
     let wiped = diff.storage_wiped && leaf.wipe_storage(side_table);
     // Writing zeros to an account without storage changes nothing.
@@ -202,18 +210,18 @@ fn write_storage(
     {
         return Ok(wiped);
     }
-    let context = context.of_storage(leaf.key);
+    let context = context.for_storage(leaf.key);
     leaf.storage_mut(side_table).update(&diff.storage, &context)?;
     Ok(true)
 }
 
 /// Recomputes the dirty storage roots of the accounts in these subtries.
-pub(crate) fn hash_storages(subtries: &mut [&mut Subtrie<AccountLeaf>]) {
+pub(crate) fn refresh_storage_roots(subtries: &mut [&mut Subtrie<AccountLeaf>]) {
     // Move the storage tries out of the side tables, so that they can be distributed over threads.
     let mut taken = Vec::new();
     for (number, subtrie) in subtries.iter_mut().enumerate() {
-        let side_table = &mut subtrie.side;
-        let mut dirty = std::mem::take(&mut side_table.dirty);
+        let side_table = &mut subtrie.side_table;
+        let mut dirty = std::mem::take(&mut side_table.dirty_indices);
         for index in dirty.drain(..) {
             let extra = side_table.get_mut(index).expect("only extras that exist are marked");
             if std::mem::take(&mut extra.storage_dirty) {
@@ -223,16 +231,16 @@ pub(crate) fn hash_storages(subtries: &mut [&mut Subtrie<AccountLeaf>]) {
                 }
             }
         }
-        side_table.dirty = dirty;
+        side_table.dirty_indices = dirty;
     }
     if taken.is_empty() {
         return;
     }
     let mut storages: Vec<&mut StorageTrie> = taken.iter_mut().map(|t| t.2.as_mut()).collect();
-    let roots = storage_trie::hash_storages(&mut storages);
+    let roots = storage_trie::compute_storage_roots(&mut storages);
     for ((number, index, storage), root) in taken.into_iter().zip(roots) {
         let extra =
-            subtries[number].side.get_mut(index).expect("only extras that exist are marked");
+            subtries[number].side_table.get_mut(index).expect("only extras that exist are marked");
         extra.storage_root = root;
         if !storage.is_empty() {
             extra.storage = Some(storage);

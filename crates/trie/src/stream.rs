@@ -4,11 +4,11 @@
 use crate::{
     SubtrieRoot, TrieError,
     account_leaf::encode_account,
-    encode::{common_prefix, nibble},
-    leaf::{Leaf, SlotLeaf},
-    parallel::join,
-    subtrie::{HashBuffers, Subtrie, SubtrieTop},
-    tick::Tick,
+    encode::{common_prefix_len, nibble_at},
+    leaf::{SlotLeaf, TrieLeaf},
+    parallel::join_siblings,
+    subtrie::{NodeHashBuffers, Subtrie, SubtrieTopNode},
+    tick::TrieTick,
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
@@ -21,18 +21,18 @@ const BATCHED_LEAVES_MIN: usize = 8;
 /// Computes the root of one state trie partition from accounts and slots that arrive in key order.
 /// An account's slots come before the account.
 #[derive(Debug)]
-pub struct RootStream {
+pub struct StreamingRootBuilder {
     prefix: u8,
-    accounts: SortedTrie,
-    slots: SortedTrie,
+    accounts: SortedLeafHasher,
+    slots: SortedLeafHasher,
 }
 
 /// Hashes a trie whose leaves arrive in key order, in bounded memory.
 #[derive(Debug, Default)]
-struct SortedTrie {
+struct SortedLeafHasher {
     /// The most recent leaves, which are not hashed yet.
     leaves: Vec<EncodedLeaf>,
-    edge: OpenBranches,
+    right_edge: UnfinishedBranches,
 }
 
 /// A leaf whose value is already RLP-encoded.
@@ -44,17 +44,17 @@ struct EncodedLeaf {
 
 /// The unfinished branches on the right edge of a trie whose subtries arrive in key order.
 #[derive(Debug, Default)]
-struct OpenBranches {
+struct UnfinishedBranches {
     /// The depth and the finished children of each branch above the last subtrie.
-    branches: Vec<(usize, [SubtrieTop; 16])>,
+    branches: Vec<(usize, [SubtrieTopNode; 16])>,
     /// The last subtrie, and one of its keys.
-    last: Option<(B256, SubtrieTop)>,
+    last_subtrie: Option<(B256, SubtrieTopNode)>,
 }
 
-impl RootStream {
+impl StreamingRootBuilder {
     /// Starts the partition whose hashed addresses begin with `prefix`.
     pub fn new(prefix: u8) -> Self {
-        Self { prefix, accounts: SortedTrie::default(), slots: SortedTrie::default() }
+        Self { prefix, accounts: SortedLeafHasher::default(), slots: SortedLeafHasher::default() }
     }
 
     /// Adds a non-zero slot of the next account.
@@ -64,7 +64,7 @@ impl RootStream {
     pub fn add_slot(&mut self, key: B256, value: U256) -> Result<(), TrieError> {
         let mut encoded = Vec::new();
         SlotLeaf { key, value }.encode_value(&(), &mut encoded);
-        self.slots.add(key, encoded).ok_or(TrieError::LeafOrder { prefix: self.prefix, key })
+        self.slots.add(key, encoded).ok_or(TrieError::LeafOutOfOrder { prefix: self.prefix, key })
     }
 
     /// Adds an account, whose storage is the slots added since the previous account.
@@ -75,7 +75,7 @@ impl RootStream {
         let mut encoded = Vec::with_capacity(112);
         encode_account(account, &self.slots.finish().root_hash(), &mut encoded);
         let added = (key[0] == self.prefix).then(|| self.accounts.add(key, encoded));
-        added.flatten().ok_or(TrieError::LeafOrder { prefix: self.prefix, key })
+        added.flatten().ok_or(TrieError::LeafOutOfOrder { prefix: self.prefix, key })
     }
 
     /// Returns the partition's root over all accounts that were added.
@@ -84,7 +84,7 @@ impl RootStream {
     }
 }
 
-impl SortedTrie {
+impl SortedLeafHasher {
     /// Adds a leaf. Returns `None` if the key is out of order.
     fn add(&mut self, key: B256, value: Vec<u8>) -> Option<()> {
         self.leaves.last().is_none_or(|last| last.key < key).then_some(())?;
@@ -96,9 +96,9 @@ impl SortedTrie {
     }
 
     /// Returns the trie's root node, and resets the hasher.
-    fn finish(&mut self) -> SubtrieTop {
+    fn finish(&mut self) -> SubtrieTopNode {
         self.hash_subtries(true);
-        self.edge.close(0)
+        self.right_edge.finish_from_depth(0)
     }
 
     /// Moves complete subtries from the buffer to the edge. Unless the trie is complete, stops once
@@ -109,26 +109,27 @@ impl SortedTrie {
             // The first leaf's largest subtrie that contains neither an earlier leaf nor one that
             // is yet to come.
             let first = self.leaves[0].key;
-            let before = self.edge.last.as_ref().map(|(key, _)| key);
+            let before = self.right_edge.last_subtrie.as_ref().map(|(key, _)| key);
             let after = self.leaves.last().filter(|_| !is_complete).map(|leaf| &leaf.key);
             let outside = before.into_iter().chain(after);
-            let depth = outside.map(|key| common_prefix(&first, key) + 1).max().unwrap_or(0);
-            let len = self.leaves.partition_point(|leaf| common_prefix(&first, &leaf.key) >= depth);
+            let depth = outside.map(|key| common_prefix_len(&first, key) + 1).max().unwrap_or(0);
+            let len =
+                self.leaves.partition_point(|leaf| common_prefix_len(&first, &leaf.key) >= depth);
             let leaves = self.leaves.drain(..len);
             if len < BATCHED_LEAVES_MIN {
                 for EncodedLeaf { key, value } in leaves {
-                    self.edge.add(key, SubtrieTop::Leaf { key, value });
+                    self.right_edge.add(key, SubtrieTopNode::Leaf { key, value });
                 }
             } else {
-                let mut trie = Subtrie::build(leaves.collect(), (), Tick::ZERO);
-                let mut tops = Subtrie::hash_group(&mut [&mut trie], &mut HashBuffers::new());
-                self.edge.add(first, tops.pop().expect("one top for one subtrie"));
+                let mut trie = Subtrie::build(leaves.collect(), (), TrieTick::ZERO);
+                let mut tops = Subtrie::hash_group(&mut [&mut trie], &mut NodeHashBuffers::new());
+                self.right_edge.add(first, tops.pop().expect("one top for one subtrie"));
             }
         }
     }
 }
 
-impl Leaf for EncodedLeaf {
+impl TrieLeaf for EncodedLeaf {
     type SideTable = ();
 
     fn key(&self) -> &B256 {
@@ -140,27 +141,27 @@ impl Leaf for EncodedLeaf {
     }
 }
 
-impl OpenBranches {
+impl UnfinishedBranches {
     /// Adds the complete subtrie that contains `key`.
-    fn add(&mut self, key: B256, top: SubtrieTop) {
-        if let Some(&(last, _)) = self.last.as_ref() {
-            let depth = common_prefix(&last, &key);
-            let finished = self.close(depth + 1);
+    fn add(&mut self, key: B256, top: SubtrieTopNode) {
+        if let Some(&(last, _)) = self.last_subtrie.as_ref() {
+            let depth = common_prefix_len(&last, &key);
+            let finished = self.finish_from_depth(depth + 1);
             let open = self.branches.pop_if(|(open, _)| *open == depth);
-            let mut children = open.map_or([const { SubtrieTop::Empty }; 16], |open| open.1);
-            children[nibble(&last, depth)] = finished;
+            let mut children = open.map_or([const { SubtrieTopNode::Empty }; 16], |open| open.1);
+            children[nibble_at(&last, depth)] = finished;
             self.branches.push((depth, children));
         }
-        self.last = Some((key, top));
+        self.last_subtrie = Some((key, top));
     }
 
     /// Finishes the branches above the last subtrie from `depth` down, and returns the highest
     /// node.
-    fn close(&mut self, depth: usize) -> SubtrieTop {
-        let Some((key, mut top)) = self.last.take() else { return SubtrieTop::Empty };
+    fn finish_from_depth(&mut self, depth: usize) -> SubtrieTopNode {
+        let Some((key, mut top)) = self.last_subtrie.take() else { return SubtrieTopNode::Empty };
         while let Some((open, mut children)) = self.branches.pop_if(|(open, _)| *open >= depth) {
-            children[nibble(&key, open)] = top;
-            top = join(&children, open);
+            children[nibble_at(&key, open)] = top;
+            top = join_siblings(&children, open);
         }
         top
     }

@@ -10,37 +10,37 @@ mod hashing;
 mod records;
 mod stubs;
 
-pub(crate) use hashing::HashBuffers;
-pub(crate) use stubs::{CompleteTrie, Context, Eviction};
+pub(crate) use hashing::NodeHashBuffers;
+pub(crate) use stubs::{EvictionBounds, InMemoryUpdateContext, UpdateContext};
 
 use crate::{
-    arena::{Arena, Kind, Node},
-    encode::{self, KEY_NIBBLES, NodeRef, common_prefix, nibble},
+    arena::{NodeArena, NodeHandle, NodeKind},
+    encode::{self, KEY_NIBBLES, NodeRef, common_prefix_len, nibble_at},
     error::TrieError,
-    leaf::Leaf,
-    tick::Tick,
+    leaf::TrieLeaf,
+    tick::TrieTick,
 };
 use alloy_primitives::{B256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
 
 /// The panic message for reaching a stub where the caller must have reloaded it.
-pub(crate) const LEAVES_THERE: &str = "what is needed was read before";
+pub(crate) const STUB_NOT_RELOADED: &str = "what is needed was read before";
 
 /// A Merkle-Patricia trie over the keys of one prefix.
 #[derive(Clone, Debug)]
-pub(crate) struct Subtrie<L: Leaf> {
-    pub(crate) arena: Arena<L>,
-    pub(crate) root: Node,
+pub(crate) struct Subtrie<L: TrieLeaf> {
+    pub(crate) arena: NodeArena<L>,
+    pub(crate) root: NodeHandle,
     pub(crate) root_dirty: bool,
     /// Approximate number of nodes that need hashing.
-    marks: u32,
-    pub(crate) side: L::SideTable,
+    dirty_estimate: u32,
+    pub(crate) side_table: L::SideTable,
 }
 
 /// The root node of a subtrie, without its starting depth: it is the child of a branch if there are
 /// other subtries, and may be the root of the whole trie if not.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum SubtrieTop {
+pub(crate) enum SubtrieTopNode {
     Empty,
     Leaf {
         key: B256,
@@ -54,7 +54,7 @@ pub(crate) enum SubtrieTop {
     },
 }
 
-impl SubtrieTop {
+impl SubtrieTopNode {
     /// Returns a key below this node. For a branch, only its first `depth` nibbles are significant.
     pub(crate) const fn key(&self) -> Option<&B256> {
         match self {
@@ -69,13 +69,13 @@ impl SubtrieTop {
         match self {
             Self::Empty => None,
             Self::Leaf { key, value } => {
-                encode::leaf(key, start, value, rlp);
-                Some(NodeRef::to(rlp))
+                encode::encode_leaf(key, start, value, rlp);
+                Some(NodeRef::from_rlp(rlp))
             }
             Self::Branch { depth, node, .. } if *depth == start => Some(*node),
             Self::Branch { key, depth, node } => {
-                encode::extension(key, start, *depth, node, rlp);
-                Some(NodeRef::to(rlp))
+                encode::encode_extension(key, start, *depth, node, rlp);
+                Some(NodeRef::from_rlp(rlp))
             }
         }
     }
@@ -86,7 +86,7 @@ impl SubtrieTop {
         match self {
             // A root is hashed even if its RLP is short.
             Self::Leaf { key, value } => {
-                encode::leaf(key, 0, value, &mut rlp);
+                encode::encode_leaf(key, 0, value, &mut rlp);
                 keccak256(&rlp)
             }
             _ => self.node_ref(0, &mut rlp).map_or(EMPTY_ROOT_HASH, |node| node.root_hash()),
@@ -96,67 +96,67 @@ impl SubtrieTop {
 
 /// The result of following a key from the root: the branches passed, and the node where the walk
 /// ended.
-pub(crate) struct Walk {
+pub(crate) struct TrieWalk {
     branches: [u32; KEY_NIBBLES],
     len: usize,
-    pub(crate) end: Kind,
+    pub(crate) end_node: NodeKind,
 }
 
-impl Walk {
+impl TrieWalk {
     pub(crate) fn path(&self) -> &[u32] {
         &self.branches[..self.len]
     }
 }
 
-impl<L: Leaf> Default for Subtrie<L> {
+impl<L: TrieLeaf> Default for Subtrie<L> {
     fn default() -> Self {
         Self {
-            arena: Arena::default(),
-            root: Node::EMPTY,
+            arena: NodeArena::default(),
+            root: NodeHandle::EMPTY,
             root_dirty: true,
-            marks: 0,
-            side: L::SideTable::default(),
+            dirty_estimate: 0,
+            side_table: L::SideTable::default(),
         }
     }
 }
 
-impl<L: Leaf> Subtrie<L> {
+impl<L: TrieLeaf> Subtrie<L> {
     /// Builds a trie from leaves that are sorted by key. Nothing is hashed yet.
-    pub(crate) fn build(leaves: Vec<L>, side_table: L::SideTable, clock: Tick) -> Self {
+    pub(crate) fn build(leaves: Vec<L>, side_table: L::SideTable, clock: TrieTick) -> Self {
         assert!(
             leaves.is_sorted_by(|a, b| a.key() < b.key()),
             "leaves to build from are sorted and unique"
         );
-        let mut trie = Self { side: side_table, ..Self::default() };
-        let (branches, entries) = count_nodes(&leaves);
+        let mut trie = Self { side_table, ..Self::default() };
+        let (branches, entries) = count_branches_and_entries(&leaves);
         trie.arena.leaves = leaves;
         trie.arena.clock = clock;
         trie.arena.reserve_exact(branches, entries);
         trie.root = trie.build_range(0, trie.arena.leaves.len());
-        trie.marks = trie.arena.leaves.len() as u32;
+        trie.dirty_estimate = trie.arena.leaves.len() as u32;
         trie
     }
 
-    fn build_range(&mut self, from: usize, to: usize) -> Node {
+    fn build_range(&mut self, from: usize, to: usize) -> NodeHandle {
         match to - from {
-            0 => return Node::EMPTY,
-            1 => return Node::leaf(from as u32),
+            0 => return NodeHandle::EMPTY,
+            1 => return NodeHandle::leaf(from as u32),
             _ => {}
         }
         let leaves = &self.arena.leaves;
-        let depth = common_prefix(leaves[from].key(), leaves[to - 1].key());
+        let depth = common_prefix_len(leaves[from].key(), leaves[to - 1].key());
         let mut mask = 0;
         let mut count = 0;
         let mut ends = [0; 16];
         let mut next = from;
         while next < to {
-            let digit = nibble(leaves[next].key(), depth);
-            next += leaves[next..to].partition_point(|l| nibble(l.key(), depth) == digit);
+            let digit = nibble_at(leaves[next].key(), depth);
+            next += leaves[next..to].partition_point(|l| nibble_at(l.key(), depth) == digit);
             mask |= 1 << digit;
             ends[count] = next;
             count += 1;
         }
-        let mut children = [Node::EMPTY; 16];
+        let mut children = [NodeHandle::EMPTY; 16];
         let mut start = from;
         for (child, end) in children.iter_mut().zip(&ends[..count]) {
             *child = self.build_range(start, *end);
@@ -166,7 +166,7 @@ impl<L: Leaf> Subtrie<L> {
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
-        matches!(self.root.kind(), Kind::Empty)
+        matches!(self.root.kind(), NodeKind::Empty)
     }
 
     /// Returns whether the subtrie has changed since it was last hashed.
@@ -175,8 +175,8 @@ impl<L: Leaf> Subtrie<L> {
     }
 
     /// Returns the approximate number of nodes that need hashing.
-    pub(crate) const fn marks(&self) -> usize {
-        self.marks as usize
+    pub(crate) const fn dirty_estimate(&self) -> usize {
+        self.dirty_estimate as usize
     }
 
     /// Returns the number of leaves in memory.
@@ -186,24 +186,24 @@ impl<L: Leaf> Subtrie<L> {
 
     pub(crate) fn get(&self, key: &B256) -> Option<&L> {
         let walk = self.walk(key);
-        assert!(!matches!(walk.end, Kind::Stub(_)), "{LEAVES_THERE}");
-        self.find(&walk, key).map(|index| &self.arena.leaves[index as usize])
+        assert!(!matches!(walk.end_node, NodeKind::Stub(_)), "{STUB_NOT_RELOADED}");
+        self.matching_leaf(&walk, key).map(|index| &self.arena.leaves[index as usize])
     }
 
     /// Prefetches the paths to `keys`, level by level, so that the memory accesses for many keys
     /// overlap. Otherwise each step down would stall on memory.
-    pub(crate) fn warm<'a>(&self, keys: impl Iterator<Item = &'a B256> + Clone) {
-        let mut nodes: Vec<Node> = keys.clone().map(|_| self.root).collect();
+    pub(crate) fn prefetch_paths<'a>(&self, keys: impl Iterator<Item = &'a B256> + Clone) {
+        let mut nodes: Vec<NodeHandle> = keys.clone().map(|_| self.root).collect();
         loop {
             let mut descended = false;
             for (node, key) in nodes.iter_mut().zip(keys.clone()) {
-                if let Kind::Branch(index) = node.kind() {
+                if let NodeKind::Branch(index) = node.kind() {
                     let branch = &self.arena.branches[index as usize];
-                    let digit = nibble(key, usize::from(branch.depth));
-                    *node = if branch.has(digit) {
-                        self.arena.children[branch.place(digit)]
+                    let digit = nibble_at(key, usize::from(branch.depth));
+                    *node = if branch.has_child(digit) {
+                        self.arena.children[branch.child_position(digit)]
                     } else {
-                        Node::EMPTY
+                        NodeHandle::EMPTY
                     };
                     descended = true;
                 }
@@ -214,7 +214,7 @@ impl<L: Leaf> Subtrie<L> {
         }
         let mut seen = 0;
         for node in nodes {
-            if let Kind::Leaf(index) = node.kind() {
+            if let NodeKind::Leaf(index) = node.kind() {
                 seen ^= self.arena.leaves[index as usize].key().0[31];
             }
         }
@@ -227,19 +227,19 @@ impl<L: Leaf> Subtrie<L> {
     pub(crate) fn upsert(
         &mut self,
         key: &B256,
-        context: &impl Context<L>,
+        context: &impl UpdateContext<L>,
         insert: impl FnOnce(&mut L::SideTable) -> Option<L>,
         change: impl FnOnce(&mut L, &mut L::SideTable) -> Result<bool, TrieError>,
     ) -> Result<(), TrieError> {
         self.arena.clock = context.clock();
-        let walk = self.reveal(key, context)?;
-        if let Some(index) = self.find(&walk, key) {
-            if change(&mut self.arena.leaves[index as usize], &mut self.side)? {
-                self.mark(walk.path(), key);
+        let walk = self.reload_path(key, context)?;
+        if let Some(index) = self.matching_leaf(&walk, key) {
+            if change(&mut self.arena.leaves[index as usize], &mut self.side_table)? {
+                self.mark_path_dirty(walk.path(), key);
             }
-        } else if let Some(leaf) = insert(&mut self.side) {
+        } else if let Some(leaf) = insert(&mut self.side_table) {
             let leaf = self.arena.insert_leaf(leaf);
-            self.attach(&walk, key, leaf);
+            self.attach_leaf(&walk, key, leaf);
         }
         Ok(())
     }
@@ -248,13 +248,13 @@ impl<L: Leaf> Subtrie<L> {
     pub(crate) fn remove(
         &mut self,
         key: &B256,
-        context: &impl Context<L>,
+        context: &impl UpdateContext<L>,
     ) -> Result<Option<L>, TrieError> {
         self.arena.clock = context.clock();
-        let walk = self.reveal(key, context)?;
-        let Some(index) = self.find(&walk, key) else { return Ok(None) };
-        self.reveal_sibling(&walk, key, context)?;
-        self.detach(walk.path(), key);
+        let walk = self.reload_path(key, context)?;
+        let Some(index) = self.matching_leaf(&walk, key) else { return Ok(None) };
+        self.reload_only_sibling(&walk, key, context)?;
+        self.detach_leaf(walk.path(), key);
         Ok(Some(self.arena.remove_leaf(index)))
     }
 
@@ -264,10 +264,10 @@ impl<L: Leaf> Subtrie<L> {
         let mut stack = vec![self.root];
         while let Some(node) = stack.pop() {
             match node.kind() {
-                Kind::Empty => {}
-                Kind::Leaf(index) => out.push(&self.arena.leaves[index as usize]),
-                Kind::Branch(index) => stack.extend(self.children_of(index).iter().rev()),
-                Kind::Stub(_) => unreachable!("{LEAVES_THERE}"),
+                NodeKind::Empty => {}
+                NodeKind::Leaf(index) => out.push(&self.arena.leaves[index as usize]),
+                NodeKind::Branch(index) => stack.extend(self.children_of(index).iter().rev()),
+                NodeKind::Stub(_) => unreachable!("{STUB_NOT_RELOADED}"),
             }
         }
         out
@@ -278,70 +278,70 @@ impl<L: Leaf> Subtrie<L> {
         size_of::<Self>() + self.arena.memory_bytes()
     }
 
-    pub(crate) fn children_of(&self, index: u32) -> &[Node] {
+    pub(crate) fn children_of(&self, index: u32) -> &[NodeHandle] {
         let branch = &self.arena.branches[index as usize];
-        &self.arena.children[branch.run as usize..][..branch.child_count()]
+        &self.arena.children[branch.run_start as usize..][..branch.child_count()]
     }
 
     /// Follows `key` down to where it ends: its leaf, another leaf, or a branch without such a
     /// child.
-    pub(crate) fn walk(&self, key: &B256) -> Walk {
-        let mut walk = Walk { branches: [0; KEY_NIBBLES], len: 0, end: self.root.kind() };
-        while let Kind::Branch(index) = walk.end {
+    pub(crate) fn walk(&self, key: &B256) -> TrieWalk {
+        let mut walk = TrieWalk { branches: [0; KEY_NIBBLES], len: 0, end_node: self.root.kind() };
+        while let NodeKind::Branch(index) = walk.end_node {
             walk.branches[walk.len] = index;
             walk.len += 1;
             let branch = &self.arena.branches[index as usize];
-            let digit = nibble(key, usize::from(branch.depth));
-            if !branch.has(digit) {
+            let digit = nibble_at(key, usize::from(branch.depth));
+            if !branch.has_child(digit) {
                 break;
             }
-            walk.end = self.arena.children[branch.place(digit)].kind();
+            walk.end_node = self.arena.children[branch.child_position(digit)].kind();
         }
         walk
     }
 
-    fn find(&self, walk: &Walk, key: &B256) -> Option<u32> {
-        match walk.end {
-            Kind::Leaf(index) if self.arena.leaves[index as usize].key() == key => Some(index),
+    fn matching_leaf(&self, walk: &TrieWalk, key: &B256) -> Option<u32> {
+        match walk.end_node {
+            NodeKind::Leaf(index) if self.arena.leaves[index as usize].key() == key => Some(index),
             _ => None,
         }
     }
 
     /// Returns any key below `node`. All keys there share its leading nibbles.
-    pub(crate) fn any_key(&self, mut node: Kind) -> &B256 {
+    pub(crate) fn any_key_below(&self, mut node: NodeKind) -> &B256 {
         loop {
             match node {
-                Kind::Leaf(index) => return self.arena.leaves[index as usize].key(),
-                Kind::Branch(index) => node = self.children_of(index)[0].kind(),
-                Kind::Stub(index) => return &self.arena.stubs[index as usize].key,
-                Kind::Empty => unreachable!("only a root can be empty"),
+                NodeKind::Leaf(index) => return self.arena.leaves[index as usize].key(),
+                NodeKind::Branch(index) => node = self.children_of(index)[0].kind(),
+                NodeKind::Stub(index) => return &self.arena.stubs[index as usize].key,
+                NodeKind::Empty => unreachable!("only a root can be empty"),
             }
         }
     }
 
     /// Marks the branches in `path` as dirty in the direction of `key`.
-    fn mark(&mut self, path: &[u32], key: &B256) {
-        self.marks = self.marks.saturating_add(1);
+    fn mark_path_dirty(&mut self, path: &[u32], key: &B256) {
+        self.dirty_estimate = self.dirty_estimate.saturating_add(1);
         for index in path.iter().rev() {
             let branch = &mut self.arena.branches[*index as usize];
-            let bit = 1 << nibble(key, usize::from(branch.depth));
-            if branch.dirty & bit != 0 {
+            let bit = 1 << nibble_at(key, usize::from(branch.depth));
+            if branch.dirty_mask & bit != 0 {
                 return; // Its ancestors are already dirty too.
             }
-            branch.dirty |= bit;
-            branch.touch(self.arena.clock);
+            branch.dirty_mask |= bit;
+            branch.record_change(self.arena.clock);
         }
         self.root_dirty = true;
     }
 
-    fn attach(&mut self, walk: &Walk, key: &B256, leaf: Node) {
-        if walk.end == Kind::Empty {
+    fn attach_leaf(&mut self, walk: &TrieWalk, key: &B256, leaf: NodeHandle) {
+        if walk.end_node == NodeKind::Empty {
             self.root = leaf;
             self.root_dirty = true;
             return;
         }
-        let existing_key = *self.any_key(walk.end);
-        let depth = common_prefix(key, &existing_key);
+        let existing_key = *self.any_key_below(walk.end_node);
+        let depth = common_prefix_len(key, &existing_key);
         // Find the first branch at or below the nibble where `key` diverges from the existing keys.
         let above = walk
             .path()
@@ -349,59 +349,59 @@ impl<L: Leaf> Subtrie<L> {
             .position(|i| usize::from(self.arena.branches[*i as usize].depth) >= depth)
             .unwrap_or(walk.len);
         let path = &walk.path()[..above];
-        let digit = nibble(key, depth);
+        let digit = nibble_at(key, depth);
         match walk.path().get(above) {
             Some(index) if usize::from(self.arena.branches[*index as usize].depth) == depth => {
                 self.arena.add_child(*index, digit, leaf);
             }
             _ => {
                 let below = self.child(path, key);
-                let existing_digit = nibble(&existing_key, depth);
+                let existing_digit = nibble_at(&existing_key, depth);
                 let children = if digit < existing_digit { [leaf, below] } else { [below, leaf] };
                 let branch =
                     self.arena.insert_branch(depth, 1 << digit | 1 << existing_digit, &children);
                 self.set_child(path, key, branch);
             }
         }
-        self.mark(path, key);
+        self.mark_path_dirty(path, key);
     }
 
     /// Removes the leaf of `key` under the last branch of `path` (or under the root).
-    fn detach(&mut self, path: &[u32], key: &B256) {
+    fn detach_leaf(&mut self, path: &[u32], key: &B256) {
         let Some((index, above)) = path.split_last() else {
-            self.root = Node::EMPTY;
+            self.root = NodeHandle::EMPTY;
             self.root_dirty = true;
             return;
         };
         let branch = self.arena.branches[*index as usize];
-        let digit = nibble(key, usize::from(branch.depth));
+        let digit = nibble_at(key, usize::from(branch.depth));
         if branch.child_count() > 2 {
             self.arena.remove_child(*index, digit);
-            self.mark(above, key);
+            self.mark_path_dirty(above, key);
             return;
         }
-        let sibling = (branch.mask & !(1 << digit)).trailing_zeros() as usize;
-        let remaining = self.arena.children[branch.place(sibling)];
+        let sibling = (branch.child_mask & !(1 << digit)).trailing_zeros() as usize;
+        let remaining = self.arena.children[branch.child_position(sibling)];
         self.arena.remove_branch(*index);
         self.set_child(above, key, remaining);
-        self.mark(above, key);
+        self.mark_path_dirty(above, key);
     }
 
     /// Returns the child towards `key` of the last branch in `path`, or the root if `path` is
     /// empty.
-    fn child(&self, path: &[u32], key: &B256) -> Node {
+    fn child(&self, path: &[u32], key: &B256) -> NodeHandle {
         path.last().map_or(self.root, |index| {
             let branch = &self.arena.branches[*index as usize];
-            self.arena.children[branch.place(nibble(key, usize::from(branch.depth)))]
+            self.arena.children[branch.child_position(nibble_at(key, usize::from(branch.depth)))]
         })
     }
 
-    pub(crate) fn set_child(&mut self, path: &[u32], key: &B256, node: Node) {
+    pub(crate) fn set_child(&mut self, path: &[u32], key: &B256, node: NodeHandle) {
         match path.last() {
             None => self.root = node,
             Some(index) => {
                 let branch = &self.arena.branches[*index as usize];
-                let position = branch.place(nibble(key, usize::from(branch.depth)));
+                let position = branch.child_position(nibble_at(key, usize::from(branch.depth)));
                 self.arena.children[position] = node;
             }
         }
@@ -410,13 +410,13 @@ impl<L: Leaf> Subtrie<L> {
 
 /// Counts the branches and run entries that a trie of these sorted leaves needs, from their common
 /// prefixes.
-fn count_nodes<L: Leaf>(leaves: &[L]) -> (usize, usize) {
+fn count_branches_and_entries<L: TrieLeaf>(leaves: &[L]) -> (usize, usize) {
     // Each leaf after the first adds an entry to the branch at its common prefix with the previous
     // leaf, and creates that branch unless it is already on the path.
     let mut open: Vec<usize> = Vec::with_capacity(KEY_NIBBLES);
     let mut branches = 0;
     for pair in leaves.windows(2) {
-        let depth = common_prefix(pair[0].key(), pair[1].key());
+        let depth = common_prefix_len(pair[0].key(), pair[1].key());
         while open.last().is_some_and(|d| *d > depth) {
             open.pop();
         }

@@ -3,8 +3,8 @@
 
 use crate::{
     StateTrie, TrieError,
-    parallel::{PARTS, assemble},
-    subtrie::SubtrieTop,
+    parallel::{SUBTRIE_COUNT, root_from_tops},
+    subtrie::SubtrieTopNode,
 };
 use alloy_primitives::B256;
 use std::collections::BTreeSet;
@@ -13,11 +13,11 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubtrieRoot {
     prefix: u8,
-    top: SubtrieTop,
+    top: SubtrieTopNode,
 }
 
 impl SubtrieRoot {
-    pub(crate) const fn new(prefix: u8, top: SubtrieTop) -> Self {
+    pub(crate) const fn new(prefix: u8, top: SubtrieTopNode) -> Self {
         Self { prefix, top }
     }
 
@@ -28,7 +28,7 @@ impl SubtrieRoot {
 
     /// Returns whether the subtrie has no accounts.
     pub fn is_empty(&self) -> bool {
-        self.top == SubtrieTop::Empty
+        self.top == SubtrieTopNode::Empty
     }
 }
 
@@ -36,22 +36,22 @@ impl SubtrieRoot {
 ///
 /// # Errors
 /// Fails if a subtrie is missing or duplicated.
-pub fn assemble_root(roots: &[SubtrieRoot]) -> Result<B256, TrieError> {
+pub fn assemble_state_root(roots: &[SubtrieRoot]) -> Result<B256, TrieError> {
     let prefixes: BTreeSet<u8> = roots.iter().map(SubtrieRoot::prefix).collect();
-    if roots.len() != PARTS || prefixes.len() != PARTS {
-        return Err(TrieError::IncompleteRoots { got: prefixes.len(), given: roots.len() });
+    if roots.len() != SUBTRIE_COUNT || prefixes.len() != SUBTRIE_COUNT {
+        return Err(TrieError::IncompleteSubtrieRoots { got: prefixes.len(), given: roots.len() });
     }
-    let mut tops = vec![SubtrieTop::Empty; PARTS];
+    let mut tops = vec![SubtrieTopNode::Empty; SUBTRIE_COUNT];
     for root in roots {
         tops[usize::from(root.prefix)] = root.top.clone();
     }
-    Ok(assemble(&tops))
+    Ok(root_from_tops(&tops))
 }
 
 impl StateTrie {
     /// Hashes pending changes and returns the roots of all subtries, in prefix order.
     pub fn subtrie_roots(&mut self) -> Vec<SubtrieRoot> {
         self.root();
-        (0..=u8::MAX).map(|p| SubtrieRoot::new(p, self.accounts.top(p).clone())).collect()
+        (0..=u8::MAX).map(|p| SubtrieRoot::new(p, self.accounts.subtrie_top(p).clone())).collect()
     }
 }

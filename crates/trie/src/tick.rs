@@ -2,9 +2,9 @@
 
 /// A logical timestamp within one trie. Every branch stores the tick of the last change below it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Tick(pub u32);
+pub struct TrieTick(pub u32);
 
-impl Tick {
+impl TrieTick {
     /// The tick of nodes that were reloaded from a stub.
     pub(crate) const ZERO: Self = Self(0);
     /// The tick of the nodes that a trie is opened with.

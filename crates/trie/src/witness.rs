@@ -5,7 +5,7 @@
 //! when removals leave a branch with one child, that child takes the branch's place, and the
 //! resulting node depends on its content.
 
-use crate::{StateTrie, TrieError, encode::nibble, storage_trie::slot_key};
+use crate::{StateTrie, TrieError, encode::nibble_at, storage_trie::hash_slot};
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_rlp::Decodable;
 use alloy_trie::{Nibbles, nodes::TrieNode};
@@ -14,11 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The hashed keys that a block reads or writes.
 #[derive(Debug)]
-pub struct WitnessKeys(BTreeMap<B256, AccountKeys>);
+pub struct WitnessKeys(BTreeMap<B256, AccountWitnessKeys>);
 
 /// The slots of one account that a block accesses, and whether the block deletes the account.
 #[derive(Debug, Default)]
-struct AccountKeys {
+struct AccountWitnessKeys {
     is_removed: bool,
     /// For each slot, whether the block removes it.
     slots: BTreeMap<B256, bool>,
@@ -26,7 +26,7 @@ struct AccountKeys {
 
 /// A hashed key in the account trie or in a storage trie.
 #[derive(Clone, Copy, Debug)]
-pub struct TrieKey {
+pub struct HashedStateKey {
     /// The hashed address.
     pub account: B256,
     /// The hashed slot; `None` for the account itself.
@@ -36,51 +36,51 @@ pub struct TrieKey {
 impl WitnessKeys {
     /// Collects the hashed keys of a block's reads and of its state diff.
     pub fn new(reads: &BTreeMap<Address, BTreeSet<U256>>, changes: &StateDiff) -> Self {
-        let mut accounts = BTreeMap::<B256, AccountKeys>::new();
+        let mut accounts = BTreeMap::<B256, AccountWitnessKeys>::new();
         for (address, slots) in reads {
             let keys = accounts.entry(keccak256(address)).or_default();
-            keys.slots.extend(slots.iter().map(|slot| (slot_key(*slot), false)));
+            keys.slots.extend(slots.iter().map(|slot| (hash_slot(*slot), false)));
         }
         for account in &changes.accounts {
             let keys = accounts.entry(keccak256(account.address)).or_default();
             keys.is_removed = account.change == AccountChange::Deleted;
             let writes = account.storage.iter();
-            keys.slots.extend(writes.map(|write| (slot_key(write.slot), write.value.is_zero())));
+            keys.slots.extend(writes.map(|write| (hash_slot(write.slot), write.value.is_zero())));
         }
         Self(accounts)
     }
 
-    /// Collects the witness's nodes. `path_to` is [`StateTrie::path_to`] on the parent's state; it
-    /// is called in two passes, each in the order of the accounts' keys.
+    /// Collects the witness's nodes. `proof_nodes` is [`StateTrie::proof_nodes`] on the parent's
+    /// state; it is called in two passes, each in the order of the accounts' keys.
     ///
     /// # Errors
-    /// Returns the first error of `path_to`.
-    pub fn nodes<E>(
+    /// Returns the first error of `proof_nodes`.
+    pub fn collect_nodes<E>(
         &self,
-        mut path_to: impl FnMut(TrieKey) -> Result<Vec<Bytes>, E>,
+        mut path_to: impl FnMut(HashedStateKey) -> Result<Vec<Bytes>, E>,
     ) -> Result<BTreeSet<Bytes>, E> {
         let mut nodes = BTreeSet::new();
-        let mut account_removals = Removals::default();
+        let mut account_removals = RemovalTracker::default();
         for (&account, keys) in &self.0 {
-            let path = path_to(TrieKey { account, slot: None })?;
+            let path = path_to(HashedStateKey { account, slot: None })?;
             if keys.is_removed {
                 account_removals.add(&account, &path);
             }
             nodes.extend(path);
-            let mut slot_removals = Removals::default();
+            let mut slot_removals = RemovalTracker::default();
             for (&slot, &is_removed) in &keys.slots {
-                let path = path_to(TrieKey { account, slot: Some(slot) })?;
+                let path = path_to(HashedStateKey { account, slot: Some(slot) })?;
                 if is_removed {
                     slot_removals.add(&slot, &path);
                 }
                 nodes.extend(path);
             }
             for slot in slot_removals.sibling_keys() {
-                nodes.extend(path_to(TrieKey { account, slot: Some(slot) })?);
+                nodes.extend(path_to(HashedStateKey { account, slot: Some(slot) })?);
             }
         }
         for account in account_removals.sibling_keys() {
-            nodes.extend(path_to(TrieKey { account, slot: None })?);
+            nodes.extend(path_to(HashedStateKey { account, slot: None })?);
         }
         Ok(nodes)
     }
@@ -92,10 +92,10 @@ impl StateTrie {
     ///
     /// # Errors
     /// Fails if a stub cannot be reloaded.
-    pub fn path_to(&mut self, key: TrieKey) -> Result<Vec<Bytes>, TrieError> {
-        let TrieKey { account, slot } = key;
+    pub fn proof_nodes(&mut self, key: HashedStateKey) -> Result<Vec<Bytes>, TrieError> {
+        let HashedStateKey { account, slot } = key;
         self.root();
-        self.reveal(&account, slot.as_slice())?;
+        self.reload_paths(&account, slot.as_slice())?;
         Ok(match slot {
             None => self.accounts.prove(&account),
             Some(slot) => self.storage_trie(&account).map_or_else(Vec::new, |s| s.prove(&slot)),
@@ -106,9 +106,9 @@ impl StateTrie {
 /// The branches above the removed keys of one trie, by position. Each has the mask of its children
 /// without a removed key.
 #[derive(Default)]
-struct Removals(BTreeMap<Nibbles, u16>);
+struct RemovalTracker(BTreeMap<Nibbles, u16>);
 
-impl Removals {
+impl RemovalTracker {
     fn add(&mut self, key: &B256, path: &[Bytes]) {
         let mut depth = 0;
         for node in path {
@@ -116,7 +116,7 @@ impl Removals {
                 TrieNode::Branch(branch) => {
                     let position = Nibbles::unpack(key).slice(..depth);
                     let all = *branch.state_mask;
-                    *self.0.entry(position).or_insert(all) &= !(1 << nibble(key, depth));
+                    *self.0.entry(position).or_insert(all) &= !(1 << nibble_at(key, depth));
                     depth += 1;
                 }
                 TrieNode::Extension(extension) => depth += extension.key.len(),

@@ -1,19 +1,21 @@
 //! Stateless validation of raw transactions.
 //!
-//! [`decode`] performs all checks. [`parse`] is the cheap half (1 µs) and [`recover`] the expensive
-//! one (50 µs), for shells that recover on worker threads.
+//! [`decode_raw_transaction`] performs all checks. [`parse_raw_transaction`] is the cheap half (1
+//! µs) and [`recover_transaction`] the expensive one (50 µs), for shells that recover on worker
+//! threads.
 
 mod blobs;
 mod wide;
 
-pub(crate) use blobs::blob_cost;
-pub use blobs::load_trusted_setup;
-pub use wide::{UnpayableTransaction, check_unpayable};
+pub use blobs::load_kzg_trusted_setup;
+pub(crate) use blobs::max_blob_cost;
+pub use wide::{UnpayableTransaction, validate_unpayable_transaction};
 
 use crate::{
     PoolError,
     intrinsic::{
-        IntrinsicInput, IntrinsicRules, Recipient, amsterdam_gas, floor_gas, intrinsic_gas,
+        IntrinsicGasInput, IntrinsicGasRules, RecipientKind, amsterdam_intrinsic_and_floor_gas,
+        calldata_floor_gas, intrinsic_gas,
     },
 };
 use alloy_consensus::{
@@ -28,7 +30,7 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{
     Allowlists, ChainRules, ChainSpec, ClusterOptions, ClusterVersion, Hardfork, Transaction,
-    impersonated_sender, limits, with_raw_hash,
+    impersonated_sender, limits, with_cached_tx_hash,
 };
 use std::sync::Arc;
 
@@ -66,7 +68,7 @@ pub struct AdmissionRules {
     /// The maximum code size of a new contract in bytes, if a setting overrides the hardfork's
     /// limit.
     code_size_limit: Option<usize>,
-    forks: Forks,
+    hardforks: ActiveHardforks,
 }
 
 /// A node's own rules for transactions that clients send to it. They are not consensus rules, and
@@ -76,16 +78,20 @@ pub struct SubmissionRules {
     /// The maximum total gas fee of a transaction in wei, or `None` for no limit.
     pub fee_cap: Option<U256>,
     /// Whether legacy transactions without a chain id are accepted (EIP-155).
-    pub unprotected: bool,
+    pub allows_unprotected: bool,
     /// Whether to accept a transaction with a zero gas price on a chain that has a base fee. It
     /// would never run, and would block its sender's later transactions.
-    pub unpaid: bool,
+    pub allows_zero_gas_price: bool,
 }
 
 impl Default for SubmissionRules {
     /// geth's defaults: fees up to one ether, and only protected transactions with a tip.
     fn default() -> Self {
-        Self { fee_cap: Some(U256::from(WEI_PER_ETHER)), unprotected: false, unpaid: false }
+        Self {
+            fee_cap: Some(U256::from(WEI_PER_ETHER)),
+            allows_unprotected: false,
+            allows_zero_gas_price: false,
+        }
     }
 }
 
@@ -97,7 +103,7 @@ const _: () = Hardfork::Amsterdam.assert_newest();
 
 /// Activation flags of the hardforks that change the admission rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Forks {
+struct ActiveHardforks {
     homestead: bool,
     spurious_dragon: bool,
     istanbul: bool,
@@ -112,7 +118,7 @@ struct Forks {
 
 impl AdmissionRules {
     /// Returns the rules for the block after `head`, whose settings are `options`.
-    pub fn at(spec: &ChainSpec, head: &Header, options: &ClusterOptions) -> Self {
+    pub fn after_head(spec: &ChainSpec, head: &Header, options: &ClusterOptions) -> Self {
         let number = head.number + 1;
         let time = head.timestamp;
         Self {
@@ -126,7 +132,7 @@ impl AdmissionRules {
             allowlists: Allowlists::default(),
             has_base_fee: spec.is_london_active_at_block(number) && !options.gasless,
             code_size_limit: spec.code_size_limit(number),
-            forks: Forks {
+            hardforks: ActiveHardforks {
                 homestead: spec.is_homestead_active_at_block(number),
                 spurious_dragon: spec.is_spurious_dragon_active_at_block(number),
                 istanbul: spec.is_istanbul_active_at_block(number),
@@ -144,45 +150,48 @@ impl AdmissionRules {
     /// Returns the rules of the block at `timestamp` on `parent`, if that block activates a
     /// hardfork that changes them. The block gas limit is a setting, so these rules leave it
     /// unbounded.
-    pub fn of_new_fork(spec: &ChainSpec, parent: &Header, timestamp: u64) -> Option<Self> {
+    pub fn for_new_hardfork(spec: &ChainSpec, parent: &Header, timestamp: u64) -> Option<Self> {
         let options = ClusterOptions { gas_limit: Some(u64::MAX), ..ClusterOptions::default() };
-        let rules = Self::at(spec, &Header { timestamp, ..parent.clone() }, &options);
-        (rules.forks != Self::at(spec, parent, &options).forks).then_some(rules)
+        let rules = Self::after_head(spec, &Header { timestamp, ..parent.clone() }, &options);
+        (rules.hardforks != Self::after_head(spec, parent, &options).hardforks).then_some(rules)
     }
 
     /// Returns whether the current hardfork allows a transaction that was admitted under an earlier
     /// one.
-    pub(crate) fn allow(&self, tx: &Transaction) -> bool {
-        let has_gas = || check_amsterdam_gas(tx, recipient_of(tx, tx.signer())).is_ok();
-        check_fork(tx, self).is_ok() && (!self.forks.amsterdam || has_gas())
+    pub(crate) fn still_allows(&self, tx: &Transaction) -> bool {
+        let has_gas = || check_amsterdam_gas(tx, recipient_kind(tx, tx.signer())).is_ok();
+        check_hardfork_rules(tx, self).is_ok() && (!self.hardforks.amsterdam || has_gas())
     }
 }
 
 /// Decodes and checks a raw transaction and recovers its sender.
-pub fn decode(raw: &[u8], rules: &AdmissionRules) -> Result<Transaction, PoolError> {
-    recover(parse(raw, rules)?, rules)
+pub fn decode_raw_transaction(
+    raw: &[u8],
+    rules: &AdmissionRules,
+) -> Result<Transaction, PoolError> {
+    recover_transaction(parse_raw_transaction(raw, rules)?, rules)
 }
 
 /// Checks a raw transaction against the allowlists, without the other rules of admission.
-pub fn check_raw_allowlists(raw: &[u8], rules: &AdmissionRules) -> Result<(), PoolError> {
-    let tx = recover(decode_envelope(raw, rules.chain.tx_size_max)?, rules)?;
+pub fn check_raw_tx_allowlists(raw: &[u8], rules: &AdmissionRules) -> Result<(), PoolError> {
+    let tx = recover_transaction(decode_envelope(raw, rules.chain.tx_size_max)?, rules)?;
     crate::pool::check_allowlists(&tx, &rules.allowlists)
 }
 
 /// Decodes a raw transaction and checks all but its signature and its blobs.
-pub fn parse(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError> {
+pub fn parse_raw_transaction(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError> {
     let tx = match decode_envelope(raw, rules.chain.tx_size_max) {
         Ok(tx) => tx,
-        Err(error) => return Err(wide::refusal(raw, rules).unwrap_or(error)),
+        Err(error) => return Err(wide::oversized_fee_error(raw, rules).unwrap_or(error)),
     };
     // The checks that geth makes in its RPC layer, before the pool, in the same order.
     let fee = U256::from(tx.max_fee_per_gas()).saturating_mul(U256::from(tx.gas_limit()));
     check_fee_cap(fee, rules.submission)?;
-    check_unprotected(&tx, rules.submission)?;
-    check_type(&tx, rules)?;
+    check_replay_protection(&tx, rules.submission)?;
+    check_tx_type(&tx, rules)?;
     check_chain_id(&tx, rules)?;
-    check_limits(&tx, rules)?;
-    check_gas(&tx, rules)?;
+    check_field_limits(&tx, rules)?;
+    check_gas_limit(&tx, rules)?;
     check_base_fee(&tx, rules)?;
     check_priority_fee(&tx, rules)?;
     Ok(tx)
@@ -190,49 +199,55 @@ pub fn parse(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError
 
 /// Checks a transaction against the next block's hardfork and gas limit. The leader repeats this,
 /// because the gateway may lag.
-pub(crate) fn check_fork(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
-    check_type(tx, rules)?;
-    check_limits(tx, rules)?;
-    check_gas(tx, rules)
+pub(crate) fn check_hardfork_rules(
+    tx: &TxEnvelope,
+    rules: &AdmissionRules,
+) -> Result<(), PoolError> {
+    check_tx_type(tx, rules)?;
+    check_field_limits(tx, rules)?;
+    check_gas_limit(tx, rules)
 }
 
 /// Recovers the sender (from Homestead on a high s is invalid, EIP-2), computes the hash, and
 /// checks the proofs of blobs.
-pub fn recover(tx: TxEnvelope, rules: &AdmissionRules) -> Result<Transaction, PoolError> {
-    if let Some(sender) = unsigned_sender(&tx, rules) {
-        return with_sender(tx, sender, rules);
+pub fn recover_transaction(
+    tx: TxEnvelope,
+    rules: &AdmissionRules,
+) -> Result<Transaction, PoolError> {
+    if let Some(sender) = allowed_impersonated_sender(&tx, rules) {
+        return finish_sender_recovery(tx, sender, rules);
     }
     let sender =
-        if rules.forks.homestead { tx.recover_signer() } else { tx.recover_signer_unchecked() };
+        if rules.hardforks.homestead { tx.recover_signer() } else { tx.recover_signer_unchecked() };
     let sender = sender.map_err(|_| PoolError::Signature)?;
-    with_sender(tx, sender, rules)
+    finish_sender_recovery(tx, sender, rules)
 }
 
 /// Returns the sender of an impersonated transaction, if the chain accepts such transactions.
-pub fn unsigned_sender(tx: &TxEnvelope, rules: &AdmissionRules) -> Option<Address> {
-    rules.chain.any_sender.then(|| impersonated_sender(tx.signature())).flatten()
+pub fn allowed_impersonated_sender(tx: &TxEnvelope, rules: &AdmissionRules) -> Option<Address> {
+    rules.chain.allows_any_sender.then(|| impersonated_sender(tx.signature())).flatten()
 }
 
-/// Performs the steps of [`recover`] that follow sender recovery, for a sender that is already
-/// known, such as one that another member recovered.
-pub fn with_sender(
+/// Performs the steps of [`recover_transaction`] that follow sender recovery, for a sender that is
+/// already known, such as one that another member recovered.
+pub fn finish_sender_recovery(
     tx: TxEnvelope,
     sender: Address,
     rules: &AdmissionRules,
 ) -> Result<Transaction, PoolError> {
-    if rules.forks.amsterdam {
-        check_amsterdam_gas(&tx, recipient_of(&tx, sender))?;
+    if rules.hardforks.amsterdam {
+        check_amsterdam_gas(&tx, recipient_kind(&tx, sender))?;
     }
-    let may_lack_blobs =
-        rules.chain.allows_impersonation_without_blobs && unsigned_sender(&tx, rules).is_some();
+    let may_lack_blobs = rules.chain.allows_impersonation_without_blobs
+        && allowed_impersonated_sender(&tx, rules).is_some();
     let tx = match tx {
         // Rollup tests impersonate a batch poster without having its blobs.
         TxEnvelope::Eip4844(signed) if may_lack_blobs && signed.tx().sidecar().is_none() => {
-            blobs::check_count(signed.tx().tx().blob_versioned_hashes.len() as u64)?;
+            blobs::check_blob_count(signed.tx().tx().blob_versioned_hashes.len() as u64)?;
             TxEnvelope::Eip4844(signed)
         }
         TxEnvelope::Eip4844(signed) => {
-            TxEnvelope::Eip4844(blobs::verified(signed, rules.forks.osaka)?)
+            TxEnvelope::Eip4844(blobs::verify_and_convert_sidecar(signed, rules.hardforks.osaka)?)
         }
         tx => tx,
     };
@@ -243,12 +258,12 @@ pub fn with_sender(
 
 /// Returns whether a signature with a high `s` is invalid (EIP-2).
 pub const fn rejects_high_s(rules: &AdmissionRules) -> bool {
-    rules.forks.homestead
+    rules.hardforks.homestead
 }
 
 /// Returns the hash of a raw transaction. A blob transaction's hash does not cover its blobs; bytes
 /// that do not decode are hashed as they are.
-pub fn hash_of(raw: &[u8]) -> B256 {
+pub fn raw_transaction_hash(raw: &[u8]) -> B256 {
     if raw.first() == Some(&(TxType::Eip4844 as u8))
         && let Ok(tx) = TxEnvelope::decode_2718(&mut &*raw)
     {
@@ -286,7 +301,7 @@ fn decode_envelope(raw: &[u8], size_max: usize) -> Result<TxEnvelope, PoolError>
     if tx.encoded_2718() != raw {
         return Err(PoolError::Rlp("non-canonical transaction encoding".to_owned()));
     }
-    Ok(if is_blob { tx } else { with_raw_hash(tx, keccak256(raw)) })
+    Ok(if is_blob { tx } else { with_cached_tx_hash(tx, keccak256(raw)) })
 }
 
 /// Converts a decoding error to a pool error, with geth's message if geth has the same error.
@@ -310,8 +325,8 @@ fn rlp_error(error: Eip2718Error) -> PoolError {
     PoolError::Rlp(text)
 }
 
-fn check_type(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
-    let hardforks = &rules.forks;
+fn check_tx_type(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+    let hardforks = &rules.hardforks;
     let missing_hardfork = match tx.tx_type() {
         TxType::Legacy => None,
         TxType::Eip2930 => (!hardforks.berlin).then_some("Berlin"),
@@ -337,33 +352,33 @@ fn check_base_fee(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolErr
         Some(base_fee) if fee_cap < base_fee.into() => {
             Err(PoolError::BelowBaseFee { fee_cap, base_fee })
         }
-        None if fee_cap == 0 && rules.has_base_fee && !rules.submission.unpaid => {
+        None if fee_cap == 0 && rules.has_base_fee && !rules.submission.allows_zero_gas_price => {
             Err(PoolError::Underpriced)
         }
         _ => Ok(()),
     }
 }
 
-fn check_unprotected(tx: &TxEnvelope, rules: SubmissionRules) -> Result<(), PoolError> {
+fn check_replay_protection(tx: &TxEnvelope, rules: SubmissionRules) -> Result<(), PoolError> {
     let is_unprotected = tx.is_legacy() && tx.chain_id().is_none();
-    if is_unprotected && !rules.unprotected { Err(PoolError::Unprotected) } else { Ok(()) }
+    if is_unprotected && !rules.allows_unprotected { Err(PoolError::Unprotected) } else { Ok(()) }
 }
 
 fn check_chain_id(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     let want = rules.chain_id;
     match tx.chain_id() {
         Some(have) if have != want => Err(PoolError::ChainId { have, want }),
-        Some(_) if tx.is_legacy() && !rules.forks.spurious_dragon => Err(PoolError::Signature),
+        Some(_) if tx.is_legacy() && !rules.hardforks.spurious_dragon => Err(PoolError::Signature),
         _ => Ok(()),
     }
 }
 
-fn check_limits(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+fn check_field_limits(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     let size = tx.input().len();
-    let limit = match (&rules.forks, rules.code_size_limit) {
-        (Forks { shanghai: false, .. }, _) => usize::MAX,
+    let limit = match (&rules.hardforks, rules.code_size_limit) {
+        (ActiveHardforks { shanghai: false, .. }, _) => usize::MAX,
         (_, Some(code_size_limit)) => code_size_limit.saturating_mul(2),
-        (Forks { amsterdam: true, .. }, None) => INIT_CODE_SIZE_MAX_AMSTERDAM,
+        (ActiveHardforks { amsterdam: true, .. }, None) => INIT_CODE_SIZE_MAX_AMSTERDAM,
         (_, None) => INIT_CODE_SIZE_MAX,
     };
     if tx.is_create() && size > limit {
@@ -381,20 +396,20 @@ fn check_limits(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError
     Ok(())
 }
 
-fn check_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+fn check_gas_limit(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     let gas = tx.gas_limit();
-    let hardforks = &rules.forks;
-    let has_cap = hardforks.osaka && !hardforks.amsterdam && !rules.chain.any_gas_limit;
+    let hardforks = &rules.hardforks;
+    let has_cap = hardforks.osaka && !hardforks.amsterdam && !rules.chain.ignores_tx_gas_cap;
     if has_cap && gas > MAX_TX_GAS_LIMIT_OSAKA {
         return Err(PoolError::GasCap { cap: MAX_TX_GAS_LIMIT_OSAKA, gas });
     }
-    check_block_gas(tx, rules)?;
+    check_block_gas_limit(tx, rules)?;
     if hardforks.amsterdam {
         // The part that depends on the sender is checked after sender recovery.
-        return check_amsterdam_gas(tx, Recipient::Sender);
+        return check_amsterdam_gas(tx, RecipientKind::Sender);
     }
     let input = intrinsic_input(tx);
-    let rules = IntrinsicRules {
+    let rules = IntrinsicGasRules {
         homestead: hardforks.homestead,
         istanbul: hardforks.istanbul,
         shanghai: hardforks.shanghai,
@@ -403,7 +418,7 @@ fn check_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     if gas < needed {
         return Err(PoolError::IntrinsicGas { gas, needed });
     }
-    let needed = floor_gas(tx.input());
+    let needed = calldata_floor_gas(tx.input());
     if hardforks.prague && gas < needed {
         return Err(PoolError::FloorGas { gas, needed });
     }
@@ -419,28 +434,28 @@ pub(crate) fn check_priority_fee(tx: &TxEnvelope, rules: &AdmissionRules) -> Res
 }
 
 /// The fields of a transaction that determine its intrinsic gas.
-fn intrinsic_input(tx: &TxEnvelope) -> IntrinsicInput<'_> {
-    IntrinsicInput {
+fn intrinsic_input(tx: &TxEnvelope) -> IntrinsicGasInput<'_> {
+    IntrinsicGasInput {
         data: tx.input(),
-        create: tx.is_create(),
+        is_create: tx.is_create(),
         access_list: tx.access_list(),
-        authorizations: tx.authorization_count().unwrap_or(0),
+        authorization_count: tx.authorization_count().unwrap_or(0),
     }
 }
 
-fn recipient_of(tx: &TxEnvelope, sender: Address) -> Recipient {
+fn recipient_kind(tx: &TxEnvelope, sender: Address) -> RecipientKind {
     match tx.to() {
-        None => Recipient::NewContract,
-        Some(to) if to == sender => Recipient::Sender,
-        Some(_) => Recipient::Other { value: !tx.value().is_zero() },
+        None => RecipientKind::NewContract,
+        Some(to) if to == sender => RecipientKind::Sender,
+        Some(_) => RecipientKind::Other { receives_value: !tx.value().is_zero() },
     }
 }
 
 /// Checks the gas limit under Amsterdam's rules (EIP-2780, EIP-7976, EIP-7981). The cap of EIP-7825
 /// applies to the intrinsic gas, not to the gas limit.
-fn check_amsterdam_gas(tx: &TxEnvelope, recipient: Recipient) -> Result<(), PoolError> {
+fn check_amsterdam_gas(tx: &TxEnvelope, recipient: RecipientKind) -> Result<(), PoolError> {
     let gas = tx.gas_limit();
-    let (intrinsic, floor) = amsterdam_gas(intrinsic_input(tx), recipient);
+    let (intrinsic, floor) = amsterdam_intrinsic_and_floor_gas(intrinsic_input(tx), recipient);
     if gas > TX_GAS_LIMIT_MAX_AMSTERDAM {
         return Err(PoolError::GasCap { cap: TX_GAS_LIMIT_MAX_AMSTERDAM, gas });
     }
@@ -459,7 +474,10 @@ fn check_amsterdam_gas(tx: &TxEnvelope, recipient: Recipient) -> Result<(), Pool
 
 /// Checks the gas limit against the block's. This is repeated when the transaction enters the pool,
 /// because the limit may have changed.
-pub(crate) fn check_block_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
+pub(crate) fn check_block_gas_limit(
+    tx: &TxEnvelope,
+    rules: &AdmissionRules,
+) -> Result<(), PoolError> {
     if tx.gas_limit() > rules.block_gas_limit { Err(PoolError::BlockGasLimit) } else { Ok(()) }
 }
 

@@ -178,7 +178,7 @@ pub enum PoolError {
 
     // Errors that depend on the options of the receiving node.
     /// The gas costs more than the node's fee cap.
-    #[error("tx fee ({} ether) exceeds the configured cap ({} ether)", ether(.fee), ether(.cap))]
+    #[error("tx fee ({} ether) exceeds the configured cap ({} ether)", format_as_ether(.fee), format_as_ether(.cap))]
     FeeCap {
         /// The maximum gas fee in wei: gas limit times fee cap.
         fee: U256,
@@ -277,7 +277,7 @@ fn shortfall(need: &U256, balance: &U256) -> U256 {
 }
 
 /// Formats an amount of wei as ether with two decimal places.
-fn ether(wei: &U256) -> String {
+fn format_as_ether(wei: &U256) -> String {
     const HUNDREDTH: u64 = 10_000_000_000_000_000;
     let hundredths = wei.saturating_add(U256::from(HUNDREDTH / 2)) / U256::from(HUNDREDTH);
     let (whole, part) = hundredths.div_rem(U256::from(100));
@@ -286,7 +286,7 @@ fn ether(wei: &U256) -> String {
 
 /// The reason why a node refuses a whole batch of transactions, without a verdict on any of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum TxBatchRefusal {
     /// This node is not the leader: nothing was proposed, so the batch may be sent elsewhere at
     /// once.
     #[error("this node does not lead")]

@@ -1,8 +1,8 @@
 //! The transaction pool, and the checks that admit a transaction to it.
 //!
-//! **Public API**: a gateway calls [`decode`] on raw transactions. Every member applies log entries
-//! to its [`Pool`], from which the leader selects the transactions of a block. [`PoolError`] has
-//! geth's text for each refusal.
+//! **Public API**: a gateway calls [`decode_raw_transaction`] on raw transactions. Every member
+//! applies log entries to its [`TransactionPool`], from which the leader selects the transactions
+//! of a block. [`PoolError`] has geth's text for each refusal.
 //!
 //! **Invariants**: the same entries give the same pool on every member, with any number of threads.
 //! No hash map is iterated into output. Every queue has a limit from
@@ -18,15 +18,18 @@ mod testing;
 
 pub use blob_error::BlobError;
 pub use checks::{
-    AdmissionRules, SubmissionRules, UnpayableTransaction, check_raw_allowlists, check_unpayable,
-    decode, hash_of, load_trusted_setup, parse, recover, rejects_high_s, unsigned_sender,
-    with_sender,
+    AdmissionRules, SubmissionRules, UnpayableTransaction, allowed_impersonated_sender,
+    check_raw_tx_allowlists, decode_raw_transaction, finish_sender_recovery,
+    load_kzg_trusted_setup, parse_raw_transaction, raw_transaction_hash, recover_transaction,
+    rejects_high_s, validate_unpayable_transaction,
 };
-pub use error::{PoolError, Refusal};
+pub use error::{PoolError, TxBatchRefusal};
 pub use intrinsic::{
-    IntrinsicInput, IntrinsicRules, Recipient, amsterdam_gas, floor_gas, intrinsic_gas,
+    IntrinsicGasInput, IntrinsicGasRules, RecipientKind, amsterdam_intrinsic_and_floor_gas,
+    calldata_floor_gas, intrinsic_gas,
 };
 pub use pool::{
-    AdmissionTimes, AdmitResult, Departure, IncludeError, IncludeResult, PendingNonces, Pool,
-    PoolTask, PoolWorkers, PrecheckedBatch, Priority, SenderContent,
+    BlockCandidateOrder, BlockInclusionError, BlockInclusionResult, InFlightNonces,
+    PoolAdmissionResult, PoolExpiryTracker, PoolRemovalReason, PoolTaskRunner, PoolUpdateTask,
+    PrecheckedBatch, SenderPoolContent, TransactionPool,
 };

@@ -1,10 +1,10 @@
 //! The replicated pool: which transactions the cluster has accepted, and in which order they are
 //! offered to blocks.
 //!
-//! It is part of the replicated state machine. [`Pool::admit`] and [`Pool::include`] are called
-//! when a log entry is applied, on every node, and are functions of the pool, the entry and the
-//! replicated state; everything else only reads. [`Pool::restore`] rebuilds the same pool from the
-//! stored records.
+//! It is part of the replicated state machine. [`Pool::admit`] and [`Pool::include_block`] are
+//! called when a log entry is applied, on every node, and are functions of the pool, the entry and
+//! the replicated state; everything else only reads. [`Pool::restore`] rebuilds the same pool from
+//! the stored records.
 //!
 //! **Terms**: a transaction is *executable* when the sender's state nonce and all nonces up to its
 //! own are in the pool, else *queued*; *live* when it may still be offered, *retired* when it was
@@ -35,23 +35,25 @@ mod sender;
 #[cfg(test)]
 mod tests;
 
-pub use admit::{AdmitResult, PrecheckedBatch};
+pub use admit::{PoolAdmissionResult, PrecheckedBatch};
 pub(crate) use allowlists::check_allowlists;
-pub use departures::Departure;
-pub use include::{IncludeError, IncludeResult};
-pub use lifetime::AdmissionTimes;
-pub use offer::{PendingNonces, Priority};
-pub use partitions::{PoolTask, PoolWorkers};
+pub use departures::PoolRemovalReason;
+pub use include::{BlockInclusionError, BlockInclusionResult};
+pub use lifetime::PoolExpiryTracker;
+pub use offer::{BlockCandidateOrder, InFlightNonces};
+pub use partitions::{PoolTaskRunner, PoolUpdateTask};
 
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, map::B256Map};
-use blockraft_primitives::{Account, AdmissionId, PoolChange, PoolRecord, Transaction};
-use departures::Departures;
-use eviction::Capacity;
-use offer::Offers;
-use partitions::{Partition, Senders};
-use sender::{Sender, SenderSummary, Slot};
+use blockraft_primitives::{
+    Account, AdmissionId, PoolTransactionRecord, StoredPoolChange, Transaction,
+};
+use departures::PoolRemovalHistory;
+use eviction::PoolCapacity;
+use offer::TxSelectionIndex;
+use partitions::{SenderQueuePartition, SenderQueues};
+use sender::{SenderQueue, SenderQueueEntry, SenderQueueSummary};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::OnceLock,
@@ -59,52 +61,52 @@ use std::{
 
 /// The transactions that were admitted and not yet included.
 #[derive(Clone, Debug, Default)]
-pub struct Pool {
+pub struct TransactionPool {
     next_id: AdmissionId,
-    records: BTreeMap<AdmissionId, PoolItem>,
+    records: BTreeMap<AdmissionId, PoolEntry>,
     /// Ids of live transactions.
-    by_hash: B256Map<AdmissionId>,
+    ids_by_hash: B256Map<AdmissionId>,
     /// Senders of live transactions.
-    senders: Senders,
+    senders: SenderQueues,
     /// Ids of the retired transactions, ordered by the index of the log entry that retired them.
     retired: BTreeSet<(u64, AdmissionId)>,
     /// Each sender's next executable transaction, derived from `senders` on first use. Followers
     /// rarely need it.
-    offers: OnceLock<Offers>,
+    selection_index: OnceLock<TxSelectionIndex>,
     /// Authority, nonce and transaction id of each authorization in a live transaction, derived
     /// from `senders`.
     authorizations: BTreeSet<(Address, u64, AdmissionId)>,
-    departures: Departures,
-    capacity: Capacity,
-    executable: usize,
-    bytes: usize,
+    removal_history: PoolRemovalHistory,
+    capacity: PoolCapacity,
+    executable_count: usize,
+    size_bytes: usize,
     /// Total size of the retired transactions, in bytes.
     retired_bytes: usize,
 }
 
 /// A stored pool record, with the cached size, sender and nonce of its transaction.
 #[derive(Clone, Debug, PartialEq)]
-struct PoolItem {
-    record: PoolRecord,
+struct PoolEntry {
+    record: PoolTransactionRecord,
     bytes: usize,
     sender: Address,
     nonce: u64,
 }
 
 /// A change of a sender's queue that the pool's indexes do not show yet.
-struct SenderEdit {
-    before: SenderSummary,
-    after: SenderSummary,
-    removed: Vec<Slot>,
+struct SenderQueueEdit {
+    before: SenderQueueSummary,
+    after: SenderQueueSummary,
+    removed: Vec<SenderQueueEntry>,
 }
 
-impl SenderEdit {
+impl SenderQueueEdit {
     /// Applies `edit` to a sender's queue, if it has one. `edit` returns the transactions that it
     /// removed.
     fn apply(
-        partition: &mut Partition,
+        partition: &mut SenderQueuePartition,
         address: Address,
-        edit: impl FnOnce(&mut Sender) -> Vec<Slot>,
+        edit: impl FnOnce(&mut SenderQueue) -> Vec<SenderQueueEntry>,
     ) -> Option<Self> {
         let sender = partition.get_mut(&address)?;
         let before = sender.summary();
@@ -119,81 +121,81 @@ impl SenderEdit {
 
 /// A sender's live transactions, in nonce order.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct SenderContent {
+pub struct SenderPoolContent {
     /// Transactions with consecutive nonces from the state nonce on.
     pub executable: Vec<Transaction>,
     /// Transactions behind a nonce gap.
     pub queued: Vec<Transaction>,
 }
 
-impl Pool {
+impl TransactionPool {
     /// Creates an empty pool that has never admitted a transaction.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Rebuilds a pool from stored records. The next transaction gets `next_id`; `account_of` reads
-    /// the state that the records belong to.
+    /// Rebuilds a pool from stored records. The next transaction gets `next_id`;
+    /// `from_account_info` reads the state that the records belong to.
     pub fn restore(
-        records: Vec<PoolRecord>,
+        records: Vec<PoolTransactionRecord>,
         next_id: AdmissionId,
         mut account_of: impl FnMut(Address) -> Account,
     ) -> Self {
         let mut pool = Self { next_id, ..Self::default() };
         for record in records {
-            if record.replaced_at.is_none() {
+            if record.replaced_at_index.is_none() {
                 let sender = record.transaction.signer();
-                let nonce = pool.senders.get(&sender).map(|s| s.nonce);
+                let nonce = pool.senders.get(&sender).map(|s| s.state_nonce);
                 let nonce = nonce.unwrap_or_else(|| account_of(sender).nonce);
-                pool.put_live(&record, nonce);
+                pool.insert_live(&record, nonce);
             }
             let bytes = record.transaction.encode_2718_len();
-            pool.put_record(record, bytes);
+            pool.insert_record(record, bytes);
         }
         pool
     }
 
     /// The live transaction with this hash.
-    pub fn by_hash(&self, hash: &B256) -> Option<(AdmissionId, &Transaction)> {
-        let id = *self.by_hash.get(hash)?;
-        Some((id, self.by_id(id)?))
+    pub fn get_by_hash(&self, hash: &B256) -> Option<(AdmissionId, &Transaction)> {
+        let id = *self.ids_by_hash.get(hash)?;
+        Some((id, self.get_by_id(id)?))
     }
 
     /// The transaction with this id, live or retired.
-    pub fn by_id(&self, id: AdmissionId) -> Option<&Transaction> {
+    pub fn get_by_id(&self, id: AdmissionId) -> Option<&Transaction> {
         self.records.get(&id).map(|entry| &entry.record.transaction)
     }
 
     /// Returns why the transaction last left the pool without being included, if this process saw
     /// that recently. A block that was cut earlier may still include it, so callers check the chain
     /// first.
-    pub fn departure(&self, hash: &B256) -> Option<Departure> {
-        self.departures.get(hash)
+    pub fn removal_reason(&self, hash: &B256) -> Option<PoolRemovalReason> {
+        self.removal_history.get(hash)
     }
 
     /// Returns the first nonce that is neither used in the state nor executable here; `None` if the
     /// sender has nothing in the pool. Clients get [`Self::pending_nonce`].
     pub fn next_nonce(&self, sender: Address) -> Option<u64> {
-        self.senders.get(&sender).map(|s| s.next)
+        self.senders.get(&sender).map(|s| s.next_nonce)
     }
 
     /// Returns the numbers of executable and of queued transactions.
-    pub fn status(&self) -> (usize, usize) {
-        (self.executable, self.by_hash.len() - self.executable)
+    pub fn executable_and_queued_counts(&self) -> (usize, usize) {
+        (self.executable_count, self.ids_by_hash.len() - self.executable_count)
     }
 
     /// All live transactions by sender.
-    pub fn content(&self) -> BTreeMap<Address, SenderContent> {
+    pub fn content(&self) -> BTreeMap<Address, SenderPoolContent> {
         self.senders.iter().map(|(address, sender)| (*address, sender.content())).collect()
     }
 
     /// The live transactions of one sender.
-    pub fn content_from(&self, sender: Address) -> SenderContent {
-        self.senders.get(&sender).map(Sender::content).unwrap_or_default()
+    pub fn content_from(&self, sender: Address) -> SenderPoolContent {
+        self.senders.get(&sender).map(SenderQueue::content).unwrap_or_default()
     }
 
     /// Returns all records by id, including retired ones, as storage keeps them.
-    pub fn records(&self) -> impl Iterator<Item = &PoolRecord> {
+    pub fn records(&self) -> impl Iterator<Item = &PoolTransactionRecord> {
         self.records.values().map(|entry| &entry.record)
     }
 
@@ -213,26 +215,26 @@ impl Pool {
     }
 
     /// Returns the total encoded size of the transactions in bytes, including retired ones.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+    pub fn size_bytes(&self) -> usize {
+        self.size_bytes
     }
 
-    fn put_record(&mut self, record: PoolRecord, bytes: usize) {
-        if let Some(log_index) = record.replaced_at {
+    fn insert_record(&mut self, record: PoolTransactionRecord, bytes: usize) {
+        if let Some(log_index) = record.replaced_at_index {
             self.retired.insert((log_index, record.id));
             self.retired_bytes += bytes;
         }
         self.next_id = self.next_id.max(AdmissionId(record.id.0 + 1));
-        self.bytes += bytes;
+        self.size_bytes += bytes;
         let sender = record.transaction.signer();
         let nonce = record.transaction.nonce();
-        self.records.insert(record.id, PoolItem { record, bytes, sender, nonce });
+        self.records.insert(record.id, PoolEntry { record, bytes, sender, nonce });
     }
 
-    fn remove_record(&mut self, id: AdmissionId) -> Option<PoolRecord> {
+    fn remove_record(&mut self, id: AdmissionId) -> Option<PoolTransactionRecord> {
         let entry = self.records.remove(&id)?;
-        self.bytes -= entry.bytes;
-        if let Some(log_index) = entry.record.replaced_at {
+        self.size_bytes -= entry.bytes;
+        if let Some(log_index) = entry.record.replaced_at_index {
             self.retired.remove(&(log_index, id));
             self.retired_bytes -= entry.bytes;
         }
@@ -241,37 +243,46 @@ impl Pool {
 
     /// Marks a record as retired, after it was removed from its sender's queue. `log_index` is the
     /// index of the entry being applied.
-    fn retire_record(&mut self, id: AdmissionId, log_index: u64, reason: Departure) -> PoolChange {
+    fn retire_record(
+        &mut self,
+        id: AdmissionId,
+        log_index: u64,
+        reason: PoolRemovalReason,
+    ) -> StoredPoolChange {
         let entry = self.records.get_mut(&id).expect("a live transaction has a record");
-        self.departures.record(*entry.record.transaction.tx_hash(), reason);
-        entry.record.replaced_at = Some(log_index);
+        self.removal_history.record(*entry.record.transaction.tx_hash(), reason);
+        entry.record.replaced_at_index = Some(log_index);
         self.retired_bytes += entry.bytes;
         self.retired.insert((log_index, id));
-        PoolChange::Put(entry.record.clone())
+        StoredPoolChange::Put(entry.record.clone())
     }
 
     /// Inserts the transaction into its sender's queue and returns the one that it replaces.
-    fn put_live(&mut self, record: &PoolRecord, state_nonce: u64) -> Option<Slot> {
-        let entry = Slot::new(record);
+    fn insert_live(
+        &mut self,
+        record: &PoolTransactionRecord,
+        state_nonce: u64,
+    ) -> Option<SenderQueueEntry> {
+        let entry = SenderQueueEntry::new(record);
         let address = record.transaction.signer();
-        self.by_hash.insert(entry.hash, entry.id);
+        self.ids_by_hash.insert(entry.hash, entry.id);
         self.authorizations.extend(entry.authorizations());
         let sender = self.senders.partition_mut(&address).entry(address);
-        let sender = sender.or_insert_with(|| Sender::new(state_nonce));
+        let sender = sender.or_insert_with(|| SenderQueue::new(state_nonce));
         let before = sender.summary();
         let replaced = sender.insert(entry);
         let after = sender.summary();
         self.reindex_sender(address, before, after);
         if let Some(entry) = &replaced {
-            self.unindex(entry);
+            self.remove_from_indexes(entry);
         }
         replaced
     }
 
     /// Removes a transaction that has left its sender's queue from the indexes by hash and by
     /// authority.
-    fn unindex(&mut self, entry: &Slot) {
-        self.by_hash.remove(&entry.hash);
+    fn remove_from_indexes(&mut self, entry: &SenderQueueEntry) {
+        self.ids_by_hash.remove(&entry.hash);
         for authorization in entry.authorizations() {
             self.authorizations.remove(&authorization);
         }
@@ -279,34 +290,41 @@ impl Pool {
 
     /// Updates the selection index and the count of executable transactions after a change of a
     /// sender's queue.
-    fn reindex_sender(&mut self, address: Address, before: SenderSummary, after: SenderSummary) {
-        if let Some(offers) = self.offers.get_mut() {
+    fn reindex_sender(
+        &mut self,
+        address: Address,
+        before: SenderQueueSummary,
+        after: SenderQueueSummary,
+    ) {
+        if let Some(offers) = self.selection_index.get_mut() {
             offers.update(address, before, after);
         }
-        self.executable = self.executable + after.executable - before.executable;
+        self.executable_count =
+            self.executable_count + after.executable_count - before.executable_count;
     }
 
     /// Updates the indexes after an edit. The caller removes or retires the records of the removed
     /// transactions.
-    fn reindex(&mut self, address: Address, edit: &SenderEdit) {
+    fn reindex_after_edit(&mut self, address: Address, edit: &SenderQueueEdit) {
         self.reindex_sender(address, edit.before, edit.after);
-        edit.removed.iter().for_each(|entry| self.unindex(entry));
+        edit.removed.iter().for_each(|entry| self.remove_from_indexes(entry));
     }
 
     /// Removes a live transaction from its sender's queue and from the indexes. The caller removes
     /// or retires its record.
     fn remove_live(&mut self, tx: &Transaction) {
         let address = tx.signer();
-        let remove = |sender: &mut Sender| sender.remove(tx.nonce()).into_iter().collect();
-        if let Some(edit) = SenderEdit::apply(self.senders.partition_mut(&address), address, remove)
+        let remove = |sender: &mut SenderQueue| sender.remove(tx.nonce()).into_iter().collect();
+        if let Some(edit) =
+            SenderQueueEdit::apply(self.senders.partition_mut(&address), address, remove)
         {
-            self.reindex(address, &edit);
+            self.reindex_after_edit(address, &edit);
         }
     }
 }
 
 /// Compares the fields that decide a pool's behaviour; the others are derived from them.
-impl PartialEq for Pool {
+impl PartialEq for TransactionPool {
     fn eq(&self, other: &Self) -> bool {
         self.next_id == other.next_id
             && self.records == other.records

@@ -4,20 +4,20 @@ use crate::AdmissionRules;
 use alloy_consensus::Header;
 use alloy_genesis::ChainConfig;
 use alloy_primitives::U256;
-use blockraft_primitives::{Account, ChainSpec, ClusterOptions, network};
-use blockraft_test_support::CHAIN_ID;
+use blockraft_primitives::{Account, ChainSpec, ClusterOptions, fixture_network_config};
+use blockraft_test_support::TEST_CHAIN_ID;
 
-pub(crate) const BLOCK_GAS: u64 = 30_000_000;
+pub(crate) const BLOCK_GAS_LIMIT: u64 = 30_000_000;
 
 /// Returns a chain config with all hardforks up to Osaka active from genesis.
 pub(crate) fn osaka() -> ChainConfig {
-    network("Osaka", CHAIN_ID).expect("a network of this name")
+    fixture_network_config("Osaka", TEST_CHAIN_ID).expect("a network of this name")
 }
 
 pub(crate) fn rules_of(config: &ChainConfig) -> AdmissionRules {
     let spec = ChainSpec::new(config).expect("forks are in order");
-    let head = Header { gas_limit: BLOCK_GAS, ..Header::default() };
-    AdmissionRules::at(&spec, &head, &ClusterOptions::default())
+    let head = Header { gas_limit: BLOCK_GAS_LIMIT, ..Header::default() };
+    AdmissionRules::after_head(&spec, &head, &ClusterOptions::default())
 }
 
 pub(crate) fn rules() -> AdmissionRules {

@@ -3,10 +3,10 @@
 use alloy_primitives::B256;
 use serde::Deserialize;
 
-/// The chain id and block that identify a chain. A [pinned](crate::Upstream::pinned) client uses an
-/// endpoint only after it has verified both there.
+/// The chain id and block that identify a chain. A [pinned](crate::UpstreamClient::pinned_to)
+/// client uses an endpoint only after it has verified both there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Anchor {
+pub struct UpstreamChainIdentity {
     /// The chain id.
     pub chain_id: u64,
     /// The number and hash of a block that the chain must have.
@@ -15,6 +15,6 @@ pub struct Anchor {
 
 /// The `hash` field of a block in a JSON-RPC response.
 #[derive(Deserialize)]
-pub(crate) struct BlockHash {
+pub(crate) struct BlockHashResponse {
     pub(crate) hash: B256,
 }

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 /// How long a failing call is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retry {
+pub enum UpstreamRetryPolicy {
     /// Retries every transient failure according to the options.
     Full,
     /// A broken connection or an HTTP server error is retried only once. For calls that have a
@@ -12,7 +12,7 @@ pub enum Retry {
     Brief,
 }
 
-/// The options of an [`Upstream`](crate::Upstream). The defaults are anvil's.
+/// The options of an [`UpstreamClient`](crate::UpstreamClient). The defaults are anvil's.
 #[derive(Clone)]
 pub struct UpstreamOptions {
     /// The HTTP headers that are sent with every request, each as `Name: value`.
@@ -21,19 +21,19 @@ pub struct UpstreamOptions {
     pub timeout: Duration,
     /// The number of retries after a transient failure. An attempt in which any call is served does
     /// not count.
-    pub retries: u32,
+    pub retry_count_max: u32,
     /// The delay before the first retry. Later delays double.
-    pub backoff: Duration,
+    pub initial_backoff: Duration,
     /// The provider's limit in compute units per second. `None` disables throttling.
-    pub units_per_second: Option<u32>,
+    pub compute_units_per_second: Option<u32>,
     /// Whether every request fails without being sent.
     pub is_offline: bool,
     /// Whether state requests identify the block by number instead of by hash.
-    pub state_by_number: bool,
+    pub reads_state_by_number: bool,
     /// Whether HTTP requests use the proxy that environment variables configure.
     pub uses_proxy: bool,
     /// Whether the user has specified the chain id, so that only the block hash of an
-    /// [`Anchor`](crate::Anchor) is checked.
+    /// [`UpstreamChainIdentity`](crate::UpstreamChainIdentity) is checked.
     pub trusts_chain_id: bool,
 }
 
@@ -42,11 +42,11 @@ impl Default for UpstreamOptions {
         Self {
             headers: Vec::new(),
             timeout: Duration::from_secs(45),
-            retries: 5,
-            backoff: Duration::from_secs(1),
-            units_per_second: Some(330),
+            retry_count_max: 5,
+            initial_backoff: Duration::from_secs(1),
+            compute_units_per_second: Some(330),
             is_offline: false,
-            state_by_number: false,
+            reads_state_by_number: false,
             uses_proxy: true,
             trusts_chain_id: false,
         }

@@ -2,10 +2,14 @@
 //! each call.
 
 use crate::{
-    Anchor, Call, EndpointUrl, ForkError, Outcome, RemoteError, UpstreamOptions,
-    batching::BatchLimit,
-    error::printable,
-    transport::{Http, Reply, TransportError, WebSocket, exchange_over_ipc},
+    EndpointUrl, UpstreamCall, UpstreamCallResult, UpstreamChainIdentity, UpstreamError,
+    UpstreamOptions, UpstreamRpcError,
+    batching::EndpointBatchLimit,
+    error::sanitize_provider_message,
+    transport::{
+        HttpTransport, RawHttpResponse, UpstreamTransportError, WebSocketTransport,
+        exchange_over_ipc,
+    },
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use blockraft_primitives::limits::{UPSTREAM_BATCH_LEN_MAX, UPSTREAM_RESPONSE_BYTES_MAX};
@@ -21,30 +25,30 @@ use url::Url;
 
 /// The number of verified chain identities that an endpoint retains. A replay reads the states of
 /// several blocks at a time.
-const CHECKED_COUNT_MAX: usize = 32;
+const VERIFIED_IDENTITY_COUNT_MAX: usize = 32;
 
-pub(crate) struct Endpoint {
+pub(crate) struct UpstreamEndpoint {
     pub(crate) url: EndpointUrl,
-    pub(crate) batch_limit: Mutex<BatchLimit>,
-    transport: Transport,
+    pub(crate) batch_limit: Mutex<EndpointBatchLimit>,
+    transport: EndpointTransport,
     timeout: Duration,
     secrets: Vec<String>,
     /// The chain identities that this endpoint is known to have, oldest first.
-    checked: Mutex<VecDeque<Anchor>>,
+    verified_identities: Mutex<VecDeque<UpstreamChainIdentity>>,
 }
 
-enum Transport {
-    Http(Box<Http>),
-    WebSocket(Box<WebSocket>),
+enum EndpointTransport {
+    Http(Box<HttpTransport>),
+    WebSocket(Box<WebSocketTransport>),
     Ipc(PathBuf),
 }
 
 #[derive(Deserialize)]
-struct Response {
+struct UpstreamRpcResponse {
     #[serde(default)]
     id: Value,
     /// The result. `None` means that the field is absent, since `null` is a valid result.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "deserialize_present_field")]
     result: Option<Box<RawValue>>,
     error: Option<Value>,
     /// Some gateways send `code` and `message` without the envelope.
@@ -52,12 +56,14 @@ struct Response {
     message: Option<Value>,
 }
 
-fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<RawValue>>, D::Error> {
+fn deserialize_present_field<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Box<RawValue>>, D::Error> {
     Box::deserialize(deserializer).map(Some)
 }
 
-impl Response {
-    fn error(&self) -> Option<RemoteError> {
+impl UpstreamRpcResponse {
+    fn error(&self) -> Option<UpstreamRpcError> {
         let error = match (&self.error, &self.result, &self.message) {
             (Some(error), ..) => error.clone(),
             (None, None, Some(message)) => {
@@ -65,163 +71,191 @@ impl Response {
             }
             _ => return None,
         };
-        Some(RemoteError::deserialize(&error).unwrap_or_else(|_| {
+        Some(UpstreamRpcError::deserialize(&error).unwrap_or_else(|_| {
             let message = error.as_str().map_or_else(|| error.to_string(), str::to_owned);
-            RemoteError { code: 0, message, data: None }
+            UpstreamRpcError { code: 0, message, data: None }
         }))
     }
 }
 
-impl Endpoint {
+impl UpstreamEndpoint {
     pub(crate) fn new(
         url: EndpointUrl,
         mut headers: HeaderMap,
         options: &UpstreamOptions,
-    ) -> Result<Self, ForkError> {
-        let target = move_login(url.0.clone(), &mut headers);
+    ) -> Result<Self, UpstreamError> {
+        let target = move_credentials_to_header(url.0.clone(), &mut headers);
         let secrets = url.secrets(&headers);
         let timeout = options.timeout;
         let transport = match url.ipc_path() {
-            Some(path) => Transport::Ipc(path),
-            None if target.scheme().starts_with("ws") => {
-                Transport::WebSocket(Box::new(WebSocket::new(target, headers, timeout)))
-            }
-            None => Transport::Http(Box::new(
-                Http::new(target, headers, options.uses_proxy)
-                    .map_err(|error| failure(&url, &secrets, error))?,
+            Some(path) => EndpointTransport::Ipc(path),
+            None if target.scheme().starts_with("ws") => EndpointTransport::WebSocket(Box::new(
+                WebSocketTransport::new(target, headers, timeout),
+            )),
+            None => EndpointTransport::Http(Box::new(
+                HttpTransport::new(target, headers, options.uses_proxy)
+                    .map_err(|error| redacted_transport_error(&url, &secrets, error))?,
             )),
         };
         // Calls on a WebSocket share the connection anyway.
-        let len_max =
-            if matches!(transport, Transport::WebSocket(_)) { 1 } else { UPSTREAM_BATCH_LEN_MAX };
-        let batch_limit = Mutex::new(BatchLimit::new(len_max));
-        let checked = Mutex::default();
-        Ok(Self { url, batch_limit, transport, timeout, secrets, checked })
+        let len_max = if matches!(transport, EndpointTransport::WebSocket(_)) {
+            1
+        } else {
+            UPSTREAM_BATCH_LEN_MAX
+        };
+        let batch_limit = Mutex::new(EndpointBatchLimit::new(len_max));
+        let verified_identities = Mutex::default();
+        Ok(Self { url, batch_limit, transport, timeout, secrets, verified_identities })
     }
 
     /// Sends the calls in one request, and returns an outcome for each.
-    pub(crate) async fn send(&self, calls: &[&Call]) -> Vec<Outcome> {
+    pub(crate) async fn send(&self, calls: &[&UpstreamCall]) -> Vec<UpstreamCallResult> {
         let outcomes =
             timeout(self.timeout, self.exchange_boxed(calls)).await.unwrap_or_else(|_| {
                 // The connection may be dead without having been closed.
-                if let Transport::WebSocket(socket) = &self.transport {
+                if let EndpointTransport::WebSocket(socket) = &self.transport {
                     socket.disconnect();
                 }
                 let reason = format!("no response within {} ms", self.timeout.as_millis());
-                Err(ForkError::Unreachable { host: self.url.to_string(), reason })
+                Err(UpstreamError::Unreachable { host: self.url.to_string(), reason })
             });
         outcomes.unwrap_or_else(|error| vec![Err(error); calls.len()])
     }
 
     /// Subscribes to `newHeads`. Returns `None` if this is no WebSocket, or the subscription fails.
     pub(crate) async fn subscribe_to_heads(&self) -> Option<BoxStream<'static, Box<RawValue>>> {
-        let Transport::WebSocket(socket) = &self.transport else { return None };
+        let EndpointTransport::WebSocket(socket) = &self.transport else { return None };
         timeout(self.timeout, socket.subscribe_to_heads()).await.ok()?
     }
 
-    pub(crate) fn is_checked(&self, identity: &Anchor) -> bool {
-        self.checked.lock().contains(identity)
+    pub(crate) fn is_verified(&self, identity: &UpstreamChainIdentity) -> bool {
+        self.verified_identities.lock().contains(identity)
     }
 
-    pub(crate) fn set_checked(&self, identity: Anchor) {
-        let mut checked = self.checked.lock();
+    pub(crate) fn mark_verified(&self, identity: UpstreamChainIdentity) {
+        let mut checked = self.verified_identities.lock();
         checked.retain(|other| *other != identity);
-        if checked.len() == CHECKED_COUNT_MAX {
+        if checked.len() == VERIFIED_IDENTITY_COUNT_MAX {
             checked.pop_front();
         }
         checked.push_back(identity);
     }
 
     pub(crate) fn redact(&self, text: &str) -> String {
-        redact(&self.secrets, text)
+        redact_secrets(&self.secrets, text)
     }
 
-    pub(crate) fn malformed(&self, reason: &str) -> ForkError {
-        ForkError::Malformed { host: self.url.to_string(), reason: printable(&self.redact(reason)) }
+    pub(crate) fn malformed_response_error(&self, reason: &str) -> UpstreamError {
+        UpstreamError::Malformed {
+            host: self.url.to_string(),
+            reason: sanitize_provider_message(&self.redact(reason)),
+        }
     }
 
     /// Hides the future's type. Otherwise every crate that checks an endpoint would compile the
     /// transports again.
     fn exchange_boxed<'a>(
         &'a self,
-        calls: &'a [&Call],
-    ) -> BoxFuture<'a, Result<Vec<Outcome>, ForkError>> {
+        calls: &'a [&UpstreamCall],
+    ) -> BoxFuture<'a, Result<Vec<UpstreamCallResult>, UpstreamError>> {
         Box::pin(self.exchange(calls))
     }
 
-    async fn exchange(&self, calls: &[&Call]) -> Result<Vec<Outcome>, ForkError> {
-        let failed = |error| failure(&self.url, &self.secrets, error);
+    async fn exchange(
+        &self,
+        calls: &[&UpstreamCall],
+    ) -> Result<Vec<UpstreamCallResult>, UpstreamError> {
+        let failed = |error| redacted_transport_error(&self.url, &self.secrets, error);
         let body = match &self.transport {
-            Transport::Http(http) => {
-                self.body_of(http.post(encode(calls)).await.map_err(failed)?)?
+            EndpointTransport::Http(http) => self
+                .http_body_or_error(http.post(encode_rpc_request(calls)).await.map_err(failed)?)?,
+            EndpointTransport::Ipc(path) => {
+                exchange_over_ipc(path, encode_rpc_request(calls)).await.map_err(failed)?
             }
-            Transport::Ipc(path) => exchange_over_ipc(path, encode(calls)).await.map_err(failed)?,
-            Transport::WebSocket(socket) => {
+            EndpointTransport::WebSocket(socket) => {
                 assert_eq!(calls.len(), 1, "a WebSocket has a batch limit of 1");
                 let outcome = socket.call(calls[0]).await.map_err(failed)?;
-                return Ok(vec![outcome.map_err(|error| self.remote(error))]);
+                return Ok(vec![outcome.map_err(|error| self.redacted_rpc_error(error))]);
             }
         };
-        self.outcomes(&body, calls.len())
+        self.parse_results(&body, calls.len())
     }
 
     /// Returns the body of a successful HTTP response, or an error with the provider's reason.
-    fn body_of(&self, Reply { status, retry_after, body }: Reply) -> Result<Vec<u8>, ForkError> {
+    fn http_body_or_error(
+        &self,
+        RawHttpResponse { status, retry_after, body }: RawHttpResponse,
+    ) -> Result<Vec<u8>, UpstreamError> {
         if (200..300).contains(&status) {
             return Ok(body);
         }
-        let error = parse(&body).ok().and_then(|all| all.iter().find_map(Response::error));
+        let error = parse_rpc_responses(&body)
+            .ok()
+            .and_then(|all| all.iter().find_map(UpstreamRpcResponse::error));
         let text = String::from_utf8_lossy(&body);
         let reason = error.as_ref().map_or_else(|| text.trim(), |error| error.message.as_str());
         // An HTML page has no reason in its first lines.
-        let reason =
-            if reason.starts_with('<') { String::new() } else { printable(&self.redact(reason)) };
+        let reason = if reason.starts_with('<') {
+            String::new()
+        } else {
+            sanitize_provider_message(&self.redact(reason))
+        };
         let host = self.url.to_string();
         let by_status = match status {
-            401 | 403 => ForkError::Refused { host, status, reason },
-            _ => ForkError::Status { host, status, retry_after, reason },
+            401 | 403 => UpstreamError::Refused { host, status, reason },
+            _ => UpstreamError::Status { host, status, retry_after, reason },
         };
         // Providers send ordinary JSON-RPC errors with all kinds of status.
-        let is_more_specific = |error: &RemoteError| {
+        let is_more_specific = |error: &UpstreamRpcError| {
             matches!(status, 400 | 404 | 413 | 422)
-                || error.is_about_the_call()
+                || error.is_call_specific()
                 || (error.is_transient() && !by_status.is_transient())
         };
-        Err(error.filter(is_more_specific).map_or(by_status, |error| self.remote(error)))
+        Err(error
+            .filter(is_more_specific)
+            .map_or(by_status, |error| self.redacted_rpc_error(error)))
     }
 
-    fn outcomes(&self, body: &[u8], count: usize) -> Result<Vec<Outcome>, ForkError> {
-        let responses = parse(body).map_err(|error| self.malformed(&error.to_string()))?;
-        let mut outcomes: Vec<Option<Outcome>> = vec![None; count];
+    fn parse_results(
+        &self,
+        body: &[u8],
+        count: usize,
+    ) -> Result<Vec<UpstreamCallResult>, UpstreamError> {
+        let responses = parse_rpc_responses(body)
+            .map_err(|error| self.malformed_response_error(&error.to_string()))?;
+        let mut outcomes: Vec<Option<UpstreamCallResult>> = vec![None; count];
         let mut unmatched = None;
         for response in responses {
             let index = if count == 1 { Some(0) } else { response.id.as_u64() };
             let outcome = match response.error() {
-                Some(error) => Err(self.remote(error)),
-                None => {
-                    response.result.ok_or_else(|| self.malformed("it has neither result nor error"))
-                }
+                Some(error) => Err(self.redacted_rpc_error(error)),
+                None => response.result.ok_or_else(|| {
+                    self.malformed_response_error("it has neither result nor error")
+                }),
             };
             match index.and_then(|index| outcomes.get_mut(usize::try_from(index).ok()?)) {
                 Some(place) => *place = Some(outcome),
                 None => unmatched = outcome.err(),
             }
         }
-        let missing =
-            || Err(unmatched.clone().unwrap_or_else(|| self.malformed("a call has no response")));
+        let missing = || {
+            Err(unmatched
+                .clone()
+                .unwrap_or_else(|| self.malformed_response_error("a call has no response")))
+        };
         Ok(outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(missing)).collect())
     }
 
-    fn remote(&self, mut error: RemoteError) -> ForkError {
+    fn redacted_rpc_error(&self, mut error: UpstreamRpcError) -> UpstreamError {
         error.message = self.redact(&error.message);
         let redact = |data: Value| serde_json::from_str(&self.redact(&data.to_string())).ok();
         error.data = error.data.and_then(redact);
-        ForkError::Remote { host: self.url.to_string(), error: Box::new(error) }
+        UpstreamError::Remote { host: self.url.to_string(), error: Box::new(error) }
     }
 }
 
 /// Moves a URL's username and password into the `Authorization` header.
-fn move_login(mut url: Url, headers: &mut HeaderMap) -> Url {
+fn move_credentials_to_header(mut url: Url, headers: &mut HeaderMap) -> Url {
     if !url.username().is_empty() || url.password().is_some() {
         let credentials = format!("{}:{}", url.username(), url.password().unwrap_or_default());
         let credentials =
@@ -233,26 +267,31 @@ fn move_login(mut url: Url, headers: &mut HeaderMap) -> Url {
     url
 }
 
-fn redact(secrets: &[String], text: &str) -> String {
+fn redact_secrets(secrets: &[String], text: &str) -> String {
     secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, "[hidden]"))
 }
 
-fn failure(url: &EndpointUrl, secrets: &[String], error: TransportError) -> ForkError {
+fn redacted_transport_error(
+    url: &EndpointUrl,
+    secrets: &[String],
+    error: UpstreamTransportError,
+) -> UpstreamError {
     let host = url.to_string();
     match error {
-        TransportError::Connection(reason) => {
-            ForkError::Unreachable { host, reason: printable(&redact(secrets, &reason)) }
-        }
-        TransportError::TooLarge => ForkError::Malformed {
+        UpstreamTransportError::Connection(reason) => UpstreamError::Unreachable {
+            host,
+            reason: sanitize_provider_message(&redact_secrets(secrets, &reason)),
+        },
+        UpstreamTransportError::ResponseTooLarge => UpstreamError::Malformed {
             host,
             reason: format!("it exceeds the limit of {} MiB", UPSTREAM_RESPONSE_BYTES_MAX >> 20),
         },
     }
 }
 
-fn encode(calls: &[&Call]) -> String {
+fn encode_rpc_request(calls: &[&UpstreamCall]) -> String {
     #[derive(Serialize)]
-    struct Request<'a> {
+    struct UpstreamRpcRequest<'a> {
         jsonrpc: &'static str,
         id: usize,
         method: &'a str,
@@ -261,7 +300,7 @@ fn encode(calls: &[&Call]) -> String {
     let mut requests = Vec::with_capacity(calls.len());
     for (id, call) in calls.iter().enumerate() {
         let params = call.params_json();
-        requests.push(Request { jsonrpc: "2.0", id, method: &call.method, params });
+        requests.push(UpstreamRpcRequest { jsonrpc: "2.0", id, method: &call.method, params });
     }
     let json = match &requests[..] {
         [request] => serde_json::to_string(request),
@@ -271,7 +310,7 @@ fn encode(calls: &[&Call]) -> String {
 }
 
 /// Parses one response or an array of them.
-fn parse(body: &[u8]) -> serde_json::Result<Vec<Response>> {
+fn parse_rpc_responses(body: &[u8]) -> serde_json::Result<Vec<UpstreamRpcResponse>> {
     if body.trim_ascii_start().starts_with(b"[") {
         serde_json::from_slice(body)
     } else {
@@ -283,9 +322,9 @@ fn parse(body: &[u8]) -> serde_json::Result<Vec<Response>> {
 mod tests {
     use super::*;
 
-    fn endpoint() -> Endpoint {
+    fn endpoint() -> UpstreamEndpoint {
         let url = "http://me:password%2D1@a/v2/0123456789?key=abcdefghij".parse().unwrap();
-        Endpoint::new(url, HeaderMap::new(), &UpstreamOptions::default()).unwrap()
+        UpstreamEndpoint::new(url, HeaderMap::new(), &UpstreamOptions::default()).unwrap()
     }
 
     #[test]
@@ -322,9 +361,10 @@ mod tests {
             (200, error(3, "reverted: rate limit\n"), r"error 3: reverted: rate limit\n", false),
             (200, r#"{"code":1008,"message":"busy"}"#.to_owned(), "error 1008: busy", true),
         ] {
-            let response = Reply { status, retry_after: None, body: body.into_bytes() };
-            let outcome =
-                endpoint.body_of(response).and_then(|body| endpoint.outcomes(&body, 1)?.remove(0));
+            let response = RawHttpResponse { status, retry_after: None, body: body.into_bytes() };
+            let outcome = endpoint
+                .http_body_or_error(response)
+                .and_then(|body| endpoint.parse_results(&body, 1)?.remove(0));
             let error = outcome.unwrap_err();
             assert!(error.to_string().ends_with(text), "{error}");
             assert_eq!(error.is_transient(), is_transient, "{error}");
@@ -334,10 +374,11 @@ mod tests {
     #[test]
     fn partial_batch_results_are_kept() {
         let body = br#"[{"id":2,"result":null},{"id":null,"error":{"code":1,"message":"too long"}},{"id":0,"result":7}]"#;
-        let text = |outcome: Outcome| {
+        let text = |outcome: UpstreamCallResult| {
             outcome.map_or_else(|error| error.to_string(), |raw| raw.get().to_owned())
         };
-        let texts: Vec<_> = endpoint().outcomes(body, 3).unwrap().into_iter().map(text).collect();
+        let texts: Vec<_> =
+            endpoint().parse_results(body, 3).unwrap().into_iter().map(text).collect();
         assert_eq!(texts, ["7", "http://a responded with error 1: too long", "null"]);
     }
 }

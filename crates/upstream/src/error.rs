@@ -7,13 +7,13 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// The JSON-RPC error code of a reverted call.
-const REVERTED: i32 = 3;
+const EXECUTION_REVERTED_CODE: i32 = 3;
 /// The number of characters of a provider's text that an error shows.
-const REASON_LEN_MAX: usize = 400;
+const PROVIDER_MESSAGE_LEN_MAX: usize = 400;
 
 /// A JSON-RPC error of the upstream. It is passed to the fork's clients unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub struct RemoteError {
+pub struct UpstreamRpcError {
     /// The JSON-RPC error code.
     #[serde(default)]
     pub code: i32,
@@ -24,8 +24,8 @@ pub struct RemoteError {
     pub data: Option<Value>,
 }
 
-impl RemoteError {
-    fn mentions(&self, phrases: &[&str]) -> bool {
+impl UpstreamRpcError {
+    fn message_contains_any(&self, phrases: &[&str]) -> bool {
         let message = self.message.to_lowercase();
         phrases.iter().any(|phrase| message.contains(phrase))
     }
@@ -45,18 +45,18 @@ impl RemoteError {
             "concurrent requests",
         ];
         match self.code {
-            REVERTED => false,
+            EXECUTION_REVERTED_CODE => false,
             429 | 1008 => true,
             // This code also refuses a range of logs, which no retry can change.
-            -32005 if !self.mentions(&["results", "block range"]) => true,
-            _ => self.mentions(&phrases),
+            -32005 if !self.message_contains_any(&["results", "block range"]) => true,
+            _ => self.message_contains_any(&phrases),
         }
     }
 
     /// Returns whether the node lacks a block, as one behind a load balancer does while it lags.
     pub(crate) fn is_unknown_block(&self) -> bool {
-        self.code != REVERTED
-            && self.mentions(&[
+        self.code != EXECUTION_REVERTED_CODE
+            && self.message_contains_any(&[
                 "header not found",
                 "header for hash not found",
                 "block not found",
@@ -71,14 +71,14 @@ impl RemoteError {
     }
 
     /// Returns whether the error is a node's verdict on the call, whatever the HTTP status.
-    pub(crate) fn is_about_the_call(&self) -> bool {
-        matches!(self.code, REVERTED | METHOD_NOT_FOUND_CODE | INVALID_PARAMS_CODE)
-            || self.mentions(&["missing trie node"])
+    pub(crate) fn is_call_specific(&self) -> bool {
+        matches!(self.code, EXECUTION_REVERTED_CODE | METHOD_NOT_FOUND_CODE | INVALID_PARAMS_CODE)
+            || self.message_contains_any(&["missing trie node"])
     }
 
     /// Returns whether the node has the block and has pruned its state.
     pub(crate) fn is_pruned_state(&self) -> bool {
-        self.mentions(&[
+        self.message_contains_any(&[
             "missing trie node",
             "historical state",
             "pruned",
@@ -94,7 +94,7 @@ impl RemoteError {
 /// Members relay these as JSON, so a member of an earlier release must be able to read every
 /// variant.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
-pub enum ForkError {
+pub enum UpstreamError {
     /// The text is not a URL. The error omits it, because it may hold an API key.
     #[error(
         "the upstream's address is neither a URL with http, https, ws or wss nor the path of an IPC socket"
@@ -136,12 +136,12 @@ pub enum ForkError {
         reason: String,
     },
     /// The upstream responded with a JSON-RPC error.
-    #[error("{host} responded with error {}: {}", .error.code, printable(&.error.message))]
+    #[error("{host} responded with error {}: {}", .error.code, sanitize_provider_message(&.error.message))]
     Remote {
         /// The endpoint's scheme, host and port.
         host: String,
         /// The upstream's JSON-RPC error.
-        error: Box<RemoteError>,
+        error: Box<UpstreamRpcError>,
     },
     /// The response cannot be decoded as the method's result.
     #[error("the response of {host} cannot be read: {reason}")]
@@ -218,7 +218,7 @@ pub enum ForkError {
     },
 }
 
-impl ForkError {
+impl UpstreamError {
     /// Returns whether two attempts of a call failed alike. The data of a JSON-RPC error is
     /// ignored: it may identify the request.
     pub(crate) fn has_same_cause(&self, other: &Self) -> bool {
@@ -236,7 +236,7 @@ impl ForkError {
             // A lagging node may lack the block that identifies the chain.
             Self::Unreachable { .. } | Self::Missing { .. } => true,
             Self::Status { status, .. } => *status >= 500 || matches!(status, 408 | 429),
-            _ => self.remote().is_some_and(RemoteError::is_transient),
+            _ => self.rpc_error().is_some_and(UpstreamRpcError::is_transient),
         }
     }
 
@@ -247,11 +247,11 @@ impl ForkError {
 
     /// Returns whether the call was executed and reverted, which every endpoint would report alike.
     pub(crate) fn is_revert(&self) -> bool {
-        self.remote().is_some_and(|error| error.code == REVERTED)
+        self.rpc_error().is_some_and(|error| error.code == EXECUTION_REVERTED_CODE)
     }
 
     /// Returns whether the endpoint has failed the check of chain id or block hash.
-    pub fn is_other_chain(&self) -> bool {
+    pub fn is_chain_mismatch(&self) -> bool {
         matches!(self, Self::OtherChain { .. } | Self::OtherBlock { .. })
     }
 
@@ -260,7 +260,8 @@ impl ForkError {
         match self {
             Self::Status { retry_after, .. } => *retry_after,
             _ => {
-                let seconds = self.remote()?.data.as_ref()?["rate"]["backoff_seconds"].as_f64()?;
+                let seconds =
+                    self.rpc_error()?.data.as_ref()?["rate"]["backoff_seconds"].as_f64()?;
                 Duration::try_from_secs_f64(seconds).ok()
             }
         }
@@ -269,7 +270,7 @@ impl ForkError {
     /// Returns whether the provider has refused the request because of a rate limit.
     pub fn is_rate_limit(&self) -> bool {
         matches!(self, Self::Status { status: 429, .. })
-            || self.remote().is_some_and(RemoteError::is_rate_limit)
+            || self.rpc_error().is_some_and(UpstreamRpcError::is_rate_limit)
     }
 
     /// Returns whether the upstream is reachable but does not support the request, so that another
@@ -286,7 +287,7 @@ impl ForkError {
     }
 
     /// Returns the JSON-RPC error that the upstream responded with, if this is one.
-    pub fn remote(&self) -> Option<&RemoteError> {
+    pub fn rpc_error(&self) -> Option<&UpstreamRpcError> {
         match self {
             Self::Remote { error, .. } => Some(error),
             _ => None,
@@ -295,6 +296,8 @@ impl ForkError {
 }
 
 /// Returns the beginning of a provider's text as one line that cannot control a terminal.
-pub(crate) fn printable(text: &str) -> String {
-    blockraft_primitives::printable(&text.chars().take(REASON_LEN_MAX).collect::<String>())
+pub(crate) fn sanitize_provider_message(text: &str) -> String {
+    blockraft_primitives::escape_for_terminal(
+        &text.chars().take(PROVIDER_MESSAGE_LEN_MAX).collect::<String>(),
+    )
 }

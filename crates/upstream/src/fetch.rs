@@ -1,8 +1,9 @@
 //! Reads base values from the upstream, using the most efficient RPC methods that it supports.
 
 use crate::{
-    Call, ForkError, Key, Origin, Outcome, Record, RemoteError, Retry, Upstream, anchor::BlockHash,
-    error::printable,
+    FetchedUpstreamValue, ForkOriginBlock, UpstreamCall, UpstreamCallResult, UpstreamClient,
+    UpstreamError, UpstreamRetryPolicy, UpstreamRpcError, UpstreamStateKey,
+    anchor::BlockHashResponse, error::sanitize_provider_message,
 };
 use alloy_primitives::{B256, Bytes, U64, U256};
 use parking_lot::Mutex;
@@ -12,35 +13,35 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// How often the origin's hash is checked while state is read by number.
-const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+const ORIGIN_HASH_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Fetches accounts, slots and block hashes from an upstream, and learns which RPC methods it
 /// supports.
 #[derive(Debug)]
-pub(crate) struct Fetcher {
-    pub(crate) upstream: Arc<Upstream>,
-    methods: Mutex<Methods>,
-    hash_checked: Mutex<Instant>,
+pub(crate) struct UpstreamStateFetcher {
+    pub(crate) upstream: Arc<UpstreamClient>,
+    capabilities: Mutex<UpstreamCapabilities>,
+    hash_verified_at: Mutex<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Methods {
+struct UpstreamCapabilities {
     /// Whether the upstream supports `eth_getAccountInfo`, which replaces three calls. `None` until
     /// it has served an account.
     has_account_info: Option<bool>,
     /// Whether requests name the block by hash (EIP-1898), so that a reorganisation cannot mix two
     /// states.
-    by_hash: bool,
+    accepts_block_hash: bool,
 }
 
 #[derive(Deserialize)]
-struct AccountInfo {
+struct AccountInfoResponse {
     nonce: U64,
     balance: U256,
     code: Bytes,
 }
 
-impl Methods {
+impl UpstreamCapabilities {
     fn account_methods(self) -> &'static [&'static str] {
         match self.has_account_info {
             Some(false) => &["eth_getTransactionCount", "eth_getBalance", "eth_getCode"],
@@ -49,23 +50,25 @@ impl Methods {
     }
 }
 
-impl Fetcher {
+impl UpstreamStateFetcher {
     /// Creates a fetcher that uses only the endpoints which have `origin`.
-    pub(crate) fn new(upstream: &Upstream, origin: &Origin) -> Self {
-        let capabilities =
-            Methods { has_account_info: None, by_hash: !upstream.options().state_by_number };
-        let upstream = Arc::new(upstream.pinned(origin.anchor()));
+    pub(crate) fn new(upstream: &UpstreamClient, origin: &ForkOriginBlock) -> Self {
+        let capabilities = UpstreamCapabilities {
+            has_account_info: None,
+            accepts_block_hash: !upstream.options().reads_state_by_number,
+        };
+        let upstream = Arc::new(upstream.pinned_to(origin.chain_identity()));
         Self {
             upstream,
-            methods: Mutex::new(capabilities),
-            hash_checked: Mutex::new(Instant::now()),
+            capabilities: Mutex::new(capabilities),
+            hash_verified_at: Mutex::new(Instant::now()),
         }
     }
 
     /// Returns the number of calls that fetching a key takes.
-    pub(crate) fn cost(&self, key: &Key) -> usize {
+    pub(crate) fn calls_to_fetch(&self, key: &UpstreamStateKey) -> usize {
         match key {
-            Key::Account(_) => self.methods.lock().account_methods().len(),
+            UpstreamStateKey::Account(_) => self.capabilities.lock().account_methods().len(),
             _ => 1,
         }
     }
@@ -75,37 +78,40 @@ impl Fetcher {
     /// and keeps using them if they succeed.
     pub(crate) async fn fetch(
         &self,
-        origin: &Origin,
-        mut keys: Vec<Key>,
-        records: &mut Vec<Record>,
-    ) -> Result<(), ForkError> {
-        let mut capabilities = *self.methods.lock();
-        let accounts =
-            |keys: &[Key]| keys.iter().filter(|key| matches!(key, Key::Account(_))).count();
+        origin: &ForkOriginBlock,
+        mut keys: Vec<UpstreamStateKey>,
+        records: &mut Vec<FetchedUpstreamValue>,
+    ) -> Result<(), UpstreamError> {
+        let mut capabilities = *self.capabilities.lock();
+        let accounts = |keys: &[UpstreamStateKey]| {
+            keys.iter().filter(|key| matches!(key, UpstreamStateKey::Account(_))).count()
+        };
         let mut was_hash_refused = false;
         loop {
-            if !capabilities.by_hash {
-                self.check_hash(origin, was_hash_refused).await?;
+            if !capabilities.accepts_block_hash {
+                self.verify_origin_hash_if_due(origin, was_hash_refused).await?;
             }
             // Some providers report an unknown method as a server error, which is not worth all
             // retries.
             let wanted = keys.len();
             let wanted_accounts = accounts(&keys);
             let is_probing = capabilities.has_account_info.is_none() && wanted_accounts > 0;
-            let retry = if is_probing { Retry::Brief } else { Retry::Full };
-            let fetched = self.fetch_by(capabilities, retry, origin, &mut keys, records).await;
+            let retry =
+                if is_probing { UpstreamRetryPolicy::Brief } else { UpstreamRetryPolicy::Full };
+            let fetched =
+                self.fetch_with_capabilities(capabilities, retry, origin, &mut keys, records).await;
             if accounts(&keys) < wanted_accounts {
                 capabilities.has_account_info.get_or_insert(true);
             }
             if keys.len() < wanted {
-                *self.methods.lock() = capabilities;
+                *self.capabilities.lock() = capabilities;
             }
             let Err(error) = fetched else { return Ok(()) };
-            let remote = error.remote();
+            let remote = error.rpc_error();
             if let Some(remote) = remote.filter(|remote| remote.is_pruned_state()) {
                 let host = self.upstream.host();
-                let reason = printable(&remote.message);
-                return Err(ForkError::StateGone { host, number: origin.number, reason });
+                let reason = sanitize_provider_message(&remote.message);
+                return Err(UpstreamError::StateGone { host, number: origin.number, reason });
             }
             let may_lack_info = accounts(&keys) > 0 && capabilities.has_account_info != Some(false);
             let was_cut_short = is_probing && error.is_outage();
@@ -114,10 +120,11 @@ impl Fetcher {
             }
             if may_lack_info && (was_cut_short || error.is_unsupported()) {
                 capabilities.has_account_info = Some(false);
-            } else if capabilities.by_hash
-                && (error.is_unsupported() || remote.is_some_and(RemoteError::is_unknown_block))
+            } else if capabilities.accepts_block_hash
+                && (error.is_unsupported()
+                    || remote.is_some_and(UpstreamRpcError::is_unknown_block))
             {
-                capabilities.by_hash = false;
+                capabilities.accepts_block_hash = false;
                 was_hash_refused = true;
             } else {
                 return Err(error);
@@ -125,35 +132,39 @@ impl Fetcher {
         }
     }
 
-    async fn check_hash(&self, origin: &Origin, is_urgent: bool) -> Result<(), ForkError> {
-        if is_urgent || self.hash_checked.lock().elapsed() > HASH_CHECK_INTERVAL {
-            origin.check_block(&self.upstream).await?;
-            *self.hash_checked.lock() = Instant::now();
+    async fn verify_origin_hash_if_due(
+        &self,
+        origin: &ForkOriginBlock,
+        is_urgent: bool,
+    ) -> Result<(), UpstreamError> {
+        if is_urgent || self.hash_verified_at.lock().elapsed() > ORIGIN_HASH_CHECK_INTERVAL {
+            origin.verify_block_hash(&self.upstream).await?;
+            *self.hash_verified_at.lock() = Instant::now();
         }
         Ok(())
     }
 
     /// Fetches `keys`, and moves those that succeed to `records`. Returns the error of the first
     /// key that fails.
-    async fn fetch_by(
+    async fn fetch_with_capabilities(
         &self,
-        capabilities: Methods,
-        retry: Retry,
-        origin: &Origin,
-        keys: &mut Vec<Key>,
-        records: &mut Vec<Record>,
-    ) -> Result<(), ForkError> {
-        let block = if capabilities.by_hash {
+        capabilities: UpstreamCapabilities,
+        retry: UpstreamRetryPolicy,
+        origin: &ForkOriginBlock,
+        keys: &mut Vec<UpstreamStateKey>,
+        records: &mut Vec<FetchedUpstreamValue>,
+    ) -> Result<(), UpstreamError> {
+        let block = if capabilities.accepts_block_hash {
             json!({ "blockHash": origin.hash })
         } else {
             json!(U64::from(origin.number))
         };
-        let calls: Vec<Call> =
-            keys.iter().flat_map(|key| calls_for(key, capabilities, &block)).collect();
+        let calls: Vec<UpstreamCall> =
+            keys.iter().flat_map(|key| calls_for_key(key, capabilities, &block)).collect();
         let mut outcomes = self.upstream.call_all(&calls, retry).await.into_iter();
         let mut next = || outcomes.next().expect("one outcome for each call");
         let mut first_error = None;
-        keys.retain(|key| match self.record(*key, capabilities, &mut next) {
+        keys.retain(|key| match self.decode_record(*key, capabilities, &mut next) {
             Ok(record) => {
                 records.push(record);
                 false
@@ -166,45 +177,57 @@ impl Fetcher {
         first_error.map_or(Ok(()), Err)
     }
 
-    /// Decodes the outcomes of [`calls_for`]. It takes all of them, also after an error.
-    fn record(
+    /// Decodes the outcomes of [`calls_for_key`]. It takes all of them, also after an error.
+    fn decode_record(
         &self,
-        key: Key,
-        capabilities: Methods,
-        next: &mut impl FnMut() -> Outcome,
-    ) -> Result<Record, ForkError> {
+        key: UpstreamStateKey,
+        capabilities: UpstreamCapabilities,
+        next: &mut impl FnMut() -> UpstreamCallResult,
+    ) -> Result<FetchedUpstreamValue, UpstreamError> {
         let upstream = &self.upstream;
         Ok(match key {
-            Key::Account(address) if capabilities.has_account_info == Some(false) => {
+            UpstreamStateKey::Account(address) if capabilities.has_account_info == Some(false) => {
                 let nonce = next();
                 let balance = next();
                 let code = next();
-                let nonce = upstream.decode::<U64>(nonce)?.to();
-                Record::Account(address, nonce, upstream.decode(balance)?, upstream.decode(code)?)
+                let nonce = upstream.decode_result::<U64>(nonce)?.to();
+                FetchedUpstreamValue::Account(
+                    address,
+                    nonce,
+                    upstream.decode_result(balance)?,
+                    upstream.decode_result(code)?,
+                )
             }
-            Key::Account(address) => {
-                let AccountInfo { nonce, balance, code } = upstream.decode(next())?;
-                Record::Account(address, nonce.to(), balance, code)
+            UpstreamStateKey::Account(address) => {
+                let AccountInfoResponse { nonce, balance, code } = upstream.decode_result(next())?;
+                FetchedUpstreamValue::Account(address, nonce.to(), balance, code)
             }
-            Key::Slot(address, slot) => Record::Slot(address, slot, upstream.decode(next())?),
-            Key::BlockHash(number) => {
-                Record::BlockHash(number, upstream.decode::<BlockHash>(next())?.hash)
+            UpstreamStateKey::Slot(address, slot) => {
+                FetchedUpstreamValue::Slot(address, slot, upstream.decode_result(next())?)
             }
+            UpstreamStateKey::BlockHash(number) => FetchedUpstreamValue::BlockHash(
+                number,
+                upstream.decode_result::<BlockHashResponse>(next())?.hash,
+            ),
         })
     }
 }
 
-fn calls_for(key: &Key, capabilities: Methods, block: &Value) -> Vec<Call> {
+fn calls_for_key(
+    key: &UpstreamStateKey,
+    capabilities: UpstreamCapabilities,
+    block: &Value,
+) -> Vec<UpstreamCall> {
     match key {
-        Key::Account(address) => {
-            let call = |name: &&str| Call::new(name, json!([address, block]));
+        UpstreamStateKey::Account(address) => {
+            let call = |name: &&str| UpstreamCall::new(name, json!([address, block]));
             capabilities.account_methods().iter().map(call).collect()
         }
-        Key::Slot(address, slot) => {
-            vec![Call::new("eth_getStorageAt", json!([address, B256::from(*slot), block]))]
+        UpstreamStateKey::Slot(address, slot) => {
+            vec![UpstreamCall::new("eth_getStorageAt", json!([address, B256::from(*slot), block]))]
         }
-        Key::BlockHash(number) => {
-            vec![Call::new("eth_getBlockByNumber", json!([U64::from(*number), false]))]
+        UpstreamStateKey::BlockHash(number) => {
+            vec![UpstreamCall::new("eth_getBlockByNumber", json!([U64::from(*number), false]))]
         }
     }
 }

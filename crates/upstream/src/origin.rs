@@ -1,6 +1,6 @@
 //! The upstream's block that a fork continues.
 
-use crate::{Anchor, ForkError, Upstream};
+use crate::{UpstreamChainIdentity, UpstreamClient, UpstreamError};
 use alloy_primitives::{Address, B256, U64, U256};
 use blockraft_primitives::ClusterGenesis;
 use serde::{Deserialize, Serialize};
@@ -8,11 +8,11 @@ use serde_json::json;
 
 /// The number of blocks below the head to fall back to if some nodes behind a load balancer do not
 /// have the head yet.
-const HEAD_LAG_MAX: u64 = 2;
+const HEAD_LAG_BLOCK_COUNT_MAX: u64 = 2;
 
 /// A user's choice of the upstream block to fork from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OriginBlock {
+pub enum ForkBlockSelector {
     /// This many blocks below the upstream's head.
     BelowHead(u64),
     /// The block with this number.
@@ -24,7 +24,7 @@ pub enum OriginBlock {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[expect(missing_docs, reason = "the fields are the header's")]
-pub struct Origin {
+pub struct ForkOriginBlock {
     pub chain_id: u64,
     pub number: u64,
     pub hash: B256,
@@ -43,7 +43,7 @@ pub struct Origin {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct LooseHeader {
+struct LenientRpcHeader {
     hash: Option<B256>,
     parent_hash: Option<B256>,
     state_root: Option<String>,
@@ -58,10 +58,10 @@ struct LooseHeader {
     blob_gas_used: Option<U256>,
 }
 
-impl Origin {
+impl ForkOriginBlock {
     /// Returns the origin of a fork's genesis. Hash, number, parent, time and chain id are the
     /// other chain's; the other fields are the fork's own.
-    pub fn of_genesis(genesis: &ClusterGenesis) -> Option<Self> {
+    pub fn from_genesis(genesis: &ClusterGenesis) -> Option<Self> {
         let forked = genesis.options.fork.as_ref()?;
         let header = &genesis.header;
         Some(Self {
@@ -85,62 +85,75 @@ impl Origin {
     /// Resolves a block selector to a specific upstream block. Queries the chain id unless it is
     /// given. Fails if an endpoint serves a different chain or block.
     pub async fn resolve(
-        upstream: &Upstream,
-        block: OriginBlock,
+        upstream: &UpstreamClient,
+        block: ForkBlockSelector,
         chain_id: Option<u64>,
-    ) -> Result<Self, ForkError> {
+    ) -> Result<Self, UpstreamError> {
         let upstream = upstream.unpinned();
         let chain_id = match chain_id {
             Some(chain_id) => chain_id,
             None => request_chain_id(&upstream).await?,
         };
-        let origin = Self::find(&upstream, block, chain_id).await?;
+        let origin = Self::fetch_header(&upstream, block, chain_id).await?;
         match upstream.endpoints() {
-            [source] => source.set_checked(origin.anchor()),
-            _ => upstream.pinned(origin.anchor()).check_endpoints().await?,
+            [source] => source.mark_verified(origin.chain_identity()),
+            _ => upstream.pinned_to(origin.chain_identity()).verify_endpoints().await?,
         }
         Ok(origin)
     }
 
     /// Returns the chain id and the block that an endpoint must have to serve this origin.
-    pub fn anchor(&self) -> Anchor {
-        Anchor { chain_id: self.chain_id, block: Some((self.number, self.hash)) }
+    pub fn chain_identity(&self) -> UpstreamChainIdentity {
+        UpstreamChainIdentity { chain_id: self.chain_id, block: Some((self.number, self.hash)) }
     }
 
     /// Fails unless the upstream has this chain id and this block.
-    pub(crate) async fn check(&self, upstream: &Upstream) -> Result<(), ForkError> {
+    pub(crate) async fn verify_chain_and_block(
+        &self,
+        upstream: &UpstreamClient,
+    ) -> Result<(), UpstreamError> {
         match request_chain_id(upstream).await? {
-            got if got == self.chain_id => self.check_block(upstream).await,
-            got => {
-                Err(ForkError::OtherChain { host: upstream.host(), got, expected: self.chain_id })
-            }
+            got if got == self.chain_id => self.verify_block_hash(upstream).await,
+            got => Err(UpstreamError::OtherChain {
+                host: upstream.host(),
+                got,
+                expected: self.chain_id,
+            }),
         }
     }
 
-    pub(crate) async fn check_block(&self, upstream: &Upstream) -> Result<(), ForkError> {
+    pub(crate) async fn verify_block_hash(
+        &self,
+        upstream: &UpstreamClient,
+    ) -> Result<(), UpstreamError> {
         let number = self.number;
         let expected = self.hash;
-        match Self::find(upstream, OriginBlock::Number(number), self.chain_id).await?.hash {
+        match Self::fetch_header(upstream, ForkBlockSelector::Number(number), self.chain_id)
+            .await?
+            .hash
+        {
             got if got == expected => Ok(()),
-            got => Err(ForkError::OtherBlock { host: upstream.host(), number, got, expected }),
+            got => Err(UpstreamError::OtherBlock { host: upstream.host(), number, got, expected }),
         }
     }
 
-    async fn find(
-        upstream: &Upstream,
-        block: OriginBlock,
+    async fn fetch_header(
+        upstream: &UpstreamClient,
+        block: ForkBlockSelector,
         chain_id: u64,
-    ) -> Result<Self, ForkError> {
+    ) -> Result<Self, UpstreamError> {
         let head = async || {
-            Ok::<u64, ForkError>(upstream.request::<U64>("eth_blockNumber", json!([])).await?.to())
+            Ok::<u64, UpstreamError>(
+                upstream.request::<U64>("eth_blockNumber", json!([])).await?.to(),
+            )
         };
         let (number, lag) = match block {
-            OriginBlock::Number(number) => (number, 0),
-            OriginBlock::BelowHead(0) => (head().await?, HEAD_LAG_MAX),
-            OriginBlock::BelowHead(depth) => (head().await?.saturating_sub(depth), 0),
+            ForkBlockSelector::Number(number) => (number, 0),
+            ForkBlockSelector::BelowHead(0) => (head().await?, HEAD_LAG_BLOCK_COUNT_MAX),
+            ForkBlockSelector::BelowHead(depth) => (head().await?.saturating_sub(depth), 0),
         };
         for number in (number.saturating_sub(lag)..=number).rev() {
-            let header: Option<LooseHeader> =
+            let header: Option<LenientRpcHeader> =
                 upstream.request("eth_getBlockByNumber", json!([U64::from(number), false])).await?;
             if let Some(origin) = header.and_then(|header| header.into_origin(chain_id, number)) {
                 return Ok(origin);
@@ -148,15 +161,15 @@ impl Origin {
         }
         let host = upstream.host();
         Err(match head().await? {
-            head if head < number => ForkError::BeyondHead { host, number, head },
-            _ => ForkError::Missing { host, what: format!("block {number}") },
+            head if head < number => UpstreamError::BeyondHead { host, number, head },
+            _ => UpstreamError::Missing { host, what: format!("block {number}") },
         })
     }
 }
 
-impl LooseHeader {
-    fn into_origin(self, chain_id: u64, number: u64) -> Option<Origin> {
-        Some(Origin {
+impl LenientRpcHeader {
+    fn into_origin(self, chain_id: u64, number: u64) -> Option<ForkOriginBlock> {
+        Some(ForkOriginBlock {
             chain_id,
             number,
             hash: self.hash?,
@@ -175,6 +188,6 @@ impl LooseHeader {
     }
 }
 
-async fn request_chain_id(upstream: &Upstream) -> Result<u64, ForkError> {
+async fn request_chain_id(upstream: &UpstreamClient) -> Result<u64, UpstreamError> {
     Ok(upstream.request::<U64>("eth_chainId", json!([])).await?.to())
 }

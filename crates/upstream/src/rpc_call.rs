@@ -1,6 +1,6 @@
 //! A JSON-RPC call to the upstream, and its result.
 
-use crate::ForkError;
+use crate::UpstreamError;
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct};
 use serde_json::{
     Value,
@@ -9,11 +9,11 @@ use serde_json::{
 use std::borrow::Cow;
 
 /// The raw JSON result of one call, or its error.
-pub type Outcome = Result<Box<RawValue>, ForkError>;
+pub type UpstreamCallResult = Result<Box<RawValue>, UpstreamError>;
 
 /// The method and parameters of a JSON-RPC call to the upstream.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Call {
+pub struct UpstreamCall {
     /// The name of the JSON-RPC method.
     pub method: String,
     /// The call's parameters, as an array.
@@ -23,15 +23,15 @@ pub struct Call {
     encoded_params: Option<Box<RawValue>>,
 }
 
-impl Call {
+impl UpstreamCall {
     /// Creates a JSON-RPC call from a method name and an array of parameters.
     pub fn new(method: &str, params: Value) -> Self {
         Self { method: method.to_owned(), params, encoded_params: None }
     }
 
-    /// Creates a call for an [`Upstream`](crate::Upstream) whose parameters are sent as they are,
-    /// because they may be too large to decode. Its `params` are `null`.
-    pub fn encoded(method: &str, params: Box<RawValue>) -> Self {
+    /// Creates a call for an [`UpstreamClient`](crate::UpstreamClient) whose parameters are sent as
+    /// they are, because they may be too large to decode. Its `params` are `null`.
+    pub fn with_encoded_params(method: &str, params: Box<RawValue>) -> Self {
         Self { encoded_params: Some(params), ..Self::new(method, Value::Null) }
     }
 
@@ -44,13 +44,13 @@ impl Call {
     }
 
     /// Returns the key under which the call's result is cached.
-    pub(crate) fn name(&self) -> String {
+    pub(crate) fn cache_key(&self) -> String {
         format!("{}{}", self.method, self.params_json())
     }
 }
 
 /// A member without a URL sends its calls to another in this form.
-impl Serialize for Call {
+impl Serialize for UpstreamCall {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut call = serializer.serialize_struct("Call", 2)?;
         call.serialize_field("method", &self.method)?;

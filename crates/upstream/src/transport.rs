@@ -5,9 +5,9 @@ mod http;
 mod ipc;
 mod websocket;
 
-pub(crate) use self::http::{Http, Reply};
+pub(crate) use self::http::{HttpTransport, RawHttpResponse};
 pub(crate) use ipc::exchange as exchange_over_ipc;
-pub(crate) use websocket::WebSocket;
+pub(crate) use websocket::WebSocketTransport;
 
 use std::{
     error::Error,
@@ -19,16 +19,16 @@ const REDIRECT_COUNT_MAX: usize = 10;
 
 /// The reason why no response was received.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum TransportError {
+pub(crate) enum UpstreamTransportError {
     /// The connection failed. The text may contain an API key.
     Connection(String),
     /// The response exceeds `UPSTREAM_RESPONSE_BYTES_MAX`.
-    TooLarge,
+    ResponseTooLarge,
 }
 
-impl TransportError {
+impl UpstreamTransportError {
     /// Keeps only the root cause, because the outer errors repeat the URL.
-    fn of(error: &(dyn Error + 'static)) -> Self {
+    fn from_root_cause(error: &(dyn Error + 'static)) -> Self {
         let causes = std::iter::successors(Some(error), |error| (*error).source());
         Self::Connection(causes.last().unwrap_or(error).to_string())
     }

@@ -6,182 +6,188 @@
 //!
 //! A wrong guess can lead a run through thousands of keys that the real run never reads, so guesses
 //! are limited. A key is *confirmed* when a run reads it before its first guess. The calls for
-//! unconfirmed keys never exceed [`INITIAL_CREDIT`] plus [`CREDIT_PER_CONFIRMED_CALL`] times the
-//! calls for confirmed ones.
+//! unconfirmed keys never exceed [`INITIAL_GUESS_CREDIT`] plus [`GUESS_CREDIT_PER_CONFIRMED_CALL`]
+//! times the calls for confirmed ones.
 
-use crate::{Base, Key};
+use crate::{ForkBackend, UpstreamStateKey};
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_primitives::{Account, StateError, StateReader, limits::FORK_TRIAL_KEY_COUNT_MAX};
+use blockraft_primitives::{
+    Account, StateReadError, StateReader, limits::FORK_TRIAL_RUN_KEY_COUNT_MAX,
+};
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, sync::Arc};
 
 /// The number of upstream calls per transaction that may be spent on guessed keys before any is
 /// confirmed.
-const INITIAL_CREDIT: usize = 24;
+const INITIAL_GUESS_CREDIT: usize = 24;
 /// The number of further calls for guessed keys that each call for a confirmed key allows.
-const CREDIT_PER_CONFIRMED_CALL: usize = 2;
+const GUESS_CREDIT_PER_CONFIRMED_CALL: usize = 2;
 /// The part of the credit, in calls per transaction, that one run may always spend. It keeps one
 /// wrong loop from using all of it.
-const RUN_ALLOWANCE: usize = 8;
+const GUESS_ALLOWANCE_PER_RUN: usize = 8;
 /// The further calls that a run may spend for each call that it has confirmed.
-const RUN_GROWTH: usize = 4;
+const GUESS_ALLOWANCE_PER_CONFIRMED_CALL: usize = 4;
 
 /// A non-blocking reader of a fork's base state, which guesses values that are not fetched yet and
 /// records their keys. One trial serves all runs of a request.
 #[derive(Debug)]
-pub struct Trial {
-    base: Base,
-    guesses: Mutex<Guesses>,
+pub struct TrialRunStateReader {
+    backend: ForkBackend,
+    guesses: Mutex<SpeculativeFetchBudget>,
 }
 
 /// The keys that trial runs have guessed, and the remaining budget of upstream calls for further
 /// guesses.
 #[derive(Debug)]
-struct Guesses {
+struct SpeculativeFetchBudget {
     /// The keys that this run has guessed, in the order of their reads.
-    missing: Vec<Key>,
-    /// The keys of `missing`, for lookup.
-    guessed: BTreeSet<Key>,
+    missing_keys: Vec<UpstreamStateKey>,
+    /// The keys of `missing_keys`, for lookup.
+    guessed: BTreeSet<UpstreamStateKey>,
     /// The keys that earlier runs have guessed and no run has confirmed.
-    unconfirmed: BTreeSet<Key>,
+    unconfirmed: BTreeSet<UpstreamStateKey>,
     credit: usize,
     /// The calls that this run may still spend.
-    allowance: usize,
-    transactions: usize,
+    run_allowance: usize,
+    tx_count: usize,
 }
 
-impl Guesses {
-    fn new(transactions: usize) -> Self {
+impl SpeculativeFetchBudget {
+    fn new(tx_count: usize) -> Self {
         Self {
-            missing: Vec::new(),
+            missing_keys: Vec::new(),
             guessed: BTreeSet::new(),
             unconfirmed: BTreeSet::new(),
-            credit: INITIAL_CREDIT * transactions,
-            allowance: RUN_ALLOWANCE * transactions,
-            transactions,
+            credit: INITIAL_GUESS_CREDIT * tx_count,
+            run_allowance: GUESS_ALLOWANCE_PER_RUN * tx_count,
+            tx_count,
         }
     }
 
     /// Records the read of a known value.
-    fn confirm(&mut self, key: &Key, cost: impl FnOnce() -> usize) {
-        if self.missing.is_empty() && self.unconfirmed.remove(key) {
+    fn record_known_read(&mut self, key: &UpstreamStateKey, cost: impl FnOnce() -> usize) {
+        if self.missing_keys.is_empty() && self.unconfirmed.remove(key) {
             let cost = cost();
-            self.credit += (1 + CREDIT_PER_CONFIRMED_CALL) * cost;
-            self.allowance += RUN_GROWTH * cost;
+            self.credit += (1 + GUESS_CREDIT_PER_CONFIRMED_CALL) * cost;
+            self.run_allowance += GUESS_ALLOWANCE_PER_CONFIRMED_CALL * cost;
         }
     }
 
     /// Records the read of an unknown value, and returns whether the run may continue. The first
     /// guess of a run is always allowed.
-    fn guess(&mut self, key: Key, cost: usize) -> bool {
+    fn try_guess(&mut self, key: UpstreamStateKey, cost: usize) -> bool {
         if self.guessed.contains(&key) {
             return true;
         }
-        let is_affordable = cost <= self.credit.min(self.allowance)
-            && self.missing.len() < FORK_TRIAL_KEY_COUNT_MAX;
-        if !is_affordable && !self.missing.is_empty() {
+        let is_affordable = cost <= self.credit.min(self.run_allowance)
+            && self.missing_keys.len() < FORK_TRIAL_RUN_KEY_COUNT_MAX;
+        if !is_affordable && !self.missing_keys.is_empty() {
             return false;
         }
         self.credit = self.credit.saturating_sub(cost);
-        self.allowance = self.allowance.saturating_sub(cost);
-        self.missing.push(key);
+        self.run_allowance = self.run_allowance.saturating_sub(cost);
+        self.missing_keys.push(key);
         self.guessed.insert(key)
     }
 
-    fn end_run(&mut self) -> Vec<Key> {
+    fn end_run(&mut self) -> Vec<UpstreamStateKey> {
         self.unconfirmed.append(&mut self.guessed);
-        self.allowance = RUN_ALLOWANCE * self.transactions;
-        std::mem::take(&mut self.missing)
+        self.run_allowance = GUESS_ALLOWANCE_PER_RUN * self.tx_count;
+        std::mem::take(&mut self.missing_keys)
     }
 }
 
-impl Trial {
+impl TrialRunStateReader {
     /// Creates the reader for the trial runs of one call or transaction.
-    pub fn new(backend: &Base) -> Arc<Self> {
-        Self::of_block(backend, 1)
+    pub fn new(backend: &ForkBackend) -> Arc<Self> {
+        Self::for_block(backend, 1)
     }
 
     /// Creates the reader for the trial runs of a block. Each of its transactions adds to the
     /// guesses that are allowed.
-    pub fn of_block(backend: &Base, transactions: usize) -> Arc<Self> {
+    pub fn for_block(backend: &ForkBackend, transactions: usize) -> Arc<Self> {
         Arc::new(Self {
-            base: backend.clone(),
-            guesses: Mutex::new(Guesses::new(transactions.max(1))),
+            backend: backend.clone(),
+            guesses: Mutex::new(SpeculativeFetchBudget::new(transactions.max(1))),
         })
     }
 
     /// Returns the hash of the block whose state this trial reads.
-    pub fn forked_hash(&self) -> B256 {
-        self.base.origin().hash
+    pub fn origin_hash(&self) -> B256 {
+        self.backend.origin().hash
     }
 
     /// Returns whether this run has guessed a value.
     pub fn has_guessed(&self) -> bool {
-        !self.guesses.lock().missing.is_empty()
+        !self.guesses.lock().missing_keys.is_empty()
     }
 
     /// Ends a run and returns the keys whose values it guessed, for [`Base::fetch_guessed`]. The
     /// run's result is valid only if there are none.
-    pub fn take_missing(&self) -> Vec<Key> {
+    pub fn take_missing_keys(&self) -> Vec<UpstreamStateKey> {
         self.guesses.lock().end_run()
     }
 
     /// Repeats `run` until it has made no guess, and blocks the thread for the fetches in between.
-    pub fn repeat<T>(
+    pub fn repeat_until_fetched<T>(
         self: Arc<Self>,
         mut run: impl FnMut(Arc<Self>) -> T,
-    ) -> Result<T, StateError> {
+    ) -> Result<T, StateReadError> {
         loop {
             let result = run(self.clone());
-            match self.take_missing() {
+            match self.take_missing_keys() {
                 missing if missing.is_empty() => return Ok(result),
-                missing => self.base.fetch_blocking(&missing)?,
+                missing => self.backend.fetch_blocking(&missing)?,
             }
         }
     }
 
     /// Returns the known value, or a guess. A run that has exhausted its guesses is aborted with an
     /// error, which is discarded with its result.
-    fn or_guess<T: Default>(&self, key: Key, known: Option<T>) -> Result<T, StateError> {
+    fn known_or_guess<T: Default>(
+        &self,
+        key: UpstreamStateKey,
+        known: Option<T>,
+    ) -> Result<T, StateReadError> {
         let mut guesses = self.guesses.lock();
         match known {
             Some(value) => {
-                guesses.confirm(&key, || self.base.cost(&key));
+                guesses.record_known_read(&key, || self.backend.calls_to_fetch(&key));
                 Ok(value)
             }
-            None if guesses.guess(key, self.base.cost(&key)) => Ok(T::default()),
-            None => {
-                Err(StateError::Remote("the run is repeated when its keys are fetched".to_owned()))
-            }
+            None if guesses.try_guess(key, self.backend.calls_to_fetch(&key)) => Ok(T::default()),
+            None => Err(StateReadError::Remote(
+                "the run is repeated when its keys are fetched".to_owned(),
+            )),
         }
     }
 }
 
-impl StateReader for Trial {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
-        let known = self.base.values().account(address)?;
-        self.or_guess(Key::Account(address), known)
+impl StateReader for TrialRunStateReader {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
+        let known = self.backend.values().account(address)?;
+        self.known_or_guess(UpstreamStateKey::Account(address), known)
     }
 
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
-        let known = self.base.values().slot(address, slot)?;
-        self.or_guess(Key::Slot(address, slot), known)
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
+        let known = self.backend.values().slot(address, slot)?;
+        self.known_or_guess(UpstreamStateKey::Slot(address, slot), known)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
-        self.base.has_storage(address)
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
+        self.backend.has_storage(address)
     }
 
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
-        self.base.code(code_hash)
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
+        self.backend.code(code_hash)
     }
 
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
-        if number > self.base.origin().number {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
+        if number > self.backend.origin().number {
             return Ok(B256::ZERO);
         }
-        let known = self.base.values().block_hash(number)?;
-        self.or_guess(Key::BlockHash(number), known)
+        let known = self.backend.values().block_hash(number)?;
+        self.known_or_guess(UpstreamStateKey::BlockHash(number), known)
     }
 }
 
@@ -193,15 +199,15 @@ mod tests {
     /// keys. `next` gets a slot and whether its value is known, and returns the next slot that is
     /// read.
     fn cost_of(next: impl Fn(u64, bool) -> Option<u64>) -> (usize, usize) {
-        let mut guesses = Guesses::new(1);
+        let mut guesses = SpeculativeFetchBudget::new(1);
         let mut known = BTreeSet::new();
         for fetches in 0.. {
             let mut slot = Some(0);
             while let Some(at) = slot {
-                let key = Key::Slot(Address::ZERO, U256::from(at));
+                let key = UpstreamStateKey::Slot(Address::ZERO, U256::from(at));
                 if known.contains(&key) {
-                    guesses.confirm(&key, || 1);
-                } else if !guesses.guess(key, 1) {
+                    guesses.record_known_read(&key, || 1);
+                } else if !guesses.try_guess(key, 1) {
                     break;
                 }
                 slot = next(at, known.contains(&key));
@@ -233,7 +239,7 @@ mod tests {
                     Some(slot + count)
                 }
             });
-            assert!(keys <= 3 * count as usize + INITIAL_CREDIT, "{count}: {keys}");
+            assert!(keys <= 3 * count as usize + INITIAL_GUESS_CREDIT, "{count}: {keys}");
         }
     }
 }

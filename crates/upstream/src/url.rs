@@ -1,6 +1,6 @@
 //! The address of an endpoint, and the secrets in it that must be redacted.
 
-use crate::ForkError;
+use crate::UpstreamError;
 use http::HeaderMap;
 use percent_encoding::percent_decode_str;
 use std::{
@@ -21,7 +21,7 @@ pub struct EndpointUrl(pub(crate) Url);
 
 impl EndpointUrl {
     /// Returns the whole URL, including any API keys and credentials.
-    pub fn expose(&self) -> &str {
+    pub fn expose_with_secrets(&self) -> &str {
         self.0.as_str()
     }
 
@@ -31,7 +31,7 @@ impl EndpointUrl {
     }
 
     /// Returns whether the URL leads to a server of this machine that listens at `address`.
-    pub fn leads_to(&self, address: SocketAddr) -> bool {
+    pub fn is_local_server_at(&self, address: SocketAddr) -> bool {
         let is_here =
             |ip: IpAddr| ip == address.ip() || (ip.is_loopback() && address.ip().is_unspecified());
         let host = self.0.host_str().unwrap_or_default().trim_matches(['[', ']']);
@@ -61,11 +61,11 @@ impl EndpointUrl {
 }
 
 impl FromStr for EndpointUrl {
-    type Err = ForkError;
+    type Err = UpstreamError;
 
     /// `host:port` without a scheme is HTTP. Text that begins with `/` or `.`, or ends in `.ipc`,
     /// is the path of a socket.
-    fn from_str(text: &str) -> Result<Self, ForkError> {
+    fn from_str(text: &str) -> Result<Self, UpstreamError> {
         let text = text.trim();
         let url = if text.contains("://") {
             Url::parse(text).ok()
@@ -77,7 +77,7 @@ impl FromStr for EndpointUrl {
         let is_known = |url: &Self| {
             matches!(url.0.scheme(), "http" | "https" | "ws" | "wss") || url.ipc_path().is_some()
         };
-        url.map(Self).filter(is_known).ok_or(ForkError::Url)
+        url.map(Self).filter(is_known).ok_or(UpstreamError::Url)
     }
 }
 

@@ -8,15 +8,17 @@ use alloy_trie::{
     EMPTY_ROOT_HASH, HashBuilder, Nibbles, TrieAccount,
     nodes::{RlpNode, TrieNode},
 };
-use blockraft_primitives::{Account, AccountChange, ChainSpec, StateDiff, StateError, StateReader};
+use blockraft_primitives::{
+    Account, AccountChange, ChainSpec, StateDiff, StateReadError, StateReader,
+};
 use std::collections::BTreeMap;
 
 /// The number of nibbles in a hashed trie key.
-const KEY_NIBBLES: usize = 64;
+const HASHED_KEY_NIBBLE_COUNT: usize = 64;
 
 /// The part of a block's parent state that a witness holds. A read of anything else is an error.
 #[derive(Debug)]
-pub struct WitnessState {
+pub struct ExecutionWitnessState {
     /// Trie nodes and codes by their hashes.
     preimages: B256Map<Bytes>,
     root: B256,
@@ -24,23 +26,23 @@ pub struct WitnessState {
 }
 
 /// The leaves and the hashes of unresolved nodes of a trie, by position.
-type Items = BTreeMap<Nibbles, Item>;
+type PartialTrie = BTreeMap<Nibbles, PartialTrieEntry>;
 
-enum Item {
-    Value(Vec<u8>),
-    Node(RlpNode),
+enum PartialTrieEntry {
+    Leaf(Vec<u8>),
+    UnresolvedNode(RlpNode),
 }
 
-fn incomplete(what: impl std::fmt::Display) -> StateError {
-    StateError::Remote(format!("the witness lacks {what}"))
+fn missing_from_witness(what: impl std::fmt::Display) -> StateReadError {
+    StateReadError::Remote(format!("the witness lacks {what}"))
 }
 
-fn decode<T: Decodable>(rlp: &[u8]) -> Result<T, StateError> {
+fn decode_witness_rlp<T: Decodable>(rlp: &[u8]) -> Result<T, StateReadError> {
     decode_exact(rlp)
-        .map_err(|error| StateError::Remote(format!("the witness is malformed: {error}")))
+        .map_err(|error| StateReadError::Remote(format!("the witness is malformed: {error}")))
 }
 
-impl WitnessState {
+impl ExecutionWitnessState {
     /// Reads a witness of the block after `parent_hash`: its trie nodes and codes, and its headers
     /// in any order.
     pub fn new<'a>(
@@ -48,8 +50,9 @@ impl WitnessState {
         preimages: impl Iterator<Item = &'a Bytes>,
         headers: &[Bytes],
         parent_hash: B256,
-    ) -> Result<Self, StateError> {
-        let by_hash = |rlp: &Bytes| decode(rlp).map(|header| (spec.hash_header(&header), header));
+    ) -> Result<Self, StateReadError> {
+        let by_hash =
+            |rlp: &Bytes| decode_witness_rlp(rlp).map(|header| (spec.hash_header(&header), header));
         let headers: B256Map<Header> = headers.iter().map(by_hash).collect::<Result<_, _>>()?;
         let mut root = None;
         let mut block_hashes = BTreeMap::new();
@@ -62,16 +65,16 @@ impl WitnessState {
         let preimages = preimages.map(|bytes| (keccak256(bytes), bytes.clone())).collect();
         Ok(Self {
             preimages,
-            root: root.ok_or_else(|| incomplete("the parent's header"))?,
+            root: root.ok_or_else(|| missing_from_witness("the parent's header"))?,
             block_hashes,
         })
     }
 
     /// Returns the state root after a block's changes.
-    pub fn root_after(&self, diff: &StateDiff) -> Result<B256, StateError> {
+    pub fn state_root_after(&self, diff: &StateDiff) -> Result<B256, StateReadError> {
         let mut leaves = Vec::new();
         for account in &diff.accounts {
-            let mut leaf = self.leaf(account.address)?.unwrap_or_default();
+            let mut leaf = self.account_leaf(account.address)?.unwrap_or_default();
             if let AccountChange::Set(Account { nonce, balance, code_hash }) = account.change {
                 leaf = TrieAccount { nonce, balance, code_hash, ..leaf };
             }
@@ -80,38 +83,45 @@ impl WitnessState {
                 (keccak256(B256::from(write.slot)), value)
             });
             let before = if account.storage_wiped { EMPTY_ROOT_HASH } else { leaf.storage_root };
-            leaf.storage_root = self.update(before, slots.collect())?;
+            leaf.storage_root = self.root_after_writes(before, slots.collect())?;
             let value = (account.change != AccountChange::Deleted).then(|| alloy_rlp::encode(leaf));
             leaves.push((keccak256(account.address), value));
         }
-        self.update(self.root, leaves)
+        self.root_after_writes(self.root, leaves)
     }
 
-    fn leaf(&self, address: Address) -> Result<Option<TrieAccount>, StateError> {
-        self.get(self.root, keccak256(address))?.as_deref().map(decode).transpose()
+    fn account_leaf(&self, address: Address) -> Result<Option<TrieAccount>, StateReadError> {
+        self.get_leaf_value(self.root, keccak256(address))?
+            .as_deref()
+            .map(decode_witness_rlp)
+            .transpose()
     }
 
-    fn get(&self, root: B256, key: B256) -> Result<Option<Vec<u8>>, StateError> {
-        let mut trie = closed(root);
+    fn get_leaf_value(&self, root: B256, key: B256) -> Result<Option<Vec<u8>>, StateReadError> {
+        let mut trie = unresolved_trie(root);
         let path = Nibbles::unpack(key);
-        self.open_path(&mut trie, path)?;
+        self.resolve_path(&mut trie, path)?;
         Ok(match trie.remove(&path) {
-            Some(Item::Value(value)) => Some(value),
+            Some(PartialTrieEntry::Leaf(value)) => Some(value),
             _ => None,
         })
     }
 
     /// Returns the root after keys are set or removed.
-    fn update(&self, root: B256, writes: Vec<(B256, Option<Vec<u8>>)>) -> Result<B256, StateError> {
+    fn root_after_writes(
+        &self,
+        root: B256,
+        writes: Vec<(B256, Option<Vec<u8>>)>,
+    ) -> Result<B256, StateReadError> {
         if writes.is_empty() {
             return Ok(root);
         }
-        let mut trie = closed(root);
+        let mut trie = unresolved_trie(root);
         for (key, value) in writes {
             let path = Nibbles::unpack(key);
-            self.open_path(&mut trie, path)?;
+            self.resolve_path(&mut trie, path)?;
             match value {
-                Some(value) => trie.insert(path, Item::Value(value)),
+                Some(value) => trie.insert(path, PartialTrieEntry::Leaf(value)),
                 None => trie.remove(&path),
             };
         }
@@ -121,101 +131,111 @@ impl WitnessState {
         let mut builder = HashBuilder::default();
         while let Some((position, item)) = trie.pop_first() {
             match item {
-                Item::Value(value) => builder.add_leaf(position, &value),
-                Item::Node(node) => match (node.as_hash(), self.node(&node)) {
-                    (Some(hash), Err(_) | Ok(TrieNode::Branch(_))) => {
-                        builder.add_branch(position, hash, false)
+                PartialTrieEntry::Leaf(value) => builder.add_leaf(position, &value),
+                PartialTrieEntry::UnresolvedNode(node) => {
+                    match (node.as_hash(), self.resolve_node(&node)) {
+                        (Some(hash), Err(_) | Ok(TrieNode::Branch(_))) => {
+                            builder.add_branch(position, hash, false)
+                        }
+                        (_, node) => insert_children(&mut trie, position, node?)?,
                     }
-                    (_, node) => open(&mut trie, position, node?)?,
-                },
+                }
             }
         }
         Ok(builder.root())
     }
 
     /// Resolves the nodes on the path to a key.
-    fn open_path(&self, trie: &mut Items, path: Nibbles) -> Result<(), StateError> {
-        while let Some((&position, Item::Node(node))) =
+    fn resolve_path(&self, trie: &mut PartialTrie, path: Nibbles) -> Result<(), StateReadError> {
+        while let Some((&position, PartialTrieEntry::UnresolvedNode(node))) =
             trie.range(..=path).next_back().filter(|(position, _)| path.starts_with(position))
         {
-            let node = self.node(node)?;
+            let node = self.resolve_node(node)?;
             trie.remove(&position);
-            open(trie, position, node)?;
+            insert_children(trie, position, node)?;
         }
         Ok(())
     }
 
-    fn node(&self, reference: &RlpNode) -> Result<TrieNode, StateError> {
+    fn resolve_node(&self, reference: &RlpNode) -> Result<TrieNode, StateReadError> {
         match reference.as_hash() {
-            None => decode(reference),
-            Some(hash) => decode(
+            None => decode_witness_rlp(reference),
+            Some(hash) => decode_witness_rlp(
                 self.preimages
                     .get(&hash)
-                    .ok_or_else(|| incomplete(format_args!("trie node {hash}")))?,
+                    .ok_or_else(|| missing_from_witness(format_args!("trie node {hash}")))?,
             ),
         }
     }
 }
 
-fn closed(root: B256) -> Items {
-    let root =
-        (root != EMPTY_ROOT_HASH).then(|| (Nibbles::new(), Item::Node(RlpNode::word_rlp(&root))));
+fn unresolved_trie(root: B256) -> PartialTrie {
+    let root = (root != EMPTY_ROOT_HASH)
+        .then(|| (Nibbles::new(), PartialTrieEntry::UnresolvedNode(RlpNode::word_rlp(&root))));
     root.into_iter().collect()
 }
 
 /// Inserts the children or the value of a resolved node into a partial trie.
-fn open(trie: &mut Items, position: Nibbles, node: TrieNode) -> Result<(), StateError> {
-    let mut add = |below: Nibbles, item: Item| {
+fn insert_children(
+    trie: &mut PartialTrie,
+    position: Nibbles,
+    node: TrieNode,
+) -> Result<(), StateReadError> {
+    let mut add = |below: Nibbles, item: PartialTrieEntry| {
         let len = position.len() + below.len();
         let fits = match item {
-            Item::Value(_) => len == KEY_NIBBLES,
-            Item::Node(_) => !below.is_empty() && len <= KEY_NIBBLES,
+            PartialTrieEntry::Leaf(_) => len == HASHED_KEY_NIBBLE_COUNT,
+            PartialTrieEntry::UnresolvedNode(_) => {
+                !below.is_empty() && len <= HASHED_KEY_NIBBLE_COUNT
+            }
         };
         let added = fits.then(|| drop(trie.insert(position.join(&below), item)));
         added.ok_or_else(|| {
-            StateError::Remote("the witness has a key of another length than a hash".to_owned())
+            StateReadError::Remote("the witness has a key of another length than a hash".to_owned())
         })
     };
     match node {
         TrieNode::EmptyRoot => Ok(()),
-        TrieNode::Leaf(leaf) => add(leaf.key, Item::Value(leaf.value)),
-        TrieNode::Extension(node) => add(node.key, Item::Node(node.child)),
+        TrieNode::Leaf(leaf) => add(leaf.key, PartialTrieEntry::Leaf(leaf.value)),
+        TrieNode::Extension(node) => add(node.key, PartialTrieEntry::UnresolvedNode(node.child)),
         TrieNode::Branch(branch) => {
             let digits = (0..16).filter(|digit| branch.state_mask.is_bit_set(*digit));
             digits.zip(&branch.stack).try_for_each(|(digit, child)| {
-                add(Nibbles::from_nibbles([digit]), Item::Node(child.clone()))
+                add(Nibbles::from_nibbles([digit]), PartialTrieEntry::UnresolvedNode(child.clone()))
             })
         }
     }
 }
 
-impl StateReader for WitnessState {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl StateReader for ExecutionWitnessState {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         let account =
             |TrieAccount { nonce, balance, code_hash, .. }| Account { nonce, balance, code_hash };
-        Ok(self.leaf(address)?.map(account))
+        Ok(self.account_leaf(address)?.map(account))
     }
 
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
-        let root = self.leaf(address)?.unwrap_or_default().storage_root;
-        self.get(root, keccak256(B256::from(slot)))?.as_deref().map_or(Ok(U256::ZERO), decode)
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
+        let root = self.account_leaf(address)?.unwrap_or_default().storage_root;
+        self.get_leaf_value(root, keccak256(B256::from(slot)))?
+            .as_deref()
+            .map_or(Ok(U256::ZERO), decode_witness_rlp)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
-        Ok(self.leaf(address)?.is_some_and(|leaf| leaf.storage_root != EMPTY_ROOT_HASH))
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
+        Ok(self.account_leaf(address)?.is_some_and(|leaf| leaf.storage_root != EMPTY_ROOT_HASH))
     }
 
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.preimages
             .get(&code_hash)
             .cloned()
-            .ok_or_else(|| incomplete(format_args!("code {code_hash}")))
+            .ok_or_else(|| missing_from_witness(format_args!("code {code_hash}")))
     }
 
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         self.block_hashes
             .get(&number)
             .copied()
-            .ok_or_else(|| incomplete(format_args!("header {number}")))
+            .ok_or_else(|| missing_from_witness(format_args!("header {number}")))
     }
 }

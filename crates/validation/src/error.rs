@@ -2,7 +2,7 @@
 
 use alloy_eips::eip7928::BlockAccessListValidationError;
 use alloy_primitives::{Address, B256, U256};
-use blockraft_primitives::{SealError, SignerEngine};
+use blockraft_primitives::{PoaEngine, PoaExtraDataError};
 
 /// A violation of a consensus rule that can be checked without executing the block. `got` is the
 /// block's value.
@@ -10,7 +10,7 @@ use blockraft_primitives::{SealError, SignerEngine};
 pub enum ConsensusError {
     /// The parent hash does not match the parent block.
     #[error("parent hash {got}, expected {expected}")]
-    ParentHash {
+    ParentHashMismatch {
         /// The value in the invalid block's header.
         got: B256,
         /// The parent's hash.
@@ -18,7 +18,7 @@ pub enum ConsensusError {
     },
     /// The block number is not the parent's plus one.
     #[error("block number {got}, expected {expected}")]
-    Number {
+    BlockNumberMismatch {
         /// The value in the invalid block's header.
         got: u64,
         /// The parent's block number plus one.
@@ -26,7 +26,7 @@ pub enum ConsensusError {
     },
     /// The timestamp does not advance from the parent's.
     #[error("timestamp {got} is not above the parent's {parent}")]
-    Timestamp {
+    TimestampTooEarly {
         /// The value in the invalid block's header.
         got: u64,
         /// The parent's timestamp.
@@ -34,22 +34,22 @@ pub enum ConsensusError {
     },
     /// The extra data is longer than 32 bytes.
     #[error("extra data of {got} bytes, at most 32 are allowed")]
-    ExtraData {
+    ExtraDataTooLong {
         /// The length of the extra data.
         got: usize,
     },
     /// One of the first ten blocks of the DAO fork lacks the required extra data (EIP-779).
     #[error("extra data of a block at the DAO fork must be `dao-hard-fork`")]
-    DaoExtraData,
+    DaoExtraDataMissing,
     /// The gas limit is below 5000 or does not fit in 63 bits.
     #[error("gas limit {got} is out of range")]
-    GasLimitRange {
+    GasLimitOutOfRange {
         /// The value in the invalid block's header.
         got: u64,
     },
     /// The gas limit differs from the parent's by 1/1024 or more.
     #[error("gas limit {got} is too far from the parent's {parent}")]
-    GasLimitStep {
+    GasLimitChangeTooLarge {
         /// The value in the invalid block's header.
         got: u64,
         /// The parent's gas limit, doubled at the London hardfork.
@@ -57,7 +57,7 @@ pub enum ConsensusError {
     },
     /// The gas used exceeds the gas limit.
     #[error("gas used {got} is above the gas limit {limit}")]
-    GasUsed {
+    GasUsedExceedsLimit {
         /// The header's gas used.
         got: u64,
         /// The header's gas limit.
@@ -65,7 +65,7 @@ pub enum ConsensusError {
     },
     /// The base fee does not follow from the parent (EIP-1559).
     #[error("base fee {got:?}, expected {expected:?}")]
-    BaseFee {
+    BaseFeeMismatch {
         /// The value in the invalid block's header.
         got: Option<u64>,
         /// The base fee computed from the parent; `None` before London.
@@ -73,7 +73,7 @@ pub enum ConsensusError {
     },
     /// The difficulty does not match the formula, or is not zero after the merge (EIP-3675).
     #[error("difficulty {got}, expected {expected}")]
-    Difficulty {
+    DifficultyMismatch {
         /// The value in the invalid block's header.
         got: U256,
         /// The difficulty computed from the parent.
@@ -81,28 +81,28 @@ pub enum ConsensusError {
     },
     /// The difficulty is not one that the proof-of-authority engine uses.
     #[error("difficulty {got} is not possible under {engine}")]
-    SignerDifficulty {
+    InvalidPoaDifficulty {
         /// The value in the invalid block's header.
         got: U256,
         /// The proof-of-authority engine at the block's height.
-        engine: SignerEngine,
+        engine: PoaEngine,
     },
     /// The extra data of a proof-of-authority block is malformed.
     #[error(transparent)]
-    Seal(#[from] SealError),
+    InvalidPoaSeal(#[from] PoaExtraDataError),
     /// A proof-of-authority block has ommers.
     #[error("a block of signers has no ommers")]
-    SignerOmmers,
+    OmmersInPoaBlock,
     /// A proof-of-authority block comes after the merge, a take-over or one of the cluster's own
     /// blocks.
     #[error("a block of signers cannot follow the take-over or the merge")]
-    SignersEnded,
+    PoaBlockAfterTransition,
     /// The timestamp is in nanoseconds, as on GoQuorum's Raft chains.
     #[error(
         "timestamp {got} is in nanoseconds, as on a Raft chain of GoQuorum, whose blocks cannot be imported: start a new chain \
          whose `alloc` has the accounts of a state dump"
     )]
-    Nanoseconds {
+    TimestampInNanoseconds {
         /// The value in the invalid block's header.
         got: u64,
     },
@@ -117,10 +117,10 @@ pub enum ConsensusError {
     },
     /// The nonce is not zero after the merge (EIP-3675).
     #[error("nonce is not zero")]
-    Nonce,
+    NonceNotZero,
     /// The header has a field that its hardfork does not define, or lacks one that it requires.
     #[error("header field {field} is {}", if *.present { "not known in this fork" } else { "missing" })]
-    Field {
+    HardforkFieldMismatch {
         /// The JSON name of the header field.
         field: &'static str,
         /// Whether the header has the field.
@@ -128,7 +128,7 @@ pub enum ConsensusError {
     },
     /// The excess blob gas does not follow from the parent (EIP-4844, EIP-7918).
     #[error("excess blob gas {got}, expected {expected}")]
-    ExcessBlobGas {
+    ExcessBlobGasMismatch {
         /// The value in the invalid block's header.
         got: u64,
         /// The excess blob gas computed from the parent.
@@ -137,7 +137,7 @@ pub enum ConsensusError {
     /// The blob gas used exceeds the hardfork's maximum or is not a whole number of blobs
     /// (EIP-4844).
     #[error("blob gas used {got} is not possible, the maximum is {limit}")]
-    BlobGasRange {
+    BlobGasOutOfRange {
         /// The value in the invalid block's header.
         got: u64,
         /// The hardfork's maximum blob gas per block.
@@ -145,7 +145,7 @@ pub enum ConsensusError {
     },
     /// The blob gas used differs from the sum over the transactions (EIP-4844).
     #[error("blob gas used {got}, expected {expected}")]
-    BlobGasUsed {
+    BlobGasUsedMismatch {
         /// The value in the invalid block's header.
         got: u64,
         /// The sum of the transactions' blob gas.
@@ -161,7 +161,7 @@ pub enum ConsensusError {
     },
     /// The transactions root does not match the body.
     #[error("transactions root {got}, expected {expected}")]
-    TransactionsRoot {
+    TransactionsRootMismatch {
         /// The value in the invalid block's header.
         got: B256,
         /// The value computed from the block body.
@@ -169,7 +169,7 @@ pub enum ConsensusError {
     },
     /// The withdrawals root does not match the body (EIP-4895).
     #[error("withdrawals root {got:?}, expected {expected:?}")]
-    WithdrawalsRoot {
+    WithdrawalsRootMismatch {
         /// The value in the invalid block's header.
         got: Option<B256>,
         /// The value computed from the block body.
@@ -177,7 +177,7 @@ pub enum ConsensusError {
     },
     /// The ommers hash does not match the body.
     #[error("ommers hash {got}, expected {expected}")]
-    OmmersHash {
+    OmmersHashMismatch {
         /// The value in the invalid block's header.
         got: B256,
         /// The value computed from the block body.
@@ -188,25 +188,25 @@ pub enum ConsensusError {
     OmmersAfterMerge,
     /// The block has more than two ommers.
     #[error("{got} ommers, at most 2 are allowed")]
-    OmmerCount {
+    TooManyOmmers {
         /// The number of ommers in the body.
         got: usize,
     },
     /// An ommer was already included, appears twice, or is an ancestor.
     #[error("ommer {hash} was included before")]
-    OmmerKnown {
+    DuplicateOmmer {
         /// The ommer's hash.
         hash: B256,
     },
     /// An ommer is not a child of a recent ancestor.
     #[error("ommer {hash} is no sibling of a recent ancestor")]
-    OmmerUnrelated {
+    InvalidOmmerParent {
         /// The ommer's hash.
         hash: B256,
     },
     /// An ommer's header is invalid.
     #[error("ommer {hash}: {error}")]
-    Ommer {
+    InvalidOmmerHeader {
         /// The ommer's hash.
         hash: B256,
         /// The rule that the ommer's header breaks.
@@ -214,7 +214,7 @@ pub enum ConsensusError {
     },
     /// The block exceeds the RLP size limit (EIP-7934).
     #[error("block of {got} bytes, at most {limit} are allowed")]
-    BlockSize {
+    BlockTooLarge {
         /// The block's RLP size in bytes.
         got: usize,
         /// The maximum RLP size of a block in bytes.
@@ -222,31 +222,31 @@ pub enum ConsensusError {
     },
     /// A transaction in the block includes its blob sidecar (EIP-4844).
     #[error("transaction {index} carries blobs")]
-    BlobSidecar {
+    UnexpectedBlobSidecar {
         /// Index of the transaction in the block.
         index: usize,
     },
     /// A transaction's signature recovers to no address, or has a high `s` (EIP-2).
     #[error("transaction {index} has an invalid signature")]
-    Signature {
+    InvalidSignature {
         /// Index of the transaction in the block.
         index: usize,
     },
     /// A transaction has a replay-protected signature before EIP-155 is active.
     #[error("transaction {index} is replay-protected before EIP-155")]
-    ReplayProtection {
+    ReplayProtectionBeforeEip155 {
         /// Index of the transaction in the block.
         index: usize,
     },
     /// The block access list is malformed (EIP-7928).
     #[error("{rule}")]
-    AccessList {
+    InvalidBlockAccessList {
         /// The rule that the block access list breaks.
         rule: BlockAccessListValidationError,
     },
     /// A system contract that the active hardfork requires has no code (EIP-7002, EIP-7251).
     #[error("no code at system contract {address}")]
-    SystemContract {
+    SystemContractMissing {
         /// The contract's address.
         address: Address,
     },

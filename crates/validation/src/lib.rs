@@ -1,8 +1,9 @@
 //! Ethereum's rules for blocks that need neither state nor EVM, from Frontier to Amsterdam.
 //!
-//! **Public API**: [`check_header`] compares a header with its parent, [`check_body`] a body with
-//! its header, [`check_ommers`] ommers with the ancestors. [`recover`] recovers senders.
-//! [`transactions_root`] and [`receipts_root_and_bloom`] compute a header's commitments.
+//! **Public API**: [`validate_header`] compares a header with its parent, [`validate_block_body`] a
+//! body with its header, [`validate_ommers`] ommers with the ancestors. [`recover_block_senders`]
+//! recovers senders. [`transactions_root`] and [`receipts_root_and_bloom`] compute a header's
+//! commitments.
 //!
 //! **Invariants**: pure: no clock, no randomness, no file, no await. A [`ConsensusError`] names the
 //! broken rule. Proof-of-work seals are not checked: test chains are made without them, and mainnet
@@ -18,11 +19,11 @@ mod quorum;
 mod roots;
 mod signer;
 
-pub use body::check_body;
+pub use body::validate_block_body;
 pub use difficulty::next_difficulty;
 pub use error::ConsensusError;
-pub use header::{HeaderRules, check_header};
-pub use ommers::{Ancestor, OMMER_DEPTH_MAX, check_ommers};
-pub use quorum::check_quorum_block;
+pub use header::{HeaderValidationRules, validate_header};
+pub use ommers::{AncestorBlock, OMMER_DEPTH_MAX, validate_ommers};
+pub use quorum::validate_goquorum_block;
 pub use roots::{HashedReceipts, receipts_root_and_bloom, transactions_root};
-pub use signer::recover;
+pub use signer::recover_block_senders;

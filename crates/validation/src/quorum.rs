@@ -6,24 +6,24 @@ use blockraft_primitives::ChainSpec;
 use std::ops::Range;
 
 /// The years 2001 to 2286 in nanoseconds since 1970.
-const NANOSECONDS: Range<u64> = 1_000_000_000_000_000_000..10_000_000_000_000_000_000;
+const NANOSECOND_TIMESTAMPS: Range<u64> = 1_000_000_000_000_000_000..10_000_000_000_000_000_000;
 
 /// The chain id that `v` 37 and 38 encode (EIP-155). GoQuorum marks private transactions with these
 /// values.
-const PRIVATE_CHAIN_ID: u64 = 1;
+const PRIVATE_TX_CHAIN_ID: u64 = 1;
 
 /// Rejects GoQuorum blocks that cannot be executed: those of its Raft consensus, whose timestamps
 /// are in nanoseconds, and those with a private transaction.
-pub fn check_quorum_block(
+pub fn validate_goquorum_block(
     spec: &ChainSpec,
     block: &Block<TxEnvelope>,
 ) -> Result<(), ConsensusError> {
-    if NANOSECONDS.contains(&block.header.timestamp) {
-        return Err(ConsensusError::Nanoseconds { got: block.header.timestamp });
+    if NANOSECOND_TIMESTAMPS.contains(&block.header.timestamp) {
+        return Err(ConsensusError::TimestampInNanoseconds { got: block.header.timestamp });
     }
-    let is_private = |tx: &TxEnvelope| tx.is_legacy() && tx.chain_id() == Some(PRIVATE_CHAIN_ID);
+    let is_private = |tx: &TxEnvelope| tx.is_legacy() && tx.chain_id() == Some(PRIVATE_TX_CHAIN_ID);
     match block.body.transactions.iter().position(is_private) {
-        Some(index) if spec.chain_id != PRIVATE_CHAIN_ID => {
+        Some(index) if spec.chain_id != PRIVATE_TX_CHAIN_ID => {
             Err(ConsensusError::PrivateTransaction { index })
         }
         _ => Ok(()),

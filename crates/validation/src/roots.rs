@@ -8,10 +8,10 @@ use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{B256, Bloom, BloomInput, Log, bytes::BufMut};
 use alloy_rlp::Encodable;
 use alloy_trie::{HashBuilder, Nibbles};
-use blockraft_keccak::{hash_all, hash_short};
+use blockraft_keccak::{keccak256_batch, keccak256_short_batch};
 use blockraft_primitives::{Receipt, Transaction};
 use rayon::prelude::*;
-use receipt::EncodedReceipt;
+use receipt::ReceiptEncoder;
 use std::{
     ops::{BitOr, RangeInclusive},
     slice,
@@ -19,13 +19,13 @@ use std::{
 
 /// The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio. The upper bits of a
 /// product with it depend on all bits of the other factor.
-const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+const FIBONACCI_HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Number of logs whose bloom one thread computes. A single receipt can have ten thousand.
-const PIECE_LEN: usize = 128;
+const BLOOM_CHUNK_LOGS: usize = 128;
 
 /// Average number of distinct addresses and topics per receipt.
-const INPUTS_OF_EACH: usize = 4;
+const BLOOM_INPUTS_PER_RECEIPT: usize = 4;
 
 /// Computes a block's receipts root and logs bloom.
 pub fn receipts_root_and_bloom(
@@ -40,7 +40,7 @@ pub fn receipts_root_and_bloom(
 #[derive(Debug, Default)]
 pub struct HashedReceipts {
     /// Hashes of the receipts' trie leaves, in block order.
-    hashes: Vec<B256>,
+    leaf_hashes: Vec<B256>,
     bloom: Bloom,
 }
 
@@ -51,25 +51,25 @@ impl HashedReceipts {
         let chunks =
             receipts.par_chunks(chunk_size).zip(tx_types.par_chunks(chunk_size)).enumerate();
         let hashed = chunks.map(|(chunk_index, (receipts, tx_types))| {
-            Self::on_this_thread(tx_types, first + chunk_index * chunk_size, receipts)
+            Self::new_single_threaded(tx_types, first + chunk_index * chunk_size, receipts)
         });
-        hashed.reduce(Self::default, Self::followed_by)
+        hashed.reduce(Self::default, Self::concat)
     }
 
     /// Like [`Self::new`], but runs on the calling thread only.
-    pub fn on_this_thread(tx_types: &[u8], first: usize, receipts: &[Receipt]) -> Self {
-        let blooms = blooms(receipts);
+    pub fn new_single_threaded(tx_types: &[u8], first: usize, receipts: &[Receipt]) -> Self {
+        let blooms = receipt_blooms(receipts);
         let indices: Vec<usize> = (0..receipts.len()).collect();
-        let hashes = hash_all(&indices, |index, out| {
-            let receipt = EncodedReceipt::new(&receipts[*index], tx_types[*index], &blooms[*index]);
-            put_leaf(first + index, &receipt, out);
+        let leaf_hashes = keccak256_batch(&indices, |index, out| {
+            let receipt = ReceiptEncoder::new(&receipts[*index], tx_types[*index], &blooms[*index]);
+            encode_leaf(first + index, &receipt, out);
         });
-        Self { hashes, bloom: blooms.into_iter().fold(Bloom::ZERO, BitOr::bitor) }
+        Self { leaf_hashes, bloom: blooms.into_iter().fold(Bloom::ZERO, BitOr::bitor) }
     }
 
     /// Appends the hashes and bloom of the receipts that follow in the block.
-    pub fn followed_by(mut self, mut next: Self) -> Self {
-        self.hashes.append(&mut next.hashes);
+    pub fn concat(mut self, mut next: Self) -> Self {
+        self.leaf_hashes.append(&mut next.leaf_hashes);
         self.bloom |= next.bloom;
         self
     }
@@ -81,14 +81,14 @@ impl HashedReceipts {
         transactions: &[Transaction],
         receipts: &[Receipt],
     ) -> (B256, Bloom) {
-        let first = self.hashes.len();
+        let first = self.leaf_hashes.len();
         let tx_types: Vec<u8> = transactions[first..].iter().map(|tx| tx.ty()).collect();
-        let Self { hashes, bloom } =
-            self.followed_by(Self::new(&tx_types, first, &receipts[first..]));
-        let root = ordered_root(&hashes, |index, out| {
+        let Self { leaf_hashes, bloom } =
+            self.concat(Self::new(&tx_types, first, &receipts[first..]));
+        let root = ordered_trie_root(&leaf_hashes, |index, out| {
             let receipt = &receipts[index];
-            let bloom = blooms(slice::from_ref(receipt))[0];
-            EncodedReceipt::new(receipt, transactions[index].ty(), &bloom).write(out);
+            let bloom = receipt_blooms(slice::from_ref(receipt))[0];
+            ReceiptEncoder::new(receipt, transactions[index].ty(), &bloom).write(out);
         });
         (root, bloom)
     }
@@ -98,22 +98,23 @@ impl HashedReceipts {
 pub fn transactions_root<T: Encodable2718 + Sync>(transactions: &[T]) -> B256 {
     let indices: Vec<usize> = (0..transactions.len()).collect();
     let hashes =
-        hash_in_parts(&indices, |index, out| put_leaf(*index, &&transactions[*index], out));
-    ordered_root(&hashes, |index, out| transactions[index].encode_2718(out))
+        hash_in_chunks(&indices, |index, out| encode_leaf(*index, &&transactions[*index], out));
+    ordered_trie_root(&hashes, |index, out| transactions[index].encode_2718(out))
 }
 
-/// Minimum length of a [`Leaf`] value in bytes. Shorter leaves would be inlined in their branch.
-pub(crate) const LEAF_LEN_MIN: usize = 32;
+/// Minimum length of a [`OrderedTrieValue`] value in bytes. Shorter leaves would be inlined in
+/// their branch.
+pub(crate) const LEAF_VALUE_BYTES_MIN: usize = 32;
 
 /// A trie value whose encoded length is known before it is written.
-trait Leaf {
-    /// Returns the encoded length, which must be at least [`LEAF_LEN_MIN`].
+trait OrderedTrieValue {
+    /// Returns the encoded length, which must be at least [`LEAF_VALUE_BYTES_MIN`].
     fn len(&self) -> usize;
     /// Appends the encoded value.
     fn write(&self, out: &mut Vec<u8>);
 }
 
-impl<T: Encodable2718> Leaf for &T {
+impl<T: Encodable2718> OrderedTrieValue for &T {
     fn len(&self) -> usize {
         self.encode_2718_len()
     }
@@ -124,88 +125,89 @@ impl<T: Encodable2718> Leaf for &T {
 }
 
 /// Returns the logs bloom of each receipt.
-fn blooms(receipts: &[Receipt]) -> Vec<Bloom> {
-    if receipts.iter().all(|receipt| receipt.logs.len() <= PIECE_LEN) {
+fn receipt_blooms(receipts: &[Receipt]) -> Vec<Bloom> {
+    if receipts.iter().all(|receipt| receipt.logs.len() <= BLOOM_CHUNK_LOGS) {
         let logs: Vec<&[Log]> = receipts.iter().map(|receipt| receipt.logs.as_slice()).collect();
-        return blooms_of_pieces(&logs);
+        return chunk_blooms(&logs);
     }
     let whole = |receipt: &Receipt| {
-        let chunks = receipt.logs.par_chunks(PIECE_LEN);
-        chunks.map(|logs| blooms_of_pieces(&[logs])[0]).reduce(|| Bloom::ZERO, BitOr::bitor)
+        let chunks = receipt.logs.par_chunks(BLOOM_CHUNK_LOGS);
+        chunks.map(|logs| chunk_blooms(&[logs])[0]).reduce(|| Bloom::ZERO, BitOr::bitor)
     };
     receipts.iter().map(whole).collect()
 }
 
 /// An entry in the cache of recently hashed addresses and topics.
 #[derive(Clone, Copy, Default)]
-struct LoggedInput<'a> {
+struct CachedBloomInput<'a> {
     input: &'a [u8],
-    number: u32,
-    piece: usize,
+    hash_index: u32,
+    chunk: usize,
 }
 
 /// Size of the direct-mapped cache of addresses and topics. Logs are repetitive, and hashing a few
 /// values twice is cheaper than remembering all of them.
-const REMEMBERED: usize = 256;
+const BLOOM_CACHE_ENTRIES: usize = 256;
 
 /// Returns the cache index of an address or topic. Contracts also log their own address as a topic,
 /// which must get another index.
-fn place_of(input: &[u8]) -> usize {
+fn bloom_cache_index(input: &[u8]) -> usize {
     let last = input.last_chunk().expect("it is an address or a topic");
-    let spread = u64::from_ne_bytes(*last).wrapping_mul(SPREAD) >> 40;
-    (spread as usize + input.len()) % REMEMBERED
+    let spread = u64::from_ne_bytes(*last).wrapping_mul(FIBONACCI_HASH_MULTIPLIER) >> 40;
+    (spread as usize + input.len()) % BLOOM_CACHE_ENTRIES
 }
 
-fn blooms_of_pieces(chunks: &[&[Log]]) -> Vec<Bloom> {
-    let mut cache = [LoggedInput::default(); REMEMBERED];
-    let mut inputs: Vec<(&[u8], B256)> = Vec::with_capacity(INPUTS_OF_EACH * chunks.len());
-    let mut logged: Vec<(usize, u32)> = Vec::with_capacity(INPUTS_OF_EACH * chunks.len());
+fn chunk_blooms(chunks: &[&[Log]]) -> Vec<Bloom> {
+    let mut cache = [CachedBloomInput::default(); BLOOM_CACHE_ENTRIES];
+    let mut inputs: Vec<(&[u8], B256)> =
+        Vec::with_capacity(BLOOM_INPUTS_PER_RECEIPT * chunks.len());
+    let mut logged: Vec<(usize, u32)> = Vec::with_capacity(BLOOM_INPUTS_PER_RECEIPT * chunks.len());
     for (chunk, logs) in chunks.iter().enumerate() {
         for log in *logs {
             let topics = log.topics().iter().map(|topic| topic.as_slice());
             for input in std::iter::once(log.address.as_slice()).chain(topics) {
-                let last = &mut cache[place_of(input)];
+                let last = &mut cache[bloom_cache_index(input)];
                 if last.input != input {
-                    let number = inputs.len() as u32;
+                    let hash_index = inputs.len() as u32;
                     inputs.push((input, B256::ZERO));
-                    *last = LoggedInput { input, number, piece: chunk };
-                } else if last.piece == chunk {
+                    *last = CachedBloomInput { input, hash_index, chunk };
+                } else if last.chunk == chunk {
                     // This chunk's bloom already contains the input.
                     continue;
                 }
-                last.piece = chunk;
-                logged.push((chunk, last.number));
+                last.chunk = chunk;
+                logged.push((chunk, last.hash_index));
             }
         }
     }
-    hash_short(&mut inputs, |(input, hash)| (input, hash));
+    keccak256_short_batch(&mut inputs, |(input, hash)| (input, hash));
     let mut blooms = vec![Bloom::ZERO; chunks.len()];
-    for (chunk, number) in logged {
-        blooms[chunk].accrue(BloomInput::Hash(inputs[number as usize].1));
+    for (chunk, hash_index) in logged {
+        blooms[chunk].accrue(BloomInput::Hash(inputs[hash_index as usize].1));
     }
     blooms
 }
 
 /// Up to 16 consecutive leaves under one branch, whose keys differ only in the last nibble.
-struct Group {
+struct SiblingLeafGroup {
     first: usize,
     len: usize,
 }
 
 /// Computes the root of a trie keyed by RLP-encoded indices, from the hashes of its leaves.
 /// `put_value` writes the value of a leaf that has no siblings.
-fn ordered_root(leaves: &[B256], put_value: impl Fn(usize, &mut Vec<u8>)) -> B256 {
+fn ordered_trie_root(leaves: &[B256], put_value: impl Fn(usize, &mut Vec<u8>)) -> B256 {
     if leaves.is_empty() {
         return EMPTY_ROOT_HASH;
     }
-    let groups = groups(leaves.len());
-    let branches: Vec<&Group> = groups.iter().filter(|group| group.len > 1).collect();
+    let groups = sibling_groups(leaves.len());
+    let branches: Vec<&SiblingLeafGroup> = groups.iter().filter(|group| group.len > 1).collect();
     let mut hashes =
-        hash_in_parts(&branches, |group, out| put_branch(group, leaves, out)).into_iter();
+        hash_in_chunks(&branches, |group, out| encode_branch(group, leaves, out)).into_iter();
     let mut builder = HashBuilder::default();
     let mut value = Vec::new();
     for group in &groups {
-        let key = key_of(group.first);
+        let key = index_key(group.first);
         if group.len > 1 {
             let hash = hashes.next().expect("each branch was hashed");
             builder.add_branch(key.slice(..key.len() - 1), hash, false);
@@ -220,8 +222,8 @@ fn ordered_root(leaves: &[B256], put_value: impl Fn(usize, &mut Vec<u8>)) -> B25
 
 /// Groups the indices below `count` by their parent branch, in key order. Index zero has the key
 /// 0x80, between 127 and 128.
-fn groups(count: usize) -> Vec<Group> {
-    let group = |first: usize, end: usize| Group { first, len: end.min(count) - first };
+fn sibling_groups(count: usize) -> Vec<SiblingLeafGroup> {
+    let group = |first: usize, end: usize| SiblingLeafGroup { first, len: end.min(count) - first };
     let mut groups = Vec::with_capacity(count / 16 + 2);
     groups.extend((1..count.min(2)).map(|first| group(first, 16)));
     groups.extend((16..count.min(128)).step_by(16).map(|first| group(first, first + 16)));
@@ -230,35 +232,35 @@ fn groups(count: usize) -> Vec<Group> {
     groups
 }
 
-fn key_of(index: usize) -> Nibbles {
+fn index_key(index: usize) -> Nibbles {
     Nibbles::unpack(alloy_rlp::encode(index))
 }
 
 /// Number of chunks of work per thread. More than one, because some take longer than others.
-const PARTS_PER_THREAD: usize = 4;
+const CHUNKS_PER_THREAD: usize = 4;
 
 /// The minimum and maximum number of items that are hashed together.
-const HASHED_TOGETHER: RangeInclusive<usize> = 16..=256;
+const HASH_CHUNK_LEN_RANGE: RangeInclusive<usize> = 16..=256;
 
 /// Maximum length of an RLP list header.
 const LIST_HEADER_LEN_MAX: usize = 9;
 
 fn chunk_len(count: usize) -> usize {
-    let part = count / (PARTS_PER_THREAD * rayon::current_num_threads());
-    part.clamp(*HASHED_TOGETHER.start(), *HASHED_TOGETHER.end())
+    let part = count / (CHUNKS_PER_THREAD * rayon::current_num_threads());
+    part.clamp(*HASH_CHUNK_LEN_RANGE.start(), *HASH_CHUNK_LEN_RANGE.end())
 }
 
-/// Like [`hash_all`], but distributes smaller chunks over the threads.
-fn hash_in_parts<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) -> Vec<B256> {
+/// Like [`keccak256_batch`], but distributes smaller chunks over the threads.
+fn hash_in_chunks<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) -> Vec<B256> {
     items
         .par_chunks(chunk_len(items.len()))
-        .flat_map_iter(|items| hash_all(items, &bytes))
+        .flat_map_iter(|items| keccak256_batch(items, &bytes))
         .collect()
 }
 
 /// Writes the leaf of an index below its branch. Index zero has no branch, so its leaf is not
 /// needed.
-fn put_leaf(index: usize, leaf: &impl Leaf, out: &mut Vec<u8>) {
+fn encode_leaf(index: usize, leaf: &impl OrderedTrieValue, out: &mut Vec<u8>) {
     if index == 0 {
         return;
     }
@@ -272,10 +274,10 @@ fn put_leaf(index: usize, leaf: &impl Leaf, out: &mut Vec<u8>) {
 }
 
 /// Encodes the branch node above a group of leaves. The branch has no value.
-fn put_branch(group: &Group, leaves: &[B256], out: &mut Vec<u8>) {
+fn encode_branch(group: &SiblingLeafGroup, leaves: &[B256], out: &mut Vec<u8>) {
     let before = group.first % 16;
     let after = 16 - before - group.len;
-    let payload_length = group.len * HASH_LEN + before + after + 1;
+    let payload_length = group.len * RLP_HASH_LEN + before + after + 1;
     alloy_rlp::Header { list: true, payload_length }.encode(out);
     out.put_bytes(alloy_rlp::EMPTY_STRING_CODE, before);
     leaves[group.first..][..group.len].iter().for_each(|hash| hash.encode(out));
@@ -283,7 +285,7 @@ fn put_branch(group: &Group, leaves: &[B256], out: &mut Vec<u8>) {
 }
 
 /// Length of an RLP-encoded hash.
-const HASH_LEN: usize = 1 + 32;
+const RLP_HASH_LEN: usize = 1 + 32;
 
 #[cfg(test)]
 mod tests;

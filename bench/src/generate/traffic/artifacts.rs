@@ -1,7 +1,7 @@
 //! Compiled contracts from npm. They have licences of their own, so they are installed into the
 //! user's cache folder and are not part of this repository.
 
-use crate::output::Format;
+use crate::output::BenchOutputFormat;
 use alloy_primitives::Bytes;
 use anyhow::{Context, ensure};
 use serde::Deserialize;
@@ -11,17 +11,17 @@ use std::{
     process::{Command, Stdio},
 };
 
-const V2_CORE: &str = "@uniswap/v2-core@1.0.1";
-const V2_PERIPHERY: &str = "@uniswap/v2-periphery@1.1.0-beta.0";
-const V3_CORE: &str = "@uniswap/v3-core@1.0.1";
-const V3_PERIPHERY: &str = "@uniswap/v3-periphery@1.4.4";
-const OPENZEPPELIN: &str = "@openzeppelin/contracts@4.9.6";
-const SAFE: &str = "@safe-global/safe-contracts@1.4.1";
-const ACCOUNT_ABSTRACTION: &str = "@account-abstraction/contracts@0.7.0";
+const UNISWAP_V2_CORE_PACKAGE: &str = "@uniswap/v2-core@1.0.1";
+const UNISWAP_V2_PERIPHERY_PACKAGE: &str = "@uniswap/v2-periphery@1.1.0-beta.0";
+const UNISWAP_V3_CORE_PACKAGE: &str = "@uniswap/v3-core@1.0.1";
+const UNISWAP_V3_PERIPHERY_PACKAGE: &str = "@uniswap/v3-periphery@1.4.4";
+const OPENZEPPELIN_PACKAGE: &str = "@openzeppelin/contracts@4.9.6";
+const SAFE_PACKAGE: &str = "@safe-global/safe-contracts@1.4.1";
+const ACCOUNT_ABSTRACTION_PACKAGE: &str = "@account-abstraction/contracts@0.7.0";
 
 /// A compiled contract.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Artifact {
+pub(super) enum ContractArtifact {
     Token,
     Weth,
     V2Factory,
@@ -36,52 +36,58 @@ pub(super) enum Artifact {
 }
 
 #[derive(Deserialize)]
-struct ArtifactFile {
+struct ContractArtifactJson {
     bytecode: Bytes,
 }
 
-impl Artifact {
+impl ContractArtifact {
     /// Returns the creation code, after installing its package if the cache lacks it.
-    pub(super) fn creation_code(self, format: Format) -> anyhow::Result<Bytes> {
-        let (package, path) = self.location();
-        let folder = cache_folder()?.join(package.trim_start_matches('@').replace('/', "-"));
+    pub(super) fn creation_code(self, format: BenchOutputFormat) -> anyhow::Result<Bytes> {
+        let (package, path) = self.package_and_path();
+        let folder = artifact_cache_dir()?.join(package.trim_start_matches('@').replace('/', "-"));
         if !folder.is_dir() {
-            format.note(format_args!("installing {package} into {}", folder.display()));
-            install(package, &folder).with_context(|| format!("cannot install {package}"))?;
+            format.print_progress(format_args!("installing {package} into {}", folder.display()));
+            install_npm_package(package, &folder)
+                .with_context(|| format!("cannot install {package}"))?;
         }
         let damaged =
             || format!("cannot read {path}: delete {} to install it again", folder.display());
         let json = fs::read(folder.join(path)).with_context(damaged)?;
-        Ok(serde_json::from_slice::<ArtifactFile>(&json).with_context(damaged)?.bytecode)
+        Ok(serde_json::from_slice::<ContractArtifactJson>(&json).with_context(damaged)?.bytecode)
     }
 
     /// Returns the npm package, and the file in it.
-    const fn location(self) -> (&'static str, &'static str) {
+    const fn package_and_path(self) -> (&'static str, &'static str) {
         match self {
-            Self::Token => (OPENZEPPELIN, "build/contracts/ERC20PresetFixedSupply.json"),
-            Self::Weth => (V2_PERIPHERY, "build/WETH9.json"),
-            Self::V2Factory => (V2_CORE, "build/UniswapV2Factory.json"),
-            Self::V2Router => (V2_PERIPHERY, "build/UniswapV2Router02.json"),
-            Self::V3Factory => {
-                (V3_CORE, "artifacts/contracts/UniswapV3Factory.sol/UniswapV3Factory.json")
+            Self::Token => (OPENZEPPELIN_PACKAGE, "build/contracts/ERC20PresetFixedSupply.json"),
+            Self::Weth => (UNISWAP_V2_PERIPHERY_PACKAGE, "build/WETH9.json"),
+            Self::V2Factory => (UNISWAP_V2_CORE_PACKAGE, "build/UniswapV2Factory.json"),
+            Self::V2Router => (UNISWAP_V2_PERIPHERY_PACKAGE, "build/UniswapV2Router02.json"),
+            Self::V3Factory => (
+                UNISWAP_V3_CORE_PACKAGE,
+                "artifacts/contracts/UniswapV3Factory.sol/UniswapV3Factory.json",
+            ),
+            Self::V3Router => {
+                (UNISWAP_V3_PERIPHERY_PACKAGE, "artifacts/contracts/SwapRouter.sol/SwapRouter.json")
             }
-            Self::V3Router => (V3_PERIPHERY, "artifacts/contracts/SwapRouter.sol/SwapRouter.json"),
             Self::V3Positions => (
-                V3_PERIPHERY,
+                UNISWAP_V3_PERIPHERY_PACKAGE,
                 "artifacts/contracts/NonfungiblePositionManager.sol/NonfungiblePositionManager.json",
             ),
-            Self::Safe => (SAFE, "build/artifacts/contracts/SafeL2.sol/SafeL2.json"),
+            Self::Safe => (SAFE_PACKAGE, "build/artifacts/contracts/SafeL2.sol/SafeL2.json"),
             Self::SafeFactory => (
-                SAFE,
+                SAFE_PACKAGE,
                 "build/artifacts/contracts/proxies/SafeProxyFactory.sol/SafeProxyFactory.json",
             ),
-            Self::EntryPoint => (ACCOUNT_ABSTRACTION, "artifacts/EntryPoint.json"),
-            Self::AccountFactory => (ACCOUNT_ABSTRACTION, "artifacts/SimpleAccountFactory.json"),
+            Self::EntryPoint => (ACCOUNT_ABSTRACTION_PACKAGE, "artifacts/EntryPoint.json"),
+            Self::AccountFactory => {
+                (ACCOUNT_ABSTRACTION_PACKAGE, "artifacts/SimpleAccountFactory.json")
+            }
         }
     }
 }
 
-fn cache_folder() -> anyhow::Result<PathBuf> {
+fn artifact_cache_dir() -> anyhow::Result<PathBuf> {
     let cache = env::var_os("XDG_CACHE_HOME").filter(|path| !path.is_empty()).map(PathBuf::from);
     let cache = cache.or_else(|| Some(env::home_dir()?.join(".cache")));
     let cache = cache.context("no folder for contracts from npm: set HOME or XDG_CACHE_HOME")?;
@@ -90,20 +96,23 @@ fn cache_folder() -> anyhow::Result<PathBuf> {
 
 /// Unpacks a package without its dependencies and scripts. `folder` appears only when it is
 /// complete.
-fn install(package: &str, folder: &Path) -> anyhow::Result<()> {
+fn install_npm_package(package: &str, folder: &Path) -> anyhow::Result<()> {
     let parent = folder.parent().expect("it is in the cache folder");
     fs::create_dir_all(parent)?;
     let scratch = tempfile::tempdir_in(parent)?;
-    let archive =
-        run(scratch.path(), "npm", &["pack", "--loglevel=error", "--ignore-scripts", package])?;
-    run(scratch.path(), "tar", &["-xzf", archive.trim()])?;
+    let archive = run_program(
+        scratch.path(),
+        "npm",
+        &["pack", "--loglevel=error", "--ignore-scripts", package],
+    )?;
+    run_program(scratch.path(), "tar", &["-xzf", archive.trim()])?;
     let moved = fs::rename(scratch.path().join("package"), folder);
     // Another run may have installed it meanwhile.
     if folder.is_dir() { Ok(()) } else { Ok(moved?) }
 }
 
 /// Runs a program in `dir`, and returns its standard output.
-fn run(dir: &Path, program: &str, arguments: &[&str]) -> anyhow::Result<String> {
+fn run_program(dir: &Path, program: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let output =
         Command::new(program).args(arguments).current_dir(dir).stdin(Stdio::null()).output();
     let output =

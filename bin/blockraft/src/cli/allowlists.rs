@@ -12,22 +12,22 @@ use std::{
 
 /// The maximum size of an allowlist file, in bytes. It has room for a full list in UTF-16 with
 /// comments.
-const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+const ALLOWLIST_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The key of the list in Besu's `permissions_config.toml`, and its name in earlier versions.
-const BESU_KEYS: [&str; 2] = ["accounts-allowlist", "accounts-whitelist"];
+const BESU_ALLOWLIST_KEYS: [&str; 2] = ["accounts-allowlist", "accounts-whitelist"];
 
 /// Whole lists.
 #[derive(Debug, Args)]
 pub(crate) struct AllowlistArgs {
     /// The only accounts that may send transactions, comma separated; or `any`, or `none`.
-    #[arg(long, value_name = "ADDRESSES", value_parser = parse_list)]
-    senders: Option<ListArg>,
+    #[arg(long, value_name = "ADDRESSES", value_parser = parse_allowlist_flag)]
+    senders: Option<AllowlistFlagValue>,
     /// A file with the senders: an address a line, or Besu's `permissions_config.toml`.
     #[arg(long, value_name = "FILE", conflicts_with = "senders")]
     senders_file: Option<PathBuf>,
     /// The only accounts that may deploy contracts, comma separated; or `any`, or `none`.
-    #[arg(long, value_name = "ADDRESSES", value_parser = parse_list)]
-    deployers: Option<ListArg>,
+    #[arg(long, value_name = "ADDRESSES", value_parser = parse_allowlist_flag)]
+    deployers: Option<AllowlistFlagValue>,
     /// A file with the deployers, in a format of --senders-file.
     #[arg(long, value_name = "FILE", conflicts_with = "deployers")]
     deployers_file: Option<PathBuf>,
@@ -58,19 +58,22 @@ pub(crate) struct AllowlistChangeArgs {
 
 /// The value of `--senders` or `--deployers`. `None` allows every account.
 #[derive(Clone, Debug)]
-struct ListArg(Option<Allowlist>);
+struct AllowlistFlagValue(Option<Allowlist>);
 
 impl AllowlistArgs {
     /// Returns the sender and deployer allowlists for a new chain's genesis.
-    pub(crate) fn lists(&self) -> anyhow::Result<Allowlists> {
-        let [senders, deployers] = self.given()?.map(|list| list.and_then(|list| list.0));
+    pub(crate) fn to_allowlists(&self) -> anyhow::Result<Allowlists> {
+        let [senders, deployers] =
+            self.read_specified_lists()?.map(|list| list.and_then(|list| list.0));
         Ok(Allowlists { senders, deployers })
     }
 
     /// Returns the sender and deployer allowlists, each `None` unless a flag specifies it.
-    fn given(&self) -> anyhow::Result<[Option<ListArg>; 2]> {
-        let given = |list: &Option<ListArg>, file: &Option<PathBuf>| match file {
-            Some(path) => read_file(path).map(|list| Some(ListArg(Some(list)))),
+    fn read_specified_lists(&self) -> anyhow::Result<[Option<AllowlistFlagValue>; 2]> {
+        let given = |list: &Option<AllowlistFlagValue>, file: &Option<PathBuf>| match file {
+            Some(path) => {
+                read_allowlist_file(path).map(|list| Some(AllowlistFlagValue(Some(list))))
+            }
             None => Ok(list.clone()),
         };
         Ok([
@@ -82,15 +85,16 @@ impl AllowlistArgs {
 
 impl AllowlistChangeArgs {
     /// Returns the requested changes to the sender allowlist and to the deployer allowlist.
-    pub(crate) fn changes(&self) -> anyhow::Result<[Option<AllowlistChange>; 2]> {
-        let change = |list: Option<ListArg>, add: &[Address], remove: &[Address]| match list {
-            Some(ListArg(list)) => {
-                Some(list.map_or(AllowlistChange::Any, AllowlistChange::Replace))
-            }
-            None if add.is_empty() && remove.is_empty() => None,
-            None => Some(AllowlistChange::Edit { add: add.to_vec(), remove: remove.to_vec() }),
-        };
-        let [senders, deployers] = self.lists.given()?;
+    pub(crate) fn to_changes(&self) -> anyhow::Result<[Option<AllowlistChange>; 2]> {
+        let change =
+            |list: Option<AllowlistFlagValue>, add: &[Address], remove: &[Address]| match list {
+                Some(AllowlistFlagValue(list)) => {
+                    Some(list.map_or(AllowlistChange::Any, AllowlistChange::Replace))
+                }
+                None if add.is_empty() && remove.is_empty() => None,
+                None => Some(AllowlistChange::Edit { add: add.to_vec(), remove: remove.to_vec() }),
+            };
+        let [senders, deployers] = self.lists.read_specified_lists()?;
         Ok([
             change(senders, &self.allow_sender, &self.deny_sender),
             change(deployers, &self.allow_deployer, &self.deny_deployer),
@@ -98,13 +102,15 @@ impl AllowlistChangeArgs {
     }
 }
 
-fn parse_list(text: &str) -> Result<ListArg, String> {
+fn parse_allowlist_flag(text: &str) -> Result<AllowlistFlagValue, String> {
     let accounts: Vec<Address> = match text.trim().to_ascii_lowercase().as_str() {
-        "any" => return Ok(ListArg(None)),
+        "any" => return Ok(AllowlistFlagValue(None)),
         "none" => Vec::new(),
-        _ => words(text).map(parse_address).collect::<Result<_, _>>()?,
+        _ => split_addresses(text).map(parse_address).collect::<Result<_, _>>()?,
     };
-    Allowlist::new(accounts).map(|list| ListArg(Some(list))).map_err(|error| error.to_string())
+    Allowlist::new(accounts)
+        .map(|list| AllowlistFlagValue(Some(list)))
+        .map_err(|error| error.to_string())
 }
 
 fn parse_address(text: &str) -> Result<Address, String> {
@@ -119,23 +125,23 @@ fn parse_address(text: &str) -> Result<Address, String> {
 
 /// Splits a line into addresses. Quotes and brackets are skipped, so that a JSON array or a column
 /// of a spreadsheet is read, too.
-fn words(line: &str) -> impl Iterator<Item = &str> {
+fn split_addresses(line: &str) -> impl Iterator<Item = &str> {
     let is_separator = |c: char| c.is_whitespace() || ",;\"'[]\u{feff}".contains(c);
     line.split(is_separator).filter(|word| !word.is_empty())
 }
 
-fn read_file(path: &Path) -> anyhow::Result<Allowlist> {
+fn read_allowlist_file(path: &Path) -> anyhow::Result<Allowlist> {
     let read = || -> anyhow::Result<Allowlist> {
         let mut bytes = Vec::new();
-        File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-        parse_file(&bytes)
+        File::open(path)?.take(ALLOWLIST_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+        parse_allowlist_file(&bytes)
     };
     read().with_context(|| format!("cannot read the allowlist {}", path.display()))
 }
 
-fn parse_file(bytes: &[u8]) -> anyhow::Result<Allowlist> {
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        bail!("the allowlist file is larger than {} MiB", FILE_BYTES_MAX >> 20);
+fn parse_allowlist_file(bytes: &[u8]) -> anyhow::Result<Allowlist> {
+    if bytes.len() as u64 > ALLOWLIST_FILE_BYTES_MAX {
+        bail!("the allowlist file is larger than {} MiB", ALLOWLIST_FILE_BYTES_MAX >> 20);
     }
     if let [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', 3, 4, ..] = bytes {
         bail!(
@@ -145,11 +151,11 @@ fn parse_file(bytes: &[u8]) -> anyhow::Result<Allowlist> {
     let text = decode_text(bytes)?.replace("\r\n", "\n").replace('\r', "\n");
     let lines = || text.lines().map(|line| line.split('#').next().unwrap_or_default());
     if lines().any(|line| line.contains('=')) {
-        return Ok(Allowlist::new(parse_besu(&text)?)?);
+        return Ok(Allowlist::new(parse_besu_permissions(&text)?)?);
     }
     let mut accounts = Vec::new();
     for (number, line) in (1..).zip(lines()) {
-        for word in words(line) {
+        for word in split_addresses(line) {
             accounts.push(parse_address(word).map_err(|error| anyhow!("line {number}: {error}"))?);
         }
     }
@@ -158,14 +164,16 @@ fn parse_file(bytes: &[u8]) -> anyhow::Result<Allowlist> {
 
 /// Reads the accounts of Besu's permissions file. Its other keys, such as `nodes-allowlist`, are
 /// ignored.
-fn parse_besu(text: &str) -> anyhow::Result<Vec<Address>> {
+fn parse_besu_permissions(text: &str) -> anyhow::Result<Vec<Address>> {
     let table = text.parse::<toml::Table>().map_err(|error| {
         let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
         anyhow!("line {} is not valid TOML: {}", 1 + before.matches('\n').count(), error.message())
     })?;
     let find = |name: &&str| table.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
-    let (key, list) =
-        BESU_KEYS.iter().find_map(find).context("the file has no `accounts-allowlist` key")?;
+    let (key, list) = BESU_ALLOWLIST_KEYS
+        .iter()
+        .find_map(find)
+        .context("the file has no `accounts-allowlist` key")?;
     let parse = |item: &toml::Value| match item.as_str() {
         Some(text) => parse_address(text).map_err(|error| anyhow!("`{key}`: {error}")),
         None => {
@@ -199,11 +207,11 @@ mod tests {
             ),
             format!("accounts-whitelist = ['{A}', '{B}']"),
         ] {
-            assert_eq!(parse_file(text.as_bytes()).unwrap(), expected, "{text}");
+            assert_eq!(parse_allowlist_file(text.as_bytes()).unwrap(), expected, "{text}");
             let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            assert_eq!(parse_file(&utf16).unwrap(), expected, "{text}");
+            assert_eq!(parse_allowlist_file(&utf16).unwrap(), expected, "{text}");
         }
-        assert!(parse_file(b"accounts-allowlist=[]").unwrap().is_empty());
+        assert!(parse_allowlist_file(b"accounts-allowlist=[]").unwrap().is_empty());
     }
 
     #[test]
@@ -215,7 +223,7 @@ mod tests {
             (b"\naccounts-allowlist=[Ann]".to_vec(), "line 2 is not valid TOML"),
             (vec![0x1f, 0x8b, 8, 0], "compressed"),
         ] {
-            let error = parse_file(&bytes).unwrap_err().to_string();
+            let error = parse_allowlist_file(&bytes).unwrap_err().to_string();
             assert!(error.contains(cause), "{error}");
         }
     }

@@ -1,7 +1,7 @@
 //! Arguments of `blockraft anvil`, which has the same flags and defaults as Foundry's anvil.
 
-use super::{BlockTimeMs, ForkArgs, parse_seconds, parse_wei};
-use crate::accounts::{DERIVATION_PATH, DEV_MNEMONIC};
+use super::{BlockTimeMs, ForkArgs, parse_block_time, parse_ether_as_wei};
+use crate::accounts::{DEV_DERIVATION_PATH, DEV_MNEMONIC};
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{AnvilOptions, Hardfork};
 use clap::{
@@ -26,7 +26,7 @@ pub(crate) struct AnvilArgs {
     #[arg(short, long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(0..=100_000))]
     pub(crate) accounts: u32,
     /// Ether of each account.
-    #[arg(long, default_value = "10000", value_parser = parse_wei)]
+    #[arg(long, default_value = "10000", value_parser = parse_ether_as_wei)]
     pub(crate) balance: U256,
     /// Give ether to further accounts.
     #[arg(long, value_name = "ADDRESS:AMOUNT", value_delimiter = ' ', num_args = 1.., value_parser = parse_funding)]
@@ -41,10 +41,10 @@ pub(crate) struct AnvilArgs {
     #[arg(long = "mnemonic-seed-unsafe", conflicts_with_all = ["mnemonic", "mnemonic_random"])]
     pub(crate) mnemonic_seed: Option<u64>,
     /// Where the accounts are derived, before the number of each.
-    #[arg(long, default_value = DERIVATION_PATH)]
+    #[arg(long, default_value = DEV_DERIVATION_PATH)]
     pub(crate) derivation_path: String,
     /// Seconds between blocks; without it each transaction gets a block at once.
-    #[arg(short, long, alias = "blockTime", value_parser = parse_seconds)]
+    #[arg(short, long, alias = "blockTime", value_parser = parse_block_time)]
     pub(crate) block_time: Option<BlockTimeMs>,
     /// Make blocks only when `evm_mine` asks for one.
     #[arg(long, visible_alias = "no-mine", conflicts_with = "block_time")]
@@ -56,11 +56,11 @@ pub(crate) struct AnvilArgs {
     #[arg(long, default_value_t = AnvilOptions::default().slots_in_an_epoch)]
     pub(crate) slots_in_an_epoch: u64,
     /// Chain id, or the name of a known chain.
-    #[arg(long, alias = "chain", value_parser = parse_chain)]
+    #[arg(long, alias = "chain", value_parser = parse_chain_id)]
     pub(crate) chain_id: Option<u64>,
     /// Newest fork of the chain; `latest` is the newest of mainnet.
-    #[arg(long, value_parser = parse_fork, default_value = "latest")]
-    pub(crate) hardfork: NewestFork,
+    #[arg(long, value_parser = parse_hardfork_arg, default_value = "latest")]
+    pub(crate) hardfork: HardforkArg,
     /// Gas of a block.
     #[arg(long, alias = "block-gas-limit")]
     pub(crate) gas_limit: Option<u64>,
@@ -135,7 +135,7 @@ pub(crate) struct AnvilArgs {
     pub(crate) fork: ForkArgs,
     /// Flags of anvil's that do nothing here, or cannot be followed.
     #[command(flatten)]
-    pub(crate) other: OtherFlags,
+    pub(crate) other: AnvilCompatFlags,
 }
 
 /// Which transactions go first.
@@ -149,19 +149,19 @@ pub(crate) enum TransactionOrder {
 
 /// The value of `--hardfork`. `None` stands for `latest`, the hardfork of the built-in genesis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NewestFork(pub(crate) Option<Hardfork>);
+pub(crate) struct HardforkArg(pub(crate) Option<Hardfork>);
 
-fn parse_fork(name: &str) -> Result<NewestFork, String> {
+fn parse_hardfork_arg(name: &str) -> Result<HardforkArg, String> {
     if name.eq_ignore_ascii_case("latest") {
-        return Ok(NewestFork(None));
+        return Ok(HardforkArg(None));
     }
-    Hardfork::from_name(name).map(|hardfork| NewestFork(Some(hardfork))).ok_or_else(|| {
+    Hardfork::from_name(name).map(|hardfork| HardforkArg(Some(hardfork))).ok_or_else(|| {
         let names: Vec<_> = Hardfork::all().map(Hardfork::name).collect();
         format!("unsupported hard fork: expected one of latest, {}", names.join(", "))
     })
 }
 
-pub(super) fn parse_chain(text: &str) -> Result<u64, String> {
+pub(super) fn parse_chain_id(text: &str) -> Result<u64, String> {
     let chain = text.to_lowercase().parse::<alloy_chains::Chain>();
     chain
         .map(|chain| chain.id())
@@ -173,95 +173,105 @@ fn parse_funding(text: &str) -> Result<(Address, U256), String> {
         text.split_once(':').ok_or("expected ADDRESS:AMOUNT, with the amount in ether")?;
     let address =
         address.parse().map_err(|error| format!("{address} is not a valid address: {error}"))?;
-    Ok((address, parse_wei(ether)?))
+    Ok((address, parse_ether_as_wei(ether)?))
 }
 
 /// An anvil flag that is recognised only for compatibility, and has no field in [`AnvilArgs`].
 #[derive(Debug)]
-struct OtherFlag {
+struct AnvilCompatFlag {
     /// The flag's long name followed by its aliases, separated by spaces. A short name is written
     /// as `-x`.
     names: &'static str,
-    values: Values,
-    effect: Effect,
+    arity: FlagArity,
+    support: FlagSupport,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Values {
+enum FlagArity {
     None,
-    Perhaps,
+    Optional,
     One,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Effect {
+enum FlagSupport {
     /// The node already behaves as the flag requests.
-    Given,
+    AlwaysOn,
     /// The flag has no effect, for this reason.
-    Without(&'static str),
+    Ignored(&'static str),
     /// The flag is unsupported and is rejected, for this reason.
-    Refused(&'static str),
+    Unsupported(&'static str),
 }
 
-const KEPT: Effect = Effect::Without("the chain is on disk, with all of its history");
-const PLAIN: Effect = Effect::Without("log output is always plain text");
-const ETHEREUM: Effect = Effect::Refused("the chain follows Ethereum's rules");
+const IGNORED_HISTORY_FLAG: FlagSupport =
+    FlagSupport::Ignored("the chain is on disk, with all of its history");
+const IGNORED_OUTPUT_FLAG: FlagSupport = FlagSupport::Ignored("log output is always plain text");
+const UNSUPPORTED_NETWORK_FLAG: FlagSupport =
+    FlagSupport::Unsupported("the chain follows Ethereum's rules");
 
-const fn other(names: &'static str, values: Values, effect: Effect) -> OtherFlag {
-    OtherFlag { names, values, effect }
+const fn compat_flag(
+    names: &'static str,
+    arity: FlagArity,
+    support: FlagSupport,
+) -> AnvilCompatFlag {
+    AnvilCompatFlag { names, arity, support }
 }
 
-const OTHERS: &[OtherFlag] = &[
-    other("verbosity -v", Values::None, Effect::Given),
-    other("color", Values::One, PLAIN),
-    other("json", Values::None, PLAIN),
-    other("md", Values::None, PLAIN),
-    other(
+const ANVIL_COMPAT_FLAGS: &[AnvilCompatFlag] = &[
+    compat_flag("verbosity -v", FlagArity::None, FlagSupport::AlwaysOn),
+    compat_flag("color", FlagArity::One, IGNORED_OUTPUT_FLAG),
+    compat_flag("json", FlagArity::None, IGNORED_OUTPUT_FLAG),
+    compat_flag("md", FlagArity::None, IGNORED_OUTPUT_FLAG),
+    compat_flag(
         "threads -j jobs",
-        Values::One,
-        Effect::Without("the thread count follows the available cores"),
+        FlagArity::One,
+        FlagSupport::Ignored("the thread count follows the available cores"),
     ),
-    other("max-persisted-states", Values::One, KEPT),
-    other("prune-history", Values::Perhaps, KEPT),
-    other("preserve-historical-states", Values::None, Effect::Given),
-    other("transaction-block-keeper", Values::One, KEPT),
-    other("cache-path", Values::One, KEPT),
-    other(
+    compat_flag("max-persisted-states", FlagArity::One, IGNORED_HISTORY_FLAG),
+    compat_flag("prune-history", FlagArity::Optional, IGNORED_HISTORY_FLAG),
+    compat_flag("preserve-historical-states", FlagArity::None, FlagSupport::AlwaysOn),
+    compat_flag("transaction-block-keeper", FlagArity::One, IGNORED_HISTORY_FLAG),
+    compat_flag("cache-path", FlagArity::One, IGNORED_HISTORY_FLAG),
+    compat_flag(
         "max-transactions",
-        Values::One,
-        Effect::Without("only gas limits the number of transactions in a block"),
+        FlagArity::One,
+        FlagSupport::Ignored("only gas limits the number of transactions in a block"),
     ),
-    other("steps-tracing tracing", Values::None, Effect::Given),
-    other("no-request-size-limit", Values::None, Effect::Given),
-    other("memory-limit", Values::One, Effect::Without("only gas limits the memory of a call")),
-    other(
+    compat_flag("steps-tracing tracing", FlagArity::None, FlagSupport::AlwaysOn),
+    compat_flag("no-request-size-limit", FlagArity::None, FlagSupport::AlwaysOn),
+    compat_flag(
+        "memory-limit",
+        FlagArity::One,
+        FlagSupport::Ignored("only gas limits the memory of a call"),
+    ),
+    compat_flag(
         "print-traces enable-trace-printing",
-        Values::None,
-        Effect::Without("debug_traceTransaction has them"),
+        FlagArity::None,
+        FlagSupport::Ignored("debug_traceTransaction has them"),
     ),
-    other("no-fork-node-info", Values::None, Effect::Given),
-    other("no-bal", Values::None, Effect::Given),
-    other(
+    compat_flag("no-fork-node-info", FlagArity::None, FlagSupport::AlwaysOn),
+    compat_flag("no-bal", FlagArity::None, FlagSupport::AlwaysOn),
+    compat_flag(
         "disable-pool-balance-checks",
-        Values::None,
-        Effect::Refused("senders always pay for their transactions"),
+        FlagArity::None,
+        FlagSupport::Unsupported("senders always pay for their transactions"),
     ),
-    other("celo", Values::None, ETHEREUM),
-    other(
+    compat_flag("celo", FlagArity::None, UNSUPPORTED_NETWORK_FLAG),
+    compat_flag(
         "optimism",
-        Values::None,
-        Effect::Without("local blocks follow Ethereum's rules, without L1 fee and deposits"),
+        FlagArity::None,
+        FlagSupport::Ignored("local blocks follow Ethereum's rules, without L1 fee and deposits"),
     ),
-    other("tempo", Values::None, ETHEREUM),
-    other("network -n", Values::One, ETHEREUM),
+    compat_flag("tempo", FlagArity::None, UNSUPPORTED_NETWORK_FLAG),
+    compat_flag("network -n", FlagArity::One, UNSUPPORTED_NETWORK_FLAG),
 ];
 
-impl OtherFlag {
+impl AnvilCompatFlag {
     fn name(&self) -> &'static str {
         self.names.split(' ').next().unwrap_or(self.names)
     }
 
-    fn arg(&self) -> Arg {
+    fn to_clap_arg(&self) -> Arg {
         let mut arg = Arg::new(self.name()).long(self.name()).hide(true);
         for name in self.names.split(' ').skip(1) {
             arg = match name.strip_prefix('-') {
@@ -269,29 +279,29 @@ impl OtherFlag {
                 None => arg.alias(name),
             };
         }
-        match self.values {
-            Values::None => arg.action(ArgAction::Count),
-            Values::Perhaps => arg.action(ArgAction::Append).num_args(0..=1),
-            Values::One => arg.action(ArgAction::Append),
+        match self.arity {
+            FlagArity::None => arg.action(ArgAction::Count),
+            FlagArity::Optional => arg.action(ArgAction::Append).num_args(0..=1),
+            FlagArity::One => arg.action(ArgAction::Append),
         }
     }
 }
 
-/// The compatibility flags of [`OTHERS`] that appear on the command line.
+/// The compatibility flags of [`ANVIL_COMPAT_FLAGS`] that appear on the command line.
 #[derive(Debug, Default)]
-pub(crate) struct OtherFlags(Vec<&'static OtherFlag>);
+pub(crate) struct AnvilCompatFlags(Vec<&'static AnvilCompatFlag>);
 
-impl OtherFlags {
+impl AnvilCompatFlags {
     /// Returns a note for each flag that has no effect. Fails if a flag is unsupported.
-    pub(crate) fn check(&self) -> anyhow::Result<Vec<String>> {
+    pub(crate) fn check_supported(&self) -> anyhow::Result<Vec<String>> {
         let mut notes = Vec::new();
         for flag in &self.0 {
-            match flag.effect {
-                Effect::Given => {}
-                Effect::Without(reason) => {
+            match flag.support {
+                FlagSupport::AlwaysOn => {}
+                FlagSupport::Ignored(reason) => {
                     notes.push(format!("--{} has no effect: {reason}", flag.name()));
                 }
-                Effect::Refused(reason) => {
+                FlagSupport::Unsupported(reason) => {
                     anyhow::bail!("--{} is not supported: {reason}", flag.name())
                 }
             }
@@ -300,9 +310,9 @@ impl OtherFlags {
     }
 }
 
-impl Args for OtherFlags {
+impl Args for AnvilCompatFlags {
     fn augment_args(command: Command) -> Command {
-        command.args(OTHERS.iter().map(OtherFlag::arg))
+        command.args(ANVIL_COMPAT_FLAGS.iter().map(AnvilCompatFlag::to_clap_arg))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -310,11 +320,12 @@ impl Args for OtherFlags {
     }
 }
 
-impl FromArgMatches for OtherFlags {
+impl FromArgMatches for AnvilCompatFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let is_given =
-            |flag: &&OtherFlag| matches.value_source(flag.name()) == Some(ValueSource::CommandLine);
-        Ok(Self(OTHERS.iter().filter(is_given).collect()))
+        let is_given = |flag: &&AnvilCompatFlag| {
+            matches.value_source(flag.name()) == Some(ValueSource::CommandLine)
+        };
+        Ok(Self(ANVIL_COMPAT_FLAGS.iter().filter(is_given).collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -325,15 +336,15 @@ impl FromArgMatches for OtherFlags {
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::{Cli, Command};
+    use crate::cli::{Cli, CliCommand};
     use clap::Parser;
 
     fn check(flags: &[&str]) -> Result<Vec<String>, String> {
         let cli = Cli::try_parse_from([&["blockraft", "anvil"], flags].concat());
-        let Command::Anvil(args) = cli.map_err(|error| error.to_string())?.command else {
+        let CliCommand::Anvil(args) = cli.map_err(|error| error.to_string())?.command else {
             panic!("another command");
         };
-        args.other.check().map_err(|error| error.to_string())
+        args.other.check_supported().map_err(|error| error.to_string())
     }
 
     #[test]

@@ -1,15 +1,18 @@
 //! Arguments of the commands that read or write blocks in files: import, export, replay and the
 //! public suites.
 
-use super::{History, fork::RetryArgs, hardfork_parser, parse_history, settings::parse_fork};
+use super::{
+    BlockRetention, fork::UpstreamRetryArgs, hardfork_parser, parse_retention,
+    settings::parse_hardfork_activation,
+};
 use blockraft_primitives::Hardfork;
-use blockraft_upstream::OriginBlock;
+use blockraft_upstream::ForkBlockSelector;
 use clap::{Args, ValueEnum};
 use std::{fmt, path::PathBuf};
 
 /// `blockraft import`
 #[derive(Debug, Args)]
-pub(crate) struct ImportArgs {
+pub(crate) struct ImportChainArgs {
     /// Genesis file of the chain: prepares the data directory if it is new.
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: PathBuf,
@@ -20,15 +23,15 @@ pub(crate) struct ImportArgs {
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,
     /// Number of simulated executors for each block. The result is the same for any number.
-    #[arg(long, env = "BLOCKRAFT_EXECUTORS", default_value_t = 1, value_parser = parse_executors)]
+    #[arg(long, env = "BLOCKRAFT_EXECUTORS", default_value_t = 1, value_parser = parse_executor_count)]
     pub(crate) executors: usize,
     /// Threads, at most one for each core; that many when absent.
-    #[arg(long, env = "BLOCKRAFT_THREADS", value_parser = parse_threads)]
+    #[arg(long, env = "BLOCKRAFT_THREADS", value_parser = parse_thread_count)]
     pub(crate) threads: Option<usize>,
     /// Blocks whose state can be read back, and that a better branch can replace: `full` or a
     /// number.
-    #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_history)]
-    pub(crate) history: Option<History>,
+    #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_retention)]
+    pub(crate) history: Option<BlockRetention>,
     /// Memory that the state trie may hold, MiB; a quarter of the machine's, or the container's,
     /// when absent.
     #[arg(long, env = "BLOCKRAFT_TRIE_MEMORY", value_parser = clap::value_parser!(u32).range(1..))]
@@ -37,7 +40,7 @@ pub(crate) struct ImportArgs {
 
 /// `blockraft export`
 #[derive(Debug, Args)]
-pub(crate) struct ExportArgs {
+pub(crate) struct ExportChainArgs {
     /// Data directory; no node may be running on it.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,
@@ -54,20 +57,20 @@ pub(crate) struct ExportArgs {
 
 /// `blockraft blocktest` and `blockraft statetest`
 #[derive(Debug, Args)]
-pub(crate) struct FixtureArgs {
+pub(crate) struct ConformanceTestArgs {
     /// Files of tests, and folders of such files.
     #[arg(required = true)]
     pub(crate) paths: Vec<PathBuf>,
     /// Number of simulated executors for each block or transaction. The result is the same for any
     /// number.
-    #[arg(long, default_value_t = 1, value_parser = parse_executors)]
+    #[arg(long, default_value_t = 1, value_parser = parse_executor_count)]
     pub(crate) executors: usize,
     /// Number of tests run at the same time; one for each core when absent.
     #[arg(long)]
     pub(crate) threads: Option<usize>,
 }
 
-fn parse_executors(text: &str) -> Result<usize, String> {
+fn parse_executor_count(text: &str) -> Result<usize, String> {
     let executors = text.parse().ok().filter(|executors| (1..=256).contains(executors));
     executors.ok_or_else(|| "expected a number from 1 to 256".to_owned())
 }
@@ -97,27 +100,27 @@ pub(crate) struct ReplayArgs {
     #[arg(long, alias = "fork-header", value_name = "NAME: VALUE", requires = "rpc_url")]
     pub(crate) rpc_header: Vec<String>,
     /// First block to fetch: a number, or `latest`.
-    #[arg(long, requires = "rpc_url", value_parser = parse_block)]
-    pub(crate) from: Option<OriginBlock>,
+    #[arg(long, requires = "rpc_url", value_parser = parse_block_selector)]
+    pub(crate) from: Option<ForkBlockSelector>,
     /// Last block to fetch; the first when absent.
-    #[arg(long, requires = "rpc_url", value_parser = parse_block)]
-    pub(crate) to: Option<OriginBlock>,
+    #[arg(long, requires = "rpc_url", value_parser = parse_block_selector)]
+    pub(crate) to: Option<ForkBlockSelector>,
     /// Folder that keeps the fetched or generated blocks. Fetched ones go to `replay-pack` when
     /// absent, and are not fetched again.
     #[arg(long, value_name = "FOLDER", conflicts_with = "dirs")]
     pub(crate) pack: Option<PathBuf>,
     /// How the reads of a block are found; the first of these that the node has when absent.
     #[arg(long, value_enum, ignore_case = true, requires = "rpc_url")]
-    pub(crate) source: Option<ReplaySource>,
+    pub(crate) source: Option<ReplayPreStateSource>,
     /// Genesis file with the chain's rules; when absent, those of the pack, of the node, or of
     /// mainnet.
     #[arg(long, value_name = "FILE")]
     pub(crate) genesis: Option<PathBuf>,
     /// When a fork begins that was scheduled after this release: `amsterdam=1800000000`.
-    #[arg(long = "fork", value_name = "FORK=WHEN", value_parser = parse_fork)]
+    #[arg(long = "fork", value_name = "FORK=WHEN", value_parser = parse_hardfork_activation)]
     pub(crate) forks: Vec<(String, Option<u64>)>,
     /// Executors that run each block's shares; with one, the leader runs blocks alone.
-    #[arg(long, default_value_t = 1, value_parser = parse_executors)]
+    #[arg(long, default_value_t = 1, value_parser = parse_executor_count)]
     pub(crate) executors: usize,
     /// Run the blocks on the members of this development chain, beside its own. The URL ends in its
     /// test key, if it has one.
@@ -130,29 +133,29 @@ pub(crate) struct ReplayArgs {
     #[arg(long, value_name = "FILE")]
     pub(crate) page: Option<PathBuf>,
     /// Threads of the leader's engine, at most one for each core; that many when absent.
-    #[arg(long, value_parser = parse_executors)]
+    #[arg(long, value_parser = parse_executor_count)]
     pub(crate) threads: Option<usize>,
     /// Number of measured rounds; each runs every block both ways.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) repeats: u32,
     #[command(flatten)]
-    pub(crate) retry: RetryArgs,
+    pub(crate) retry: UpstreamRetryArgs,
     /// Name blocks by number in reads of state, not by hash.
     #[arg(long, requires = "rpc_url", help_heading = "Fork")]
     pub(crate) fork_state_by_number: bool,
 }
 
-fn parse_block(text: &str) -> Result<OriginBlock, String> {
+fn parse_block_selector(text: &str) -> Result<ForkBlockSelector, String> {
     match text.parse() {
-        Ok(number @ 1..) => Ok(OriginBlock::Number(number)),
-        _ if text.eq_ignore_ascii_case("latest") => Ok(OriginBlock::BelowHead(0)),
+        Ok(number @ 1..) => Ok(ForkBlockSelector::Number(number)),
+        _ if text.eq_ignore_ascii_case("latest") => Ok(ForkBlockSelector::BelowHead(0)),
         _ => Err("expected a block number of at least 1, or `latest`".to_owned()),
     }
 }
 
 /// How the reads of a block are found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum ReplaySource {
+pub(crate) enum ReplayPreStateSource {
     /// `debug_executionWitness`, which also lets the state root be checked.
     Witness,
     /// `prestateTracer` over the block.
@@ -163,13 +166,13 @@ pub(crate) enum ReplaySource {
     Reads,
 }
 
-impl fmt::Display for ReplaySource {
+impl fmt::Display for ReplayPreStateSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.to_possible_value().expect("no source is hidden").get_name())
     }
 }
 
-fn parse_threads(text: &str) -> Result<usize, String> {
+fn parse_thread_count(text: &str) -> Result<usize, String> {
     let threads = text.parse().ok().filter(|threads| (1..=1024).contains(threads));
     threads.ok_or_else(|| "the thread count must be between 1 and 1024".to_owned())
 }

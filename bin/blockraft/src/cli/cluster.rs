@@ -1,9 +1,9 @@
 //! Arguments of the commands for operators: status, members, snapshots, recovery.
 
-use super::{DEFAULT_CLUSTER_NAME, MemberArg, parse_member};
-use crate::system::datadir::running_member;
+use super::{ClusterMemberArg, DEFAULT_CLUSTER_NAME, parse_member};
+use crate::system::datadir::resolve_running_member_dir;
 use anyhow::{Context, bail};
-use blockraft_node::{Security, TlsOptions};
+use blockraft_node::{PeerTlsOptions, TransportSecurity};
 use blockraft_primitives::NodeId;
 use clap::{
     Args, Subcommand,
@@ -13,7 +13,7 @@ use std::{net::SocketAddr, path::PathBuf};
 
 /// `blockraft status`
 #[derive(Debug, Args)]
-pub(crate) struct StatusArgs {
+pub(crate) struct ClusterStatusArgs {
     /// RPC address of any node. If the default refuses, the cluster address at port 8544 is tried,
     /// except with `--ready`.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
@@ -31,17 +31,17 @@ pub(crate) struct StatusArgs {
 
 /// `blockraft cluster`
 #[derive(Debug, Subcommand)]
-pub(crate) enum ClusterCommand {
+pub(crate) enum CertificateCommand {
     /// Make the authority that signs the certificates of a cluster's members.
-    Ca(CaArgs),
+    Ca(CertificateAuthorityArgs),
     /// Make certificates for members, or renew them: a member that runs takes up its new files by
     /// itself.
-    Cert(CertArgs),
+    Cert(MemberCertificateArgs),
 }
 
 /// `blockraft cluster ca`
 #[derive(Debug, Args)]
-pub(crate) struct CaArgs {
+pub(crate) struct CertificateAuthorityArgs {
     /// Folder for the authority's files.
     #[arg(long)]
     pub(crate) dir: PathBuf,
@@ -55,7 +55,7 @@ pub(crate) struct CaArgs {
 
 /// `blockraft cluster cert`
 #[derive(Debug, Args)]
-pub(crate) struct CertArgs {
+pub(crate) struct MemberCertificateArgs {
     /// Folder with the authority's files; the members' are written beside them.
     #[arg(long)]
     pub(crate) dir: PathBuf,
@@ -97,7 +97,7 @@ pub(crate) struct RaftTlsArgs {
 
 impl RaftTlsArgs {
     /// Merges these flags with the values of a configuration file. The flags take precedence.
-    pub(crate) fn over(self, file: Self) -> Self {
+    pub(crate) fn merge_with_file(self, file: Self) -> Self {
         Self {
             raft_tls_ca: self.raft_tls_ca.or(file.raft_tls_ca),
             raft_tls_cert: self.raft_tls_cert.or(file.raft_tls_cert),
@@ -107,15 +107,15 @@ impl RaftTlsArgs {
     }
 
     /// Reads the TLS files that these flags name and returns the security configuration.
-    pub(crate) fn security(&self) -> anyhow::Result<Security> {
+    pub(crate) fn load_tls_config(&self) -> anyhow::Result<TransportSecurity> {
         let files = (&self.raft_tls_ca, &self.raft_tls_cert, &self.raft_tls_key);
         let (ca, cert, key) = match files {
-            (None, None, None) => return Ok(Security::default()),
+            (None, None, None) => return Ok(TransportSecurity::default()),
             (Some(ca), Some(cert), Some(key)) => (ca.clone(), cert.clone(), key.clone()),
             _ => bail!("--raft-tls-ca, --raft-tls-cert and --raft-tls-key must be given together"),
         };
-        let optional = self.raft_tls_optional.unwrap_or(false);
-        Security::with_certificates(TlsOptions { ca, cert, key, optional })
+        let allows_plaintext = self.raft_tls_optional.unwrap_or(false);
+        TransportSecurity::with_certificates(PeerTlsOptions { ca, cert, key, allows_plaintext })
             .context("cannot load the TLS certificates for connections to other members")
     }
 }
@@ -132,7 +132,7 @@ pub(crate) enum MemberCommand {
     Add {
         /// The new member, `id=raft-host:port/rpc-host:port`.
         #[arg(value_parser = parse_new_member)]
-        member: MemberArg,
+        member: ClusterMemberArg,
         #[command(flatten)]
         node: RunningNodeArgs,
     },
@@ -161,7 +161,7 @@ pub(crate) enum MemberCommand {
 }
 
 /// Parses a member whose address the others must be able to dial.
-fn parse_new_member(text: &str) -> Result<MemberArg, String> {
+fn parse_new_member(text: &str) -> Result<ClusterMemberArg, String> {
     let member = parse_member(text)?;
     for address in [&member.raft_addr, &member.rpc_addr] {
         let (host, port) = address.rsplit_once(':').unwrap_or_default();
@@ -183,8 +183,8 @@ fn parse_new_member(text: &str) -> Result<MemberArg, String> {
 pub(crate) struct RunningNodeArgs {
     /// Data directory of any running member on this machine, or of a devnet. The default is the
     /// packaged service's.
-    #[arg(long, env = "BLOCKRAFT_DATADIR", default_value = super::SERVICE_DATADIR)]
-    #[arg(value_parser = PathBufValueParser::new().map(running_member))]
+    #[arg(long, env = "BLOCKRAFT_DATADIR", default_value = super::SYSTEM_SERVICE_DATADIR)]
+    #[arg(value_parser = PathBufValueParser::new().map(resolve_running_member_dir))]
     pub(crate) datadir: PathBuf,
 }
 
@@ -231,7 +231,7 @@ pub(crate) struct SnapshotRestoreArgs {
     pub(crate) datadir: PathBuf,
     /// The node, `id=raft-host:port/rpc-host:port`.
     #[arg(long, value_parser = parse_member)]
-    pub(crate) member: MemberArg,
+    pub(crate) member: ClusterMemberArg,
     /// Name of the cluster; use a new one if a node of the old cluster may still run.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_NAME", default_value = DEFAULT_CLUSTER_NAME)]
     pub(crate) cluster_name: String,
@@ -239,7 +239,7 @@ pub(crate) struct SnapshotRestoreArgs {
 
 /// `blockraft recover`
 #[derive(Debug, Args)]
-pub(crate) struct RecoverArgs {
+pub(crate) struct ClusterRecoveryArgs {
     /// Data directory of a member that is stopped.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,

@@ -9,17 +9,17 @@ use std::{fs, path::Path};
 use toml::{Table, Value};
 
 /// Merges the arguments with the file of `--config`, if any. The arguments take precedence.
-pub(crate) fn merged(args: NodeArgs) -> anyhow::Result<NodeArgs> {
-    let file = args.config.as_deref().map(read).transpose()?;
-    Ok(args.over(file.unwrap_or_default()))
+pub(crate) fn merge_config_file(args: NodeArgs) -> anyhow::Result<NodeArgs> {
+    let file = args.config.as_deref().map(read_config_file).transpose()?;
+    Ok(args.merge_with_file(file.unwrap_or_default()))
 }
 
-fn read(path: &Path) -> anyhow::Result<NodeArgs> {
-    let load = || parse(&decode_text(&fs::read(path)?)?);
+fn read_config_file(path: &Path) -> anyhow::Result<NodeArgs> {
+    let load = || parse_config(&decode_text(&fs::read(path)?)?);
     load().with_context(|| format!("cannot load config file {}", path.display()))
 }
 
-fn parse(text: &str) -> anyhow::Result<NodeArgs> {
+fn parse_config(text: &str) -> anyhow::Result<NodeArgs> {
     let command = NodeArgs::augment_args(Command::new("node").no_binary_name(true));
     // Environment variables override the file, and were already read with the flags.
     let command = command.mut_args(|arg| arg.env(Resettable::Reset));
@@ -33,7 +33,7 @@ fn parse(text: &str) -> anyhow::Result<NodeArgs> {
             error.message()
         )
     })?;
-    add_table(&command, "", &table, &mut flags)?;
+    append_table_flags(&command, "", &table, &mut flags)?;
     let matches = command.try_get_matches_from(flags).map_err(|error| {
         let text = error.to_string();
         let reason = text.lines().next().unwrap_or_default();
@@ -44,7 +44,7 @@ fn parse(text: &str) -> anyhow::Result<NodeArgs> {
 
 /// Converts the keys of a table and its nested tables to flags. Both the nested `rpc.txfeecap = 5`
 /// and the flat `rpc-txfeecap = 5` become `--rpc.txfeecap=5`.
-fn add_table(
+fn append_table_flags(
     command: &Command,
     path: &str,
     table: &Table,
@@ -53,14 +53,14 @@ fn add_table(
     for (key, value) in table {
         let key = format!("{path}{key}");
         match value {
-            Value::Table(inner) => add_table(command, &format!("{key}."), inner, flags)?,
-            _ => flags.extend(flag(command, &key, value)?),
+            Value::Table(inner) => append_table_flags(command, &format!("{key}."), inner, flags)?,
+            _ => flags.extend(key_to_flag(command, &key, value)?),
         }
     }
     Ok(())
 }
 
-fn flag(command: &Command, key: &str, value: &Value) -> anyhow::Result<Option<String>> {
+fn key_to_flag(command: &Command, key: &str, value: &Value) -> anyhow::Result<Option<String>> {
     let dashed = |name: &str| name.replace('.', "-");
     let mut long_flags = command.get_arguments().filter_map(|arg| Some((arg, arg.get_long()?)));
     let found = long_flags.find(|(_, long)| dashed(long) == dashed(key));
@@ -76,16 +76,16 @@ fn flag(command: &Command, key: &str, value: &Value) -> anyhow::Result<Option<St
         Value::String(text) if text.is_empty() => return Ok(None),
         Value::Array(values) => values
             .iter()
-            .map(|value| text(key, value))
+            .map(|value| format_flag_value(key, value))
             .collect::<anyhow::Result<Vec<_>>>()?
             .join(&arg.get_value_delimiter().unwrap_or(',').to_string()),
-        value => text(key, value)?,
+        value => format_flag_value(key, value)?,
     };
     Ok(Some(format!("--{long}={text}")))
 }
 
 /// Formats a TOML value as a flag's value. A table describes a cluster member.
-fn text(key: &str, value: &Value) -> anyhow::Result<String> {
+fn format_flag_value(key: &str, value: &Value) -> anyhow::Result<String> {
     Ok(match value {
         Value::String(text) => text.clone(),
         Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) => {
@@ -100,7 +100,12 @@ fn text(key: &str, value: &Value) -> anyhow::Result<String> {
                 member.len() == 3,
                 "entries of `{key}` may contain only id, raft-addr and rpc-addr"
             );
-            format!("{}={}/{}", text(key, id)?, text(key, raft)?, text(key, rpc)?)
+            format!(
+                "{}={}/{}",
+                format_flag_value(key, id)?,
+                format_flag_value(key, raft)?,
+                format_flag_value(key, rpc)?
+            )
         }
         Value::Array(_) => bail!("`{key}` must not contain nested lists"),
     })
@@ -109,33 +114,33 @@ fn text(key: &str, value: &Value) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{node::DistributionArg, *},
+        super::{node::ExecutionDistributionArg, *},
         *,
     };
 
-    fn refusal(text: &str) -> String {
-        format!("{:#}", parse(text).unwrap_err())
+    fn parse_error(text: &str) -> String {
+        format!("{:#}", parse_config(text).unwrap_err())
     }
 
     #[test]
     fn flags_override_the_config_file() {
-        let file = parse(
+        let file = parse_config(
             "node-id = 2\nraft-addr = \"127.0.0.1:1\"\nblock-time = 0.25\n\
              [[members]]\nid = 2\nraft-addr = \"a:1\"\nrpc-addr = \"a:2\"\n",
         );
         let flags = NodeArgs { node_id: Some(7), ..Default::default() };
-        let merged = flags.over(file.unwrap());
+        let merged = flags.merge_with_file(file.unwrap());
         assert_eq!(merged.node_id, Some(7));
         assert_eq!(merged.raft_addr, Some("127.0.0.1:1".parse().unwrap()));
         assert_eq!(merged.block_time, Some(BlockTimeMs(250)));
-        let member = MemberArg { id: 2, raft_addr: "a:1".into(), rpc_addr: "a:2".into() };
+        let member = ClusterMemberArg { id: 2, raft_addr: "a:1".into(), rpc_addr: "a:2".into() };
         assert_eq!(merged.members, Some(vec![member]));
     }
 
     #[test]
     fn packaged_config_file_parses_with_all_examples_enabled() {
         let text = include_str!("../../../../etc/package/node.toml");
-        assert_eq!(parse(text).unwrap().members.map(|members| members.len()), Some(1));
+        assert_eq!(parse_config(text).unwrap().members.map(|members| members.len()), Some(1));
         // An example begins with # and no space. It replaces an active line with the same key.
         let examples: Vec<&str> = text
             .lines()
@@ -146,65 +151,73 @@ mod tests {
         let given = text.lines().filter(|line| line.contains(" = ") && !line.starts_with('#'));
         let given = given.filter(|line| !examples.iter().any(|example| key(example) == key(line)));
         let all: Vec<&str> = given.chain(examples.iter().copied()).collect();
-        let file = parse(&all.join("\n")).unwrap();
+        let file = parse_config(&all.join("\n")).unwrap();
         assert_eq!((file.members.map(|members| members.len()), file.threads), (Some(3), Some(8)));
     }
 
     #[test]
     fn config_keys_accept_the_same_values_as_their_flags() {
-        let members = |text: &str| parse(text).unwrap().members.map(|members| members.len());
+        let members = |text: &str| parse_config(text).unwrap().members.map(|members| members.len());
         assert_eq!(members("members = \"1=a:1/a:2,2=b:1/b:2\""), Some(2));
         assert_eq!(members("members = [\"1=a:1/a:2\", \"2=b:1/b:2\"]"), Some(2));
         for text in ["rpc.txfeecap = \"5\"", "rpc-txfeecap = 5", "[rpc]\ntxfeecap = 5"] {
-            assert_eq!(parse(text).unwrap().rpc_txfeecap.as_deref(), Some("5"), "{text}");
+            assert_eq!(parse_config(text).unwrap().rpc_txfeecap.as_deref(), Some("5"), "{text}");
         }
         for text in ["http-vhosts = \"a,b\"", "http.vhosts = [\"a\", \"b\"]"] {
-            let vhosts = parse(text).unwrap().http_vhosts;
+            let vhosts = parse_config(text).unwrap().http_vhosts;
             assert_eq!(vhosts, Some(vec!["a".to_owned(), "b".to_owned()]), "{text}");
         }
-        let file =
-            parse("node-id = \"3\"\nexit-with-parent = true\ntrie-checkpoint = true").unwrap();
+        let file = parse_config("node-id = \"3\"\nexit-with-parent = true\ntrie-checkpoint = true")
+            .unwrap();
         assert_eq!((file.node_id, file.exit_with_parent), (Some(3), true));
         assert_eq!(file.trie_checkpoint, Some(true));
-        let file =
-            parse("fee-recipient = \"\"\nlog-json = \"yes\"\ndistribution = \"Off\"").unwrap();
+        let file = parse_config("fee-recipient = \"\"\nlog-json = \"yes\"\ndistribution = \"Off\"")
+            .unwrap();
         assert_eq!((file.fee_recipient, file.log_json), (None, Some(true)));
-        assert_eq!(file.distribution, Some(DistributionArg::Off));
+        assert_eq!(file.distribution, Some(ExecutionDistributionArg::Off));
         assert_eq!(
-            refusal("threads = 0"),
+            parse_error("threads = 0"),
             "invalid value '0' for '--threads <THREADS>': 0 is not in 1..=256"
         );
         assert_eq!(
-            refusal("rpc-txfeecap = 5\nrpc.txfeecap = 5"),
+            parse_error("rpc-txfeecap = 5\nrpc.txfeecap = 5"),
             "the argument '--rpc.txfeecap <ETHER>' cannot be used multiple times"
         );
     }
 
     #[test]
     fn history_option_accepts_full_or_a_block_count() {
-        for (text, history) in [("\"full\"", History::Full), ("128", History::Blocks(128))] {
-            assert_eq!(parse(&format!("history = {text}\n")).unwrap().history, Some(history));
+        for (text, history) in
+            [("\"full\"", BlockRetention::Full), ("128", BlockRetention::Blocks(128))]
+        {
+            assert_eq!(
+                parse_config(&format!("history = {text}\n")).unwrap().history,
+                Some(history)
+            );
             let table =
                 Table::from_iter([("history".to_owned(), Value::try_from(history).unwrap())]);
             assert_eq!(toml::to_string(&table).unwrap(), format!("history = {text}\n"));
         }
-        assert_eq!((History::Full.blocks(), History::Blocks(7).blocks()), (u64::MAX, 7));
+        assert_eq!(
+            (BlockRetention::Full.block_count(), BlockRetention::Blocks(7).block_count()),
+            (u64::MAX, 7)
+        );
         for text in ["history = \"all\"", "history = -1", "history = true"] {
-            assert!(parse(text).is_err(), "{text}");
+            assert!(parse_config(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn engine_api_is_disabled_by_default() {
-        assert!(!parse("node-id = 2\n").unwrap().authrpc.is_on());
-        let file = parse("authrpc.port = 8552\nauthrpc.vhosts = [\"*\"]\n").unwrap().authrpc;
-        assert!(file.is_on());
+        assert!(!parse_config("node-id = 2\n").unwrap().authrpc.is_enabled());
+        let file = parse_config("authrpc.port = 8552\nauthrpc.vhosts = [\"*\"]\n").unwrap().authrpc;
+        assert!(file.is_enabled());
         assert_eq!((file.port, file.vhosts), (Some(8552), Some(vec!["*".to_owned()])));
     }
 
     #[test]
     fn config_syntax_error_reports_the_line_number_but_not_its_content() {
-        let refused = refusal("node-id = 2\ntest-key = s3cr3t-without-quotes\n");
+        let refused = parse_error("node-id = 2\ntest-key = s3cr3t-without-quotes\n");
         assert!(
             refused.starts_with("line 2 is not valid TOML") && !refused.contains("s3cr3t"),
             "{refused}"
@@ -214,7 +227,7 @@ mod tests {
     #[test]
     fn unknown_config_key_is_rejected() {
         for key in ["node-idd", "authrpc.prot", "config", "nothing"] {
-            let refused = refusal(&format!("{key} = 2\n"));
+            let refused = parse_error(&format!("{key} = 2\n"));
             assert!(refused.starts_with(&format!("unknown key `{key}`")), "{refused}");
         }
     }

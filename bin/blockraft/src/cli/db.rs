@@ -1,7 +1,7 @@
 //! Arguments of `blockraft db`.
 
 use super::RaftTlsArgs;
-use blockraft_node::offline::SnapshotPeer;
+use blockraft_node::offline::RepairSourcePeer;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -20,14 +20,14 @@ pub(crate) enum DbCommand {
     /// Move all blocks into segments and give free space back to the disk.
     Compact(DbArgs),
     /// List, save or remove the chains that this member has set aside. The node may be running.
-    Retired(DbRetiredArgs),
+    Retired(RetiredChainsArgs),
 }
 
 /// `blockraft db retired`
 #[derive(Debug, Args)]
-pub(crate) struct DbRetiredArgs {
+pub(crate) struct RetiredChainsArgs {
     #[command(subcommand)]
-    pub(crate) command: Option<RetiredCommand>,
+    pub(crate) command: Option<RetiredChainsCommand>,
     /// Data directory.
     #[arg(long, env = "BLOCKRAFT_DATADIR", global = true)]
     pub(crate) datadir: Option<PathBuf>,
@@ -35,7 +35,7 @@ pub(crate) struct DbRetiredArgs {
 
 /// The subcommands of `blockraft db retired`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum RetiredCommand {
+pub(crate) enum RetiredChainsCommand {
     /// List retired generations and backups. This is the default.
     List,
     /// Write a backup of one entry, for `blockraft snapshot restore`.
@@ -73,13 +73,16 @@ pub(crate) struct DbRepairArgs {
     pub(crate) from: Option<PathBuf>,
     /// Running member to pull the state from, `id=raft-host:port`.
     #[arg(long, value_parser = parse_peer)]
-    pub(crate) peer: Option<SnapshotPeer>,
+    pub(crate) peer: Option<RepairSourcePeer>,
     #[command(flatten)]
     pub(crate) raft_tls: RaftTlsArgs,
 }
 
-fn parse_peer(text: &str) -> Result<SnapshotPeer, String> {
+fn parse_peer(text: &str) -> Result<RepairSourcePeer, String> {
     let format_error = || format!("`{text}` is not of the form id=raft-host:port");
     let (id, address) = text.split_once('=').ok_or_else(format_error)?;
-    Ok(SnapshotPeer { id: id.parse().map_err(|_| format_error())?, address: address.to_owned() })
+    Ok(RepairSourcePeer {
+        id: id.parse().map_err(|_| format_error())?,
+        address: address.to_owned(),
+    })
 }

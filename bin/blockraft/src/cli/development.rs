@@ -1,8 +1,9 @@
 //! Arguments of `blockraft dev` and `blockraft devnet`.
 
 use super::{
-    AuthRpcArgs, BlockTimeMs, FollowArgs, ForkArgs, History, TestKeyArg, hardfork_parser,
-    node::DistributionArg, parse_history, parse_seconds, parse_wei, transactions::rate_parser,
+    AuthRpcArgs, BlockRetention, BlockTimeMs, FollowArgs, ForkArgs, TestKeyArg, hardfork_parser,
+    node::ExecutionDistributionArg, parse_block_time, parse_ether_as_wei, parse_retention,
+    transactions::tps_parser,
 };
 use crate::system::datadir::DEVNET_NODE_COUNT_MAX;
 use alloy_primitives::U256;
@@ -13,7 +14,7 @@ use std::{net::IpAddr, path::PathBuf};
 
 /// The chain that `dev` and `devnet` start when their data directory is new.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct ChainArgs {
+pub(crate) struct DevChainArgs {
     /// Genesis file; the built-in one for development when absent.
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: Option<PathBuf>,
@@ -24,7 +25,7 @@ pub(crate) struct ChainArgs {
     #[arg(long, env = "BLOCKRAFT_CHAIN_ID")]
     pub(crate) chain_id: Option<u64>,
     /// Ether of each account; 10000 when absent. A genesis file has its own.
-    #[arg(long, env = "BLOCKRAFT_BALANCE", conflicts_with = "genesis", value_parser = parse_wei)]
+    #[arg(long, env = "BLOCKRAFT_BALANCE", conflicts_with = "genesis", value_parser = parse_ether_as_wei)]
     pub(crate) balance: Option<U256>,
     /// Funded accounts to derive and print; when absent, the directory's, or 20.
     #[arg(short, long, env = "BLOCKRAFT_ACCOUNTS", value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -34,7 +35,7 @@ pub(crate) struct ChainArgs {
     #[arg(short, long, env = "BLOCKRAFT_MNEMONIC")]
     pub(crate) mnemonic: Option<String>,
     /// Seconds between blocks, fractions allowed; 0 cuts a block as soon as there is a transaction.
-    #[arg(short, long, env = "BLOCKRAFT_BLOCK_TIME", value_parser = parse_seconds)]
+    #[arg(short, long, env = "BLOCKRAFT_BLOCK_TIME", value_parser = parse_block_time)]
     pub(crate) block_time: Option<BlockTimeMs>,
     /// Gas of a block; the genesis file's when absent.
     #[arg(long, env = "BLOCKRAFT_GAS_LIMIT", value_parser = clap::value_parser!(u64).range(21_000..))]
@@ -43,17 +44,17 @@ pub(crate) struct ChainArgs {
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: Option<PathBuf>,
     /// Blocks below the head whose state can be read back, or `full` for all, which is the default.
-    #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_history)]
-    pub(crate) history: Option<History>,
+    #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_retention)]
+    pub(crate) history: Option<BlockRetention>,
     /// Last blocks that are kept with their receipts and logs, or `full` for all, which is the
     /// default. It also bounds `--history`.
-    #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_history)]
-    pub(crate) blocks: Option<History>,
+    #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_retention)]
+    pub(crate) blocks: Option<BlockRetention>,
 }
 
 /// `blockraft dev`
 #[derive(Debug, Args)]
-pub(crate) struct DevArgs {
+pub(crate) struct DevNodeArgs {
     /// Address for the RPC port; 0.0.0.0 lets other machines and containers use the chain and its
     /// keys.
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
@@ -75,7 +76,7 @@ pub(crate) struct DevArgs {
     #[command(flatten)]
     pub(crate) authrpc: AuthRpcArgs,
     #[command(flatten)]
-    pub(crate) chain: ChainArgs,
+    pub(crate) chain: DevChainArgs,
     #[command(flatten)]
     pub(crate) key: TestKeyArg,
     #[command(flatten)]
@@ -109,9 +110,9 @@ pub(crate) struct DevnetArgs {
     /// block time, which sends each group of conflicting transactions to the owner of one of its
     /// accounts, and `auto` with `--block-time 0`.
     #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
-    pub(crate) distribution: Option<DistributionArg>,
+    pub(crate) distribution: Option<ExecutionDistributionArg>,
     /// Send this many transactions a second, as `blockraft load` does, from accounts of their own.
-    #[arg(long, env = "BLOCKRAFT_LOAD", value_name = "TPS", value_parser = rate_parser())]
+    #[arg(long, env = "BLOCKRAFT_LOAD", value_name = "TPS", value_parser = tps_parser())]
     pub(crate) load: Option<u32>,
     /// Print neither `console.log` nor revert reasons on a terminal.
     #[arg(long, env = "BLOCKRAFT_SILENT", value_parser = BoolishValueParser::new())]
@@ -127,7 +128,7 @@ pub(crate) struct DevnetArgs {
     #[command(flatten)]
     pub(crate) authrpc: AuthRpcArgs,
     #[command(flatten)]
-    pub(crate) chain: ChainArgs,
+    pub(crate) chain: DevChainArgs,
     /// Stop when standard input ends, so that a parent process leaves no children behind.
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,
@@ -144,7 +145,7 @@ impl DevnetArgs {
     pub(crate) const NODE_COUNT_DEFAULT: u16 = 3;
 
     /// Returns the RPC port of node 1.
-    pub(crate) fn first_port(&self) -> u16 {
+    pub(crate) fn first_rpc_port(&self) -> u16 {
         self.port.unwrap_or(8545)
     }
 }
@@ -171,7 +172,7 @@ pub(crate) const CLUSTER_PORT_DEFAULT: u16 = 8544;
 
 /// `blockraft forward`
 #[derive(Debug, Args)]
-pub(crate) struct ForwardArgs {
+pub(crate) struct RpcForwarderArgs {
     /// RPC addresses of all members, which must serve plain HTTP.
     #[arg(value_name = "HOST:PORT", required = true, value_delimiter = ',', value_parser = parse_member_address)]
     pub(crate) members: Vec<String>,

@@ -6,7 +6,7 @@ use std::{fs, path::Path};
 
 /// Returns the `blockraft` commands in a page's code blocks, without shell syntax such as pipes and
 /// redirections.
-fn commands(page: &str) -> Vec<Vec<String>> {
+fn extract_commands(page: &str) -> Vec<Vec<String>> {
     let code: String = page.split("```").skip(1).step_by(2).collect();
     let code = code.replace("\\\n", " ");
     let lines = code.lines().map(|line| line.trim_start_matches([' ', '$']));
@@ -18,11 +18,11 @@ fn commands(page: &str) -> Vec<Vec<String>> {
         let words = words.map(|word| word.trim_matches(['[', ']', '"', '\'']));
         words.filter(|word| *word != "...").map(str::to_owned).collect::<Vec<_>>()
     };
-    lines.map(with_expansions).map(words).collect()
+    lines.map(replace_shell_expansions).map(words).collect()
 }
 
 /// Replaces every `$(..)`, `$((..))` and `$NAME` by a number.
-fn with_expansions(line: &str) -> String {
+fn replace_shell_expansions(line: &str) -> String {
     let mut parts = line.split('$');
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -45,7 +45,7 @@ fn every_command_of_the_manual_parses() {
     let mut count = 0;
     let mut failures = Vec::new();
     for page in pages.filter(|page| page.extension().is_some_and(|end| end == "md")) {
-        for words in commands(&fs::read_to_string(&page).unwrap()) {
+        for words in extract_commands(&fs::read_to_string(&page).unwrap()) {
             count += 1;
             // A word in capitals is a placeholder.
             let is_placeholder = |word: &String| word.chars().all(|c| c.is_ascii_uppercase());

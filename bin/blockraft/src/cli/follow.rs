@@ -1,15 +1,15 @@
 //! Arguments that make a node follow another chain.
 
-use super::check_not_own;
+use super::ensure_no_url_points_to_self;
 use anyhow::ensure;
-use blockraft_node::FollowOptions;
+use blockraft_node::FollowChainOptions;
 use blockraft_upstream::EndpointUrl;
 use clap::Args;
 use std::{fmt, net::SocketAddr, time::Duration};
 
 /// The separator of multiple values in an environment variable. It is a newline because URLs and
 /// headers may contain commas.
-const SEPARATOR: char = '\n';
+const ENV_VALUE_SEPARATOR: char = '\n';
 
 /// The upstream of a following node.
 #[derive(Clone, Default, Args)]
@@ -17,11 +17,11 @@ pub(crate) struct FollowArgs {
     /// Take all blocks from this node of another chain, over HTTP or WebSocket, and pass
     /// transactions on to it. May be repeated.
     #[arg(long, value_name = "URL", help_heading = "Follow")]
-    #[arg(env = "BLOCKRAFT_FOLLOW", hide_env_values = true, value_delimiter = SEPARATOR)]
+    #[arg(env = "BLOCKRAFT_FOLLOW", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
     follow: Vec<String>,
     /// A header for every request to the URLs of `--follow`; may be repeated.
     #[arg(long, value_name = "NAME: VALUE", help_heading = "Follow")]
-    #[arg(env = "BLOCKRAFT_FOLLOW_HEADER", hide_env_values = true, value_delimiter = SEPARATOR)]
+    #[arg(env = "BLOCKRAFT_FOLLOW_HEADER", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
     follow_header: Vec<String>,
     /// Seconds by which the head may be behind the upstream's before `/readyz` fails; 30 when
     /// absent.
@@ -36,32 +36,33 @@ pub(crate) struct FollowArgs {
 
 impl FollowArgs {
     /// Returns whether `--follow` is given.
-    pub(crate) fn is_on(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         !self.follow.is_empty()
     }
 
     /// Returns the options for following another chain. Fails if a URL leads to `local_addr`, this
     /// node's RPC address.
-    pub(crate) fn options(&self, local_addr: SocketAddr) -> anyhow::Result<FollowOptions> {
+    pub(crate) fn to_options(&self, local_addr: SocketAddr) -> anyhow::Result<FollowChainOptions> {
         ensure!(
-            self.is_on() || (self.rpc_forwarder.is_none() && self.follow_header.is_empty()),
+            self.is_enabled() || (self.rpc_forwarder.is_none() && self.follow_header.is_empty()),
             "--rpc.forwarder and --follow-header need --follow"
         );
         let urls: Vec<EndpointUrl> =
             self.follow.iter().map(|url| url.parse()).collect::<Result<_, _>>()?;
         let forwarder: Option<EndpointUrl> =
             self.rpc_forwarder.as_deref().map(str::parse).transpose()?;
-        check_not_own(&urls, local_addr)?;
-        check_not_own(forwarder.as_slice(), local_addr)?;
-        let options = FollowOptions::connect(urls, &self.follow_header, forwarder)?;
-        Ok(FollowOptions { lag_max: self.follow_lag.unwrap_or(options.lag_max), ..options })
+        ensure_no_url_points_to_self(&urls, local_addr)?;
+        ensure_no_url_points_to_self(forwarder.as_slice(), local_addr)?;
+        let options = FollowChainOptions::connect(urls, &self.follow_header, forwarder)?;
+        Ok(FollowChainOptions { lag_max: self.follow_lag.unwrap_or(options.lag_max), ..options })
     }
 
     /// Returns these arguments as environment variables for a child process. URLs and headers may
     /// contain API keys, so they must not appear in a file or a command line.
-    pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
-        let list =
-            |values: &[String]| (!values.is_empty()).then(|| values.join(&SEPARATOR.to_string()));
+    pub(crate) fn to_env_vars(&self) -> Vec<(&'static str, String)> {
+        let list = |values: &[String]| {
+            (!values.is_empty()).then(|| values.join(&ENV_VALUE_SEPARATOR.to_string()))
+        };
         let variables = [
             ("BLOCKRAFT_FOLLOW", list(&self.follow)),
             ("BLOCKRAFT_FOLLOW_HEADER", list(&self.follow_header)),
@@ -74,8 +75,8 @@ impl FollowArgs {
     /// Merges these flags with the values of a configuration file. The flags take precedence. The
     /// file's headers are sent only to the file's URLs, because they contain that provider's API
     /// key.
-    pub(super) fn over(self, file: Self) -> Self {
-        let (follow, follow_header) = match (self.is_on(), self.follow_header.is_empty()) {
+    pub(super) fn merge_with_file(self, file: Self) -> Self {
+        let (follow, follow_header) = match (self.is_enabled(), self.follow_header.is_empty()) {
             (true, _) => (self.follow, self.follow_header),
             (false, true) => (file.follow, file.follow_header),
             (false, false) => (file.follow, self.follow_header),

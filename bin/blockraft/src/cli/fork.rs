@@ -4,13 +4,13 @@ mod urls;
 
 use alloy_primitives::B256;
 use blockraft_rpc::{AdminKey, TestKey};
-use blockraft_upstream::{EndpointUrl, OriginBlock, Upstream, UpstreamOptions};
+use blockraft_upstream::{EndpointUrl, ForkBlockSelector, UpstreamClient, UpstreamOptions};
 use clap::{Args, builder::BoolishValueParser, value_parser};
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 /// The separator of multiple values in an environment variable. It is a newline because URLs and
 /// headers may contain commas.
-const SEPARATOR: char = '\n';
+const ENV_VALUE_SEPARATOR: char = '\n';
 
 /// The other chain's endpoints, and how they are asked.
 #[derive(Clone, Default, Args)]
@@ -18,14 +18,14 @@ pub(crate) struct UpstreamArgs {
     /// The chain that a fork continues: its URL, its IPC path, or a name of `rpc_endpoints` in
     /// foundry.toml. May be repeated; the first may end in `@BLOCK`.
     #[arg(short, long, visible_alias = "rpc-url", value_name = "URL", help_heading = "Fork")]
-    #[arg(env = "BLOCKRAFT_FORK_URL", hide_env_values = true, value_delimiter = SEPARATOR)]
+    #[arg(env = "BLOCKRAFT_FORK_URL", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
     pub(crate) fork_url: Vec<String>,
     /// A header for every request to the other chain; may be repeated.
     #[arg(long, value_name = "NAME: VALUE", requires = "fork_url", help_heading = "Fork")]
-    #[arg(env = "BLOCKRAFT_FORK_HEADER", hide_env_values = true, value_delimiter = SEPARATOR)]
+    #[arg(env = "BLOCKRAFT_FORK_HEADER", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
     fork_header: Vec<String>,
     #[command(flatten)]
-    retry: RetryArgs,
+    retry: UpstreamRetryArgs,
     /// Name the forked block by number in reads of state, not by hash.
     #[arg(long, requires = "fork_url", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_STATE_BY_NUMBER", value_parser = BoolishValueParser::new())]
@@ -38,7 +38,7 @@ pub(crate) struct UpstreamArgs {
 
 /// The time limit, retries and rate of requests to another chain.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct RetryArgs {
+pub(crate) struct UpstreamRetryArgs {
     /// Milliseconds for one request to the other chain; 45,000 when absent.
     #[arg(long, env = "BLOCKRAFT_FORK_TIMEOUT", value_name = "MS", value_parser = value_parser!(u64).range(1..), help_heading = "Fork")]
     timeout: Option<u64>,
@@ -84,7 +84,7 @@ pub(crate) struct ForkArgs {
     #[arg(long, value_name = "HASH", requires = "fork_url", conflicts_with = "fork_block_number")]
     pub(crate) fork_transaction_hash: Option<B256>,
     /// The other chain's id, so that it is not asked for.
-    #[arg(long, value_name = "ID", requires = "fork_block_number", value_parser = super::anvil::parse_chain)]
+    #[arg(long, value_name = "ID", requires = "fork_block_number", value_parser = super::anvil::parse_chain_id)]
     pub(crate) fork_chain_id: Option<u64>,
     /// Neither read nor write the cache of the other chain's values, which only `blockraft anvil`
     /// uses.
@@ -111,13 +111,13 @@ pub(crate) struct TestKeyArg {
 impl TestKeyArg {
     /// Parses the test key here, because clap's error message would reveal it. An empty environment
     /// variable means no key, because Docker Compose passes unset variables as empty ones.
-    pub(crate) fn parse(&self) -> anyhow::Result<Option<TestKey>> {
+    pub(crate) fn parse_test_key(&self) -> anyhow::Result<Option<TestKey>> {
         if self.test_key.is_none() && std::env::var_os("BLOCKRAFT_TEST_KEY").is_some() {
             let warning = "BLOCKRAFT_TEST_KEY is empty: the test methods of a development chain are open to every client";
             if tracing::enabled!(tracing::Level::WARN) {
                 tracing::warn!("{warning}")
             } else {
-                crate::system::output::progress(&format!("warning: {warning}"))
+                crate::system::output::print_progress(&format!("warning: {warning}"))
             }
         }
         self.test_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)
@@ -135,22 +135,22 @@ impl ForkArgs {
     pub(crate) fn connect(
         &self,
         local_addr: Option<SocketAddr>,
-    ) -> anyhow::Result<(Arc<Upstream>, Option<OriginBlock>)> {
+    ) -> anyhow::Result<(Arc<UpstreamClient>, Option<ForkBlockSelector>)> {
         let options = UpstreamOptions {
             trusts_chain_id: self.fork_chain_id.is_some(),
-            ..self.upstream.options()
+            ..self.upstream.to_options()
         };
-        let (upstream, suffix) = connect(&self.upstream.fork_url, options, local_addr)?;
+        let (upstream, suffix) = connect_upstream(&self.upstream.fork_url, options, local_addr)?;
         let block = match self.fork_block_number {
-            Some(number @ ..0) => Some(OriginBlock::BelowHead(number.unsigned_abs())),
-            number => number.map(i64::unsigned_abs).or(suffix).map(OriginBlock::Number),
+            Some(number @ ..0) => Some(ForkBlockSelector::BelowHead(number.unsigned_abs())),
+            number => number.map(i64::unsigned_abs).or(suffix).map(ForkBlockSelector::Number),
         };
         Ok((upstream, block))
     }
 
     /// Returns the given flags that are accepted without `--fork-url`, although only a fork uses
     /// them.
-    pub(crate) fn tuning_flags(&self) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn fork_only_flags(&self) -> impl Iterator<Item = &'static str> {
         let retry = &self.upstream.retry;
         let flags = [
             ("--timeout", retry.timeout.is_some()),
@@ -165,7 +165,7 @@ impl ForkArgs {
     }
 
     /// Selects the forked block of a saved state, unless the flags already select a block.
-    pub(crate) fn continue_at(&mut self, number: u64) -> anyhow::Result<()> {
+    pub(crate) fn default_to_saved_block(&mut self, number: u64) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.upstream.has_url(),
             "the saved state belongs to a fork at block {number}: give --fork-url with the URL of the forked chain"
@@ -187,24 +187,25 @@ impl UpstreamArgs {
     pub(crate) fn connect(
         &self,
         local_addr: Option<SocketAddr>,
-    ) -> anyhow::Result<(Arc<Upstream>, Option<u64>)> {
-        connect(&self.fork_url, self.options(), local_addr)
+    ) -> anyhow::Result<(Arc<UpstreamClient>, Option<u64>)> {
+        connect_upstream(&self.fork_url, self.to_options(), local_addr)
     }
 
-    pub(crate) fn options(&self) -> UpstreamOptions {
+    pub(crate) fn to_options(&self) -> UpstreamOptions {
         UpstreamOptions {
             headers: self.fork_header.clone(),
             is_offline: self.fork_offline,
-            state_by_number: self.fork_state_by_number,
-            ..self.retry.options()
+            reads_state_by_number: self.fork_state_by_number,
+            ..self.retry.to_options()
         }
     }
 
     /// Returns these arguments as environment variables for a child process. URLs and headers may
     /// contain API keys, so they must not appear in a file or a command line.
-    pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
-        let list =
-            |values: &[String]| (!values.is_empty()).then(|| values.join(&SEPARATOR.to_string()));
+    pub(crate) fn to_env_vars(&self) -> Vec<(&'static str, String)> {
+        let list = |values: &[String]| {
+            (!values.is_empty()).then(|| values.join(&ENV_VALUE_SEPARATOR.to_string()))
+        };
         let number = |number: Option<u64>| number.map(|number| number.to_string());
         let switch = |is_on: bool| is_on.then(|| "true".to_owned());
         let variables = [
@@ -223,7 +224,7 @@ impl UpstreamArgs {
 
     /// Merges these flags with the values of a configuration file. The flags take precedence.
     /// Headers stay with their URLs, because they contain that provider's API key.
-    pub(crate) fn over(self, file: Self) -> Self {
+    pub(crate) fn merge_with_file(self, file: Self) -> Self {
         let (fork_url, fork_header) = if self.has_url() {
             (self.fork_url, self.fork_header)
         } else {
@@ -232,30 +233,32 @@ impl UpstreamArgs {
         Self {
             fork_url,
             fork_header,
-            retry: self.retry.over(&file.retry),
+            retry: self.retry.merge_with_file(&file.retry),
             fork_state_by_number: self.fork_state_by_number || file.fork_state_by_number,
             fork_offline: self.fork_offline || file.fork_offline,
         }
     }
 }
 
-impl RetryArgs {
+impl UpstreamRetryArgs {
     /// Returns the default upstream options, overridden by these flags.
-    pub(crate) fn options(&self) -> UpstreamOptions {
+    pub(crate) fn to_options(&self) -> UpstreamOptions {
         let default = UpstreamOptions::default();
         UpstreamOptions {
             timeout: self.timeout.map_or(default.timeout, Duration::from_millis),
-            retries: self.retries.unwrap_or(default.retries),
-            backoff: self.fork_retry_backoff.map_or(default.backoff, Duration::from_millis),
-            units_per_second: self
+            retry_count_max: self.retries.unwrap_or(default.retry_count_max),
+            initial_backoff: self
+                .fork_retry_backoff
+                .map_or(default.initial_backoff, Duration::from_millis),
+            compute_units_per_second: self
                 .compute_units_per_second
-                .or(default.units_per_second)
+                .or(default.compute_units_per_second)
                 .filter(|_| !self.no_rate_limit),
             ..default
         }
     }
 
-    fn over(&self, file: &Self) -> Self {
+    fn merge_with_file(&self, file: &Self) -> Self {
         Self {
             timeout: self.timeout.or(file.timeout),
             retries: self.retries.or(file.retries),
@@ -270,19 +273,22 @@ impl RetryArgs {
 
 /// Returns a client for these URLs or foundry.toml aliases, and the number in the first one's
 /// `@BLOCK` suffix. `local_addr` is this node's RPC address.
-pub(crate) fn connect(
+pub(crate) fn connect_upstream(
     values: &[String],
     options: UpstreamOptions,
     local_addr: Option<SocketAddr>,
-) -> anyhow::Result<(Arc<Upstream>, Option<u64>)> {
-    let (urls, block) = urls::parse(values)?;
-    local_addr.map_or(Ok(()), |local_addr| check_not_own(&urls, local_addr))?;
-    Ok((Arc::new(Upstream::new(urls, options)?), block))
+) -> anyhow::Result<(Arc<UpstreamClient>, Option<u64>)> {
+    let (urls, block) = urls::parse_fork_urls(values)?;
+    local_addr.map_or(Ok(()), |local_addr| ensure_no_url_points_to_self(&urls, local_addr))?;
+    Ok((Arc::new(UpstreamClient::new(urls, options)?), block))
 }
 
 /// Fails if a URL leads to this node itself.
-pub(crate) fn check_not_own(urls: &[EndpointUrl], local_addr: SocketAddr) -> anyhow::Result<()> {
-    match urls.iter().find(|url| url.leads_to(local_addr)) {
+pub(crate) fn ensure_no_url_points_to_self(
+    urls: &[EndpointUrl],
+    local_addr: SocketAddr,
+) -> anyhow::Result<()> {
+    match urls.iter().find(|url| url.is_local_server_at(local_addr)) {
         Some(url) => anyhow::bail!(
             "{url} is this node's own address: name the other chain, or another --port"
         ),

@@ -1,7 +1,8 @@
 //! Arguments of `blockraft genesis`.
 
 use super::{
-    BlockTimeMs, ForkArgs, allowlists::AllowlistArgs, hardfork_parser, parse_seconds, parse_wei,
+    BlockTimeMs, ForkArgs, allowlists::AllowlistArgs, hardfork_parser, parse_block_time,
+    parse_ether_as_wei,
 };
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::Hardfork;
@@ -10,7 +11,7 @@ use std::path::PathBuf;
 
 /// `blockraft genesis`
 #[derive(Debug, Args)]
-pub(crate) struct GenesisArgs {
+pub(crate) struct NewGenesisArgs {
     /// Chain id. Choose one that no other chain has: a signed transaction is valid on every chain
     /// with its id.
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
@@ -25,7 +26,7 @@ pub(crate) struct GenesisArgs {
     #[arg(long)]
     pub(crate) free_gas: bool,
     /// Seconds between blocks, fractions allowed; 0 cuts a block as soon as there is a transaction.
-    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = parse_seconds)]
+    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = parse_block_time)]
     pub(crate) block_time: BlockTimeMs,
     /// Gas of a block; when absent, 100,000,000 or that of the forked block.
     #[arg(long, value_parser = value_parser!(u64).range(21_000..=i64::MAX as u64))]
@@ -49,6 +50,6 @@ fn parse_funds(text: &str) -> Result<(Address, U256), String> {
         negative if negative.starts_with('-') => {
             Err(format!("the amount `{ether}` must not be negative"))
         }
-        ether => Ok((parsed, parse_wei(ether)?)),
+        ether => Ok((parsed, parse_ether_as_wei(ether)?)),
     }
 }

@@ -6,7 +6,7 @@ use std::io::IsTerminal;
 
 /// Example command lines, without the program's name. Each is shown in the help of the command that
 /// it calls.
-const EXAMPLES: &[&str] = &[
+const HELP_EXAMPLES: &[&str] = &[
     "dev",
     "dev --datadir chain --chain-id 31337 -b 1",
     "anvil -p 8545 --fork-url https://rpc.example.org/KEY",
@@ -54,7 +54,7 @@ const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
 ];
 
 /// The headings of the flags of `node`, `dev` and `devnet`, each with the prefixes of its flags.
-const HEADINGS: [(&str, &[&str]); 4] = [
+const FLAG_HEADINGS: [(&str, &[&str]); 4] = [
     ("Engine API", &["authrpc."]),
     ("HTTP access", &["http"]),
     ("Raft", &["raft-tls", "raft-heartbeat", "raft-election", "raft-snapshot", "raft-log"]),
@@ -62,7 +62,7 @@ const HEADINGS: [(&str, &[&str]); 4] = [
 ];
 
 /// The flags of `dev` and `devnet` that `-h` shows. `--help` shows all.
-const COMMON_FLAGS: [&str; 15] = [
+const SHORT_HELP_FLAGS: [&str; 15] = [
     "nodes",
     "host",
     "port",
@@ -82,7 +82,7 @@ const COMMON_FLAGS: [&str; 15] = [
 
 /// Adds examples and headings. Help is wrapped only on a terminal, so that a search of piped help
 /// finds whole descriptions.
-pub(super) fn with_layout(program: Command) -> Command {
+pub(super) fn with_help_layout(program: Command) -> Command {
     let program = program.mut_subcommands(|command| {
         let name = command.get_name().to_owned();
         let command = with_examples(command, |example| example.split(' ').next() == Some(&name));
@@ -118,7 +118,7 @@ fn with_command_groups(program: Command, width: usize) -> Command {
     commands.sort_by_key(|command| position(command));
     let mut list = String::new();
     let row = |name: &str, about: &str| {
-        let lines = wrap(about, width.saturating_sub(2 + NAME_WIDTH));
+        let lines = wrap_text(about, width.saturating_sub(2 + NAME_WIDTH));
         let about = lines.join(&format!("\n  {:NAME_WIDTH$}", ""));
         format!("  {literal}{name:NAME_WIDTH$}{literal:#}{about}\n")
     };
@@ -137,7 +137,7 @@ fn with_command_groups(program: Command, width: usize) -> Command {
 }
 
 /// Splits text at spaces into lines of at most `width` characters. A longer word is not split.
-fn wrap(text: &str, width: usize) -> Vec<String> {
+fn wrap_text(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
         match lines.last_mut().filter(|line| line.len() + 1 + word.len() <= width) {
@@ -155,13 +155,13 @@ fn with_short_help(command: Command) -> Command {
         .after_help(format!("{examples}\n\n--help lists all options."))
         .after_long_help(examples)
         .mut_args(|arg| {
-            let is_common = arg.get_long().is_some_and(|flag| COMMON_FLAGS.contains(&flag));
+            let is_common = arg.get_long().is_some_and(|flag| SHORT_HELP_FLAGS.contains(&flag));
             arg.hide_short_help(!is_common)
         })
 }
 
 fn with_examples(command: Command, is_shown: impl Fn(&str) -> bool) -> Command {
-    let shown: Vec<_> = EXAMPLES.iter().copied().filter(|example| is_shown(example)).collect();
+    let shown: Vec<_> = HELP_EXAMPLES.iter().copied().filter(|example| is_shown(example)).collect();
     if shown.is_empty() || command.get_after_help().is_some() {
         return command;
     }
@@ -170,7 +170,8 @@ fn with_examples(command: Command, is_shown: impl Fn(&str) -> bool) -> Command {
 
 fn with_heading(arg: Arg) -> Arg {
     let flag = arg.get_long().unwrap_or_default();
-    match HEADINGS.iter().find(|(_, prefixes)| prefixes.iter().any(|it| flag.starts_with(it))) {
+    match FLAG_HEADINGS.iter().find(|(_, prefixes)| prefixes.iter().any(|it| flag.starts_with(it)))
+    {
         Some((heading, _)) => arg.help_heading(*heading),
         None => arg,
     }
@@ -185,7 +186,8 @@ mod tests {
     #[test]
     fn every_help_example_parses() {
         let parse = |example| Cli::try_parse_from(format!("blockraft {example}").split(' ')).err();
-        let errors: Vec<_> = EXAMPLES.iter().filter_map(parse).map(|it| it.to_string()).collect();
+        let errors: Vec<_> =
+            HELP_EXAMPLES.iter().filter_map(parse).map(|it| it.to_string()).collect();
         assert!(errors.is_empty(), "{}", errors.join("\n"));
     }
 
@@ -203,11 +205,14 @@ mod tests {
 
     #[test]
     fn short_help_has_the_common_flags_and_long_help_has_all() {
-        let mut program = with_layout(Cli::command());
+        let mut program = with_help_layout(Cli::command());
         let devnet = program.find_subcommand_mut("devnet").unwrap();
         let short = devnet.render_help().to_string();
         let long = devnet.render_long_help().to_string();
-        assert!(COMMON_FLAGS.iter().all(|flag| short.contains(&format!("--{flag} "))), "{short}");
+        assert!(
+            SHORT_HELP_FLAGS.iter().all(|flag| short.contains(&format!("--{flag} "))),
+            "{short}"
+        );
         assert!(!short.contains("--authrpc.port"), "{short}");
         for flag in devnet.get_arguments().filter(|it| !it.is_hide_set()).filter_map(Arg::get_long)
         {

@@ -1,14 +1,14 @@
 //! Arguments of `blockraft node`.
 
 use super::{
-    AuthRpcArgs, BlockTimeMs, FollowArgs, History, MemberArg, RaftTlsArgs, TestKeyArg,
-    UpstreamArgs, parse_history, parse_member, parse_seconds,
+    AuthRpcArgs, BlockRetention, BlockTimeMs, ClusterMemberArg, FollowArgs, RaftTlsArgs,
+    TestKeyArg, UpstreamArgs, parse_block_time, parse_member, parse_retention,
 };
 use crate::system::ports;
 use alloy_primitives::{Address, utils::parse_ether};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
-use blockraft_node::{Distribution, RecoveryPolicy, SubmissionRules};
+use blockraft_node::{DistributionPolicy, SenderRecoveryPolicy, SubmissionRules};
 use blockraft_primitives::NodeId;
 use clap::{Args, ValueEnum, builder::BoolishValueParser};
 use std::{
@@ -38,12 +38,12 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "BLOCKRAFT_CLUSTER_NAME")]
     pub(crate) cluster_name: Option<String>,
     /// Address for other nodes, host:port.
-    #[arg(long, env = "BLOCKRAFT_RAFT_ADDR", value_parser = ports::parse_listen)]
+    #[arg(long, env = "BLOCKRAFT_RAFT_ADDR", value_parser = ports::parse_listen_address)]
     pub(crate) raft_addr: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) raft_tls: RaftTlsArgs,
     /// Address for clients (HTTP and WebSocket), host:port.
-    #[arg(long, env = "BLOCKRAFT_RPC_ADDR", value_parser = ports::parse_listen)]
+    #[arg(long, env = "BLOCKRAFT_RPC_ADDR", value_parser = ports::parse_listen_address)]
     pub(crate) rpc_addr: Option<SocketAddr>,
     /// IP address for clients when `--rpc-addr` is absent, with port 8545; 127.0.0.1 when absent.
     /// The container image sets 0.0.0.0.
@@ -64,19 +64,19 @@ pub(crate) struct NodeArgs {
     /// `id=raft-host:port/rpc-host:port`, comma separated. It founds a cluster and nothing else:
     /// where there is one, its own log names the members.
     #[arg(long, env = "BLOCKRAFT_MEMBERS", value_delimiter = ',', value_parser = parse_member)]
-    pub(crate) members: Option<Vec<MemberArg>>,
+    pub(crate) members: Option<Vec<ClusterMemberArg>>,
     /// Further nodes that may already belong to the cluster, in the format of `members`. A founder
     /// asks them first: it joins their cluster if they have one, and waits while one of them does
     /// not respond.
     #[arg(long, env = "BLOCKRAFT_PEERS", value_delimiter = ',', value_parser = parse_member)]
-    pub(crate) peers: Option<Vec<MemberArg>>,
+    pub(crate) peers: Option<Vec<ClusterMemberArg>>,
     /// Found the cluster of `members` if none of them has a log; `false` waits until a cluster
     /// takes this node in.
     #[arg(long, env = "BLOCKRAFT_BOOTSTRAP", value_parser = BoolishValueParser::new())]
     pub(crate) bootstrap: Option<bool>,
     /// Seconds between blocks, unless they are set for the cluster (`blockraft settings`); the
     /// chain's when absent.
-    #[arg(long, env = "BLOCKRAFT_BLOCK_TIME", value_parser = parse_seconds)]
+    #[arg(long, env = "BLOCKRAFT_BLOCK_TIME", value_parser = parse_block_time)]
     pub(crate) block_time: Option<BlockTimeMs>,
     /// Receives priority fees of the blocks that this node builds, unless a recipient is set for
     /// the cluster; the chain's when absent.
@@ -134,7 +134,7 @@ pub(crate) struct NodeArgs {
     /// Seconds for which `/readyz` says 503 before the node stops, so that balancers send clients
     /// elsewhere. When absent: two probes of what asks there regularly, and no time where nothing
     /// does.
-    #[arg(long, env = "BLOCKRAFT_DRAIN", value_name = "SECONDS", value_parser = parse_drain)]
+    #[arg(long, env = "BLOCKRAFT_DRAIN", value_name = "SECONDS", value_parser = parse_drain_time)]
     pub(crate) drain: Option<Duration>,
     /// Milliseconds between Raft heartbeats.
     #[arg(long, env = "BLOCKRAFT_RAFT_HEARTBEAT_MS")]
@@ -149,12 +149,12 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT")]
     pub(crate) raft_log_entries_kept: Option<u64>,
     /// Blocks below the head whose state can be read back, or `full` for all; 100,000 when absent.
-    #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_history)]
-    pub(crate) history: Option<History>,
+    #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_retention)]
+    pub(crate) history: Option<BlockRetention>,
     /// Last blocks that are kept with their receipts and logs, or `full` for all, which is the
     /// default. It also bounds `--history`.
-    #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_history)]
-    pub(crate) blocks: Option<History>,
+    #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_retention)]
+    pub(crate) blocks: Option<BlockRetention>,
     /// Memory that the state trie may hold, MiB; a quarter of the machine's, or the container's,
     /// when absent.
     #[arg(long, env = "BLOCKRAFT_TRIE_MEMORY", value_parser = clap::value_parser!(u32).range(1..))]
@@ -168,13 +168,13 @@ pub(crate) struct NodeArgs {
     pub(crate) threads: Option<u16>,
     /// Whether other members execute parts of the blocks that this node builds.
     #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
-    pub(crate) distribution: Option<DistributionArg>,
+    pub(crate) distribution: Option<ExecutionDistributionArg>,
     /// Has no effect: the leader always computes the state root.
     #[arg(long, env = "BLOCKRAFT_ROOT_SHARING", ignore_case = true)]
-    pub(crate) root_sharing: Option<DistributionArg>,
+    pub(crate) root_sharing: Option<ExecutionDistributionArg>,
     /// The member that recovers the senders of transactions sent to this node.
     #[arg(long, env = "BLOCKRAFT_RECOVER_AT", ignore_case = true)]
-    pub(crate) recover_at: Option<RecoverAtArg>,
+    pub(crate) recover_at: Option<SenderRecoveryPolicyArg>,
     /// Stop when standard input ends, so that a parent process leaves no children behind.
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,
@@ -194,7 +194,7 @@ pub(crate) struct NodeArgs {
 
 /// When work is shared with other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum DistributionArg {
+pub(crate) enum ExecutionDistributionArg {
     /// Never: the leader does all of this work.
     Off,
     /// If it is predicted to save time.
@@ -205,19 +205,19 @@ pub(crate) enum DistributionArg {
     Always,
 }
 
-impl From<DistributionArg> for Distribution {
-    fn from(arg: DistributionArg) -> Self {
+impl From<ExecutionDistributionArg> for DistributionPolicy {
+    fn from(arg: ExecutionDistributionArg) -> Self {
         match arg {
-            DistributionArg::Off => Self::Off,
-            DistributionArg::Auto => Self::Auto,
-            DistributionArg::Always => Self::Always,
+            ExecutionDistributionArg::Off => Self::Off,
+            ExecutionDistributionArg::Auto => Self::Auto,
+            ExecutionDistributionArg::Always => Self::Always,
         }
     }
 }
 
 /// The member that recovers senders.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum RecoverAtArg {
+pub(crate) enum SenderRecoveryPolicyArg {
     /// The member that received the transactions; a leader has the others recover them, as far as
     /// they keep up.
     #[default]
@@ -228,12 +228,12 @@ pub(crate) enum RecoverAtArg {
     Leader,
 }
 
-impl From<RecoverAtArg> for RecoveryPolicy {
-    fn from(arg: RecoverAtArg) -> Self {
+impl From<SenderRecoveryPolicyArg> for SenderRecoveryPolicy {
+    fn from(arg: SenderRecoveryPolicyArg) -> Self {
         match arg {
-            RecoverAtArg::Auto => Self::Auto,
-            RecoverAtArg::Gateway => Self::Gateway,
-            RecoverAtArg::Leader => Self::Leader,
+            SenderRecoveryPolicyArg::Auto => Self::Auto,
+            SenderRecoveryPolicyArg::Gateway => Self::Gateway,
+            SenderRecoveryPolicyArg::Leader => Self::Leader,
         }
     }
 }
@@ -242,24 +242,24 @@ impl NodeArgs {
     /// Returns the address that the RPC port listens on.
     pub(crate) fn rpc_addr(&self) -> SocketAddr {
         let host = self.host.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
-        ports::supported(self.rpc_addr.unwrap_or_else(|| (host, 8545).into()))
+        ports::with_ipv4_fallback(self.rpc_addr.unwrap_or_else(|| (host, 8545).into()))
     }
 
     /// Returns the rules that this node applies to submitted transactions, in addition to the
     /// chain's rules.
-    pub(crate) fn submission(&self) -> anyhow::Result<SubmissionRules> {
+    pub(crate) fn submission_rules(&self) -> anyhow::Result<SubmissionRules> {
         let mut rules = SubmissionRules::default();
         if let Some(ether) = &self.rpc_txfeecap {
             let cap =
                 parse_ether(ether).with_context(|| format!("invalid --rpc.txfeecap {ether}"))?;
             rules.fee_cap = (!cap.is_zero()).then_some(cap);
         }
-        rules.unprotected = self.rpc_allow_unprotected_txs.unwrap_or(false);
+        rules.allows_unprotected = self.rpc_allow_unprotected_txs.unwrap_or(false);
         Ok(rules)
     }
 
     /// Merges these settings with those of a configuration file. These take precedence.
-    pub(crate) fn over(self, file: Self) -> Self {
+    pub(crate) fn merge_with_file(self, file: Self) -> Self {
         Self {
             config: self.config,
             datadir: self.datadir.or(file.datadir),
@@ -267,7 +267,7 @@ impl NodeArgs {
             node_id: self.node_id.or(file.node_id),
             cluster_name: self.cluster_name.or(file.cluster_name),
             raft_addr: self.raft_addr.or(file.raft_addr),
-            raft_tls: self.raft_tls.over(file.raft_tls),
+            raft_tls: self.raft_tls.merge_with_file(file.raft_tls),
             rpc_addr: self.rpc_addr.or(file.rpc_addr),
             host: self.host.or(file.host),
             development: self.development.or(file.development),
@@ -288,7 +288,7 @@ impl NodeArgs {
             rpc_allow_unprotected_txs: self
                 .rpc_allow_unprotected_txs
                 .or(file.rpc_allow_unprotected_txs),
-            authrpc: self.authrpc.over(file.authrpc),
+            authrpc: self.authrpc.merge_with_file(file.authrpc),
             drain: self.drain.or(file.drain),
             raft_heartbeat_ms: self.raft_heartbeat_ms.or(file.raft_heartbeat_ms),
             raft_election_ms: self.raft_election_ms.or(file.raft_election_ms),
@@ -309,13 +309,13 @@ impl NodeArgs {
                 test_key: self.key.test_key.or(file.key.test_key),
                 admin_key: self.key.admin_key.or(file.key.admin_key),
             },
-            upstream: self.upstream.over(file.upstream),
-            follow: self.follow.over(file.follow),
+            upstream: self.upstream.merge_with_file(file.upstream),
+            follow: self.follow.merge_with_file(file.follow),
         }
     }
 }
 
-fn parse_drain(text: &str) -> Result<Duration, String> {
+fn parse_drain_time(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().ok().filter(|seconds| (0.0..=600.0).contains(seconds));
     let seconds = seconds.ok_or("the drain time must be between 0 and 600 seconds")?;
     Ok(Duration::from_secs_f64(seconds))

@@ -5,7 +5,7 @@ use clap::Args;
 
 /// `blockraft health`
 #[derive(Debug, Args)]
-pub(crate) struct HealthArgs {
+pub(crate) struct HealthCheckArgs {
     /// RPC address of the node. When absent, it follows from the flags, variables and configuration
     /// file of the running node.
     #[arg(long, env = "BLOCKRAFT_RPC")]

@@ -1,9 +1,10 @@
 //! Arguments of `blockraft settings`.
 
-use super::{BlockTimeMs, RunningNodeArgs, allowlists::AllowlistChangeArgs, parse_seconds};
+use super::{BlockTimeMs, RunningNodeArgs, allowlists::AllowlistChangeArgs, parse_block_time};
 use alloy_primitives::Address;
 use blockraft_primitives::{
-    BlobLimits, HardforkUpgrade, SettingsChange, fork_keys, limits::TIMESTAMP_SECONDS_MAX,
+    BlobLimits, HardforkUpgrade, SettingsChange, limits::TIMESTAMP_SECONDS_MAX,
+    schedulable_hardfork_keys,
 };
 use clap::{Args, Subcommand};
 
@@ -16,12 +17,12 @@ pub(crate) enum SettingsCommand {
         node: RunningNodeArgs,
     },
     /// Change settings on all members. Others stay as they are.
-    Set(Box<SettingsSetArgs>),
+    Set(Box<SettingsChangeArgs>),
 }
 
 /// `blockraft settings set`
 #[derive(Debug, Args)]
-pub(crate) struct SettingsSetArgs {
+pub(crate) struct SettingsChangeArgs {
     /// First block that the values hold for; the next one when absent.
     #[arg(long, value_name = "BLOCK")]
     from_block: Option<u64>,
@@ -29,11 +30,11 @@ pub(crate) struct SettingsSetArgs {
     #[arg(long, value_name = "GAS")]
     gas_limit: Option<u64>,
     /// Seconds between blocks, fractions allowed; 0 cuts a block as soon as there is a transaction.
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_block_time)]
     block_time: Option<BlockTimeMs>,
     /// Seconds between blocks while there are no transactions; 0 makes no difference between the
     /// two.
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_block_time)]
     empty_block_time: Option<BlockTimeMs>,
     /// Wei a gas that a transaction must offer beyond the base fee.
     #[arg(long, value_name = "WEI")]
@@ -50,11 +51,11 @@ pub(crate) struct SettingsSetArgs {
     install_contracts: bool,
     /// When a fork begins: `osaka=1767225600` (seconds since 1970), `berlin=5000` (a block), or
     /// `osaka=never`.
-    #[arg(long = "fork", value_name = "FORK=WHEN", value_parser = parse_fork)]
+    #[arg(long = "fork", value_name = "FORK=WHEN", value_parser = parse_hardfork_activation)]
     forks: Vec<(String, Option<u64>)>,
     /// Activate this fork and all missing earlier ones with the next block, and install their
     /// system contracts.
-    #[arg(long, value_name = "NAME", value_parser = parse_hardfork, conflicts_with_all = ["from_block", "forks"])]
+    #[arg(long, value_name = "NAME", value_parser = parse_hardfork_upgrade, conflicts_with_all = ["from_block", "forks"])]
     hardfork: Option<HardforkUpgrade>,
     /// Keep the base fee at zero for ever; only while the chain has none. `--free-gas=false`
     /// accepts London's base fee.
@@ -62,7 +63,7 @@ pub(crate) struct SettingsSetArgs {
     free_gas: Option<bool>,
     /// Blobs of a block from a fork on, as in a genesis file's `blobSchedule`: target, maximum and
     /// fee update fraction, as in `bpo1=10/15/8346193`.
-    #[arg(long = "blobs", value_name = "FORK=TARGET/MAX/FRACTION", value_parser = parse_blobs)]
+    #[arg(long = "blobs", value_name = "FORK=TARGET/MAX/FRACTION", value_parser = parse_blob_limits)]
     blobs: Vec<(String, BlobLimits)>,
     #[command(flatten)]
     allowlists: AllowlistChangeArgs,
@@ -70,10 +71,10 @@ pub(crate) struct SettingsSetArgs {
     pub(crate) node: RunningNodeArgs,
 }
 
-impl SettingsSetArgs {
+impl SettingsChangeArgs {
     /// Returns the settings change that these flags request.
-    pub(crate) fn change(&self) -> anyhow::Result<SettingsChange> {
-        let [senders, deployers] = self.allowlists.changes()?;
+    pub(crate) fn to_settings_change(&self) -> anyhow::Result<SettingsChange> {
+        let [senders, deployers] = self.allowlists.to_changes()?;
         Ok(SettingsChange {
             chain_id: None,
             from_block: self.from_block,
@@ -96,11 +97,11 @@ impl SettingsSetArgs {
 
 /// Parses the name of a hardfork that a chain can be upgraded to. The leader sets the activation
 /// time.
-fn parse_hardfork(text: &str) -> Result<HardforkUpgrade, String> {
+fn parse_hardfork_upgrade(text: &str) -> Result<HardforkUpgrade, String> {
     let name_of = |key: &'static str| key.trim_end_matches("Time").trim_end_matches("Block");
     let is_named = |key: &&'static str| name_of(key).eq_ignore_ascii_case(text);
-    let key = HardforkUpgrade::keys().find(is_named).ok_or_else(|| {
-        let names: Vec<_> = HardforkUpgrade::keys().map(name_of).collect();
+    let key = HardforkUpgrade::target_keys().find(is_named).ok_or_else(|| {
+        let names: Vec<_> = HardforkUpgrade::target_keys().map(name_of).collect();
         format!("expected one of {}", names.join(", "))
     })?;
     Ok(HardforkUpgrade { key: key.to_owned(), time: 0 })
@@ -108,7 +109,7 @@ fn parse_hardfork(text: &str) -> Result<HardforkUpgrade, String> {
 
 /// Parses `FORK=WHEN` into the hardfork's genesis key and its activation time or block number,
 /// which is `None` for `never`. `FORK` is the hardfork's name or its genesis key.
-pub(super) fn parse_fork(text: &str) -> Result<(String, Option<u64>), String> {
+pub(super) fn parse_hardfork_activation(text: &str) -> Result<(String, Option<u64>), String> {
     let (name, when) =
         text.split_once('=').ok_or("expected FORK=WHEN, such as osaka=1767225600")?;
     let is_named = |key: &&str| {
@@ -116,8 +117,8 @@ pub(super) fn parse_fork(text: &str) -> Result<(String, Option<u64>), String> {
         key.eq_ignore_ascii_case(name)
             || hardfork.is_some_and(|hardfork| hardfork.eq_ignore_ascii_case(name))
     };
-    let key = fork_keys().find(is_named).ok_or_else(|| {
-        let known: Vec<_> = fork_keys().collect();
+    let key = schedulable_hardfork_keys().find(is_named).ok_or_else(|| {
+        let known: Vec<_> = schedulable_hardfork_keys().collect();
         format!("unknown fork `{name}`: expected one of {}", known.join(", "))
     })?;
     let activation = match when {
@@ -139,7 +140,7 @@ pub(super) fn parse_fork(text: &str) -> Result<(String, Option<u64>), String> {
 }
 
 /// Parses `FORK=TARGET/MAX/FRACTION` into a hardfork's name and its blob limits.
-fn parse_blobs(text: &str) -> Result<(String, BlobLimits), String> {
+fn parse_blob_limits(text: &str) -> Result<(String, BlobLimits), String> {
     let format_error =
         || "expected FORK=TARGET/MAX/FRACTION, such as bpo1=10/15/8346193".to_owned();
     let (hardfork, numbers) = text.split_once('=').ok_or_else(format_error)?;
@@ -159,24 +160,24 @@ mod tests {
     #[test]
     fn blob_schedule_argument_requires_three_numbers() {
         let blobs = BlobLimits { target: 10, max: 15, base_fee_update_fraction: 8_346_193 };
-        assert_eq!(parse_blobs("BPO1=10/15/8346193"), Ok(("bpo1".to_owned(), blobs)));
+        assert_eq!(parse_blob_limits("BPO1=10/15/8346193"), Ok(("bpo1".to_owned(), blobs)));
         for wrong in ["bpo1", "bpo1=10/15", "bpo1=10/15/1/1", "bpo1=a/b/c"] {
-            assert!(parse_blobs(wrong).is_err(), "{wrong}");
+            assert!(parse_blob_limits(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn hardfork_argument_parses_as_name_and_activation_point() {
         let osaka = |activation| Ok(("osakaTime".to_owned(), activation));
-        assert_eq!(parse_fork("osaka=5"), osaka(Some(5)));
-        assert_eq!(parse_fork("OsakaTime=never"), osaka(None));
-        assert_eq!(parse_fork("berlin=7"), Ok(("berlinBlock".to_owned(), Some(7))));
+        assert_eq!(parse_hardfork_activation("osaka=5"), osaka(Some(5)));
+        assert_eq!(parse_hardfork_activation("OsakaTime=never"), osaka(None));
+        assert_eq!(parse_hardfork_activation("berlin=7"), Ok(("berlinBlock".to_owned(), Some(7))));
         assert_eq!(
-            parse_fork("osaka=soon"),
+            parse_hardfork_activation("osaka=soon"),
             Err("`soon` is neither seconds since 1970 nor `never`".to_owned())
         );
         for wrong in ["osaka", "atlantis=5", "osaka=1800000000000", "=5"] {
-            assert!(parse_fork(wrong).is_err(), "{wrong}");
+            assert!(parse_hardfork_activation(wrong).is_err(), "{wrong}");
         }
     }
 }

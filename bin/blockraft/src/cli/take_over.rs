@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 /// `blockraft take-over`
 #[derive(Debug, Args)]
-pub(crate) struct TakeOverArgs {
+pub(crate) struct ChainTakeOverArgs {
     /// Data directory of a running member that follows a chain, or of a stopped node with an
     /// imported chain.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 /// `blockraft top`
 #[derive(Debug, Args)]
-pub(crate) struct TopArgs {
+pub(crate) struct TopDashboardArgs {
     /// RPC address of any node. If it stops answering, another member is asked. If the default
     /// refuses, the cluster address at port 8544 is tried.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
@@ -20,7 +20,7 @@ pub(crate) struct TopArgs {
 
 /// `blockraft completions`
 #[derive(Debug, Args)]
-pub(crate) struct CompletionsArgs {
+pub(crate) struct ShellCompletionsArgs {
     /// The shell.
     #[arg(value_enum)]
     pub(crate) shell: Shell,
@@ -28,7 +28,7 @@ pub(crate) struct CompletionsArgs {
 
 /// `blockraft man`
 #[derive(Debug, Args)]
-pub(crate) struct ManArgs {
+pub(crate) struct ManPageArgs {
     /// Folder for a page of every command; when absent, the main page is printed.
     pub(crate) folder: Option<PathBuf>,
 }

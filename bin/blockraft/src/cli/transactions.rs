@@ -6,10 +6,10 @@ use std::path::PathBuf;
 
 /// `blockraft tx`
 #[derive(Debug, Args)]
-pub(crate) struct TxArgs {
+pub(crate) struct TxLookupArgs {
     /// Hash of the transaction, or an address for the latest transaction that it sent.
-    #[arg(value_name = "HASH", value_parser = parse_target)]
-    pub(crate) target: TxTarget,
+    #[arg(value_name = "HASH", value_parser = parse_lookup_target)]
+    pub(crate) target: TxLookupTarget,
     /// RPC address of any node. If the default refuses, the cluster address at port 8544 is tried.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
@@ -22,23 +22,26 @@ pub(crate) struct TxArgs {
 
 /// The transaction that `blockraft tx` shows.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum TxTarget {
+pub(crate) enum TxLookupTarget {
     Hash(B256),
     /// The latest transaction of this sender.
     Sender(Address),
 }
 
-fn parse_target(text: &str) -> Result<TxTarget, &'static str> {
+fn parse_lookup_target(text: &str) -> Result<TxLookupTarget, &'static str> {
     let text = text.trim().to_ascii_lowercase();
-    let target = text.parse().map(TxTarget::Hash).or_else(|_| text.parse().map(TxTarget::Sender));
+    let target = text
+        .parse()
+        .map(TxLookupTarget::Hash)
+        .or_else(|_| text.parse().map(TxLookupTarget::Sender));
     target.map_err(|_| "expected a transaction hash or an address")
 }
 
 /// `blockraft load`
 #[derive(Debug, Args)]
-pub(crate) struct LoadArgs {
+pub(crate) struct LoadGeneratorArgs {
     /// Transactions a second.
-    #[arg(long, env = "BLOCKRAFT_LOAD", default_value_t = 200, value_parser = rate_parser())]
+    #[arg(long, env = "BLOCKRAFT_LOAD", default_value_t = 200, value_parser = tps_parser())]
     pub(crate) tps: u32,
     /// RPC addresses of the nodes, comma separated; they take turns. Each ends in the test key, if
     /// there is one. If the default refuses, the cluster address at port 8544 is tried, except with
@@ -66,6 +69,6 @@ pub(crate) struct LoadArgs {
 }
 
 /// Returns the parser of the load generator's rate, in transactions per second.
-pub(super) fn rate_parser() -> RangedI64ValueParser<u32> {
+pub(super) fn tps_parser() -> RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=10_000)
 }

@@ -4,7 +4,9 @@
 //! certificate from it.
 
 use crate::{
-    cli::{CaArgs, CertArgs, ClusterCommand, DEFAULT_CLUSTER_NAME},
+    cli::{
+        CertificateAuthorityArgs, CertificateCommand, DEFAULT_CLUSTER_NAME, MemberCertificateArgs,
+    },
     system::{
         output::{self, OutputFormat},
         text_file,
@@ -12,7 +14,7 @@ use crate::{
 };
 use anyhow::{Context, ensure};
 use blockraft_primitives::NodeId;
-use blockraft_storage::{PendingFile, create_dirs};
+use blockraft_storage::{PendingFile, create_dirs_durably};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -25,74 +27,74 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-const CA_CERT: &str = "ca.pem";
-const CA_KEY: &str = "ca.key";
+const CA_CERT_FILE: &str = "ca.pem";
+const CA_KEY_FILE: &str = "ca.key";
 /// File name of the authority's certificate until its key is on disk. The staged file proves that a
 /// key without a certificate was left by an interrupted `cluster ca`.
-const CA_CERT_STAGED: &str = "ca.pem.staged";
-const DAY: Duration = Duration::from_secs(86_400);
+const STAGED_CA_CERT_FILE: &str = "ca.pem.staged";
+const ONE_DAY: Duration = Duration::from_secs(86_400);
 /// The tolerated difference between the clocks of machines.
-const CLOCK_SLACK: Duration = Duration::from_secs(3_600);
+const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(3_600);
 /// Validity in days of authorities and certificates that are created automatically.
-pub(crate) const DAYS_LONG: u32 = 3650;
+pub(crate) const AUTO_CERT_VALIDITY_DAYS: u32 = 3650;
 
 /// Paths of a member's TLS files: the authority's certificate, and its own certificate and key.
-pub(crate) struct MemberFiles {
+pub(crate) struct MemberTlsFiles {
     pub(crate) ca: PathBuf,
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
 }
 
-pub(crate) fn run(command: ClusterCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(command: CertificateCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     match command {
-        ClusterCommand::Ca(args) => run_ca(&args, format)?,
-        ClusterCommand::Cert(args) => run_cert(&args, format)?,
+        CertificateCommand::Ca(args) => run_ca(&args, format)?,
+        CertificateCommand::Cert(args) => run_cert(&args, format)?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn run_ca(args: &CaArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let CaArgs { dir, cluster_name, days } = args;
-    make_authority(dir, cluster_name, *days)?;
-    let cert = dir.join(CA_CERT);
-    let key = dir.join(CA_KEY);
+fn run_ca(args: &CertificateAuthorityArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let CertificateAuthorityArgs { dir, cluster_name, days } = args;
+    create_certificate_authority(dir, cluster_name, *days)?;
+    let cert = dir.join(CA_CERT_FILE);
+    let key = dir.join(CA_KEY_FILE);
     match format {
         OutputFormat::Json => output::print_json(&serde_json::json!({ "ca": cert, "key": key })),
-        OutputFormat::Text => output::print(&format!(
+        OutputFormat::Text => output::print_result(&format!(
             "{} is the certificate authority of cluster {cluster_name}; keep {} off the members' machines\n\n\
              next, issue a certificate for each member:\n  \
              blockraft cluster cert --dir {} --node-id 1,2,3",
             cert.display(),
             key.display(),
-            output::shell_word(dir),
+            output::shell_quote(dir),
         )),
     }
     Ok(())
 }
 
-fn run_cert(args: &CertArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let CertArgs { dir, node_id, missing, days } = args;
+fn run_cert(args: &MemberCertificateArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let MemberCertificateArgs { dir, node_id, missing, days } = args;
     let issued = if *missing {
-        make_missing(dir, node_id, *days)?
+        create_missing_certificates(dir, node_id, *days)?
     } else {
-        make_certificates(dir, node_id, *days)?
+        issue_member_certificates(dir, node_id, *days)?
     };
     match format {
         OutputFormat::Json => {
-            let file = |(id, files): (&NodeId, &MemberFiles)| {
-                let MemberFiles { ca, cert, key } = files;
+            let file = |(id, files): (&NodeId, &MemberTlsFiles)| {
+                let MemberTlsFiles { ca, cert, key } = files;
                 serde_json::json!({ "nodeId": id, "ca": ca, "cert": cert, "key": key })
             };
             output::print_json(&node_id.iter().zip(&issued).map(file).collect::<Vec<_>>());
         }
         OutputFormat::Text => {
             let mut text = String::new();
-            for MemberFiles { cert, key, .. } in &issued {
+            for MemberTlsFiles { cert, key, .. } in &issued {
                 text += &format!("{} {}\n", cert.display(), key.display());
             }
-            output::print(&format!(
-                "{text}\nnext, copy {CA_CERT} and a member's own two files to its machine, and start it with:\n  \
-                 blockraft node ... --raft-tls-ca {CA_CERT} --raft-tls-cert node-{id}.pem --raft-tls-key node-{id}.key",
+            output::print_result(&format!(
+                "{text}\nnext, copy {CA_CERT_FILE} and a member's own two files to its machine, and start it with:\n  \
+                 blockraft node ... --raft-tls-ca {CA_CERT_FILE} --raft-tls-cert node-{id}.pem --raft-tls-key node-{id}.key",
                 id = node_id[0],
             ));
         }
@@ -102,23 +104,24 @@ fn run_cert(args: &CertArgs, format: OutputFormat) -> anyhow::Result<()> {
 
 /// Returns the TLS files of the given members, after creating any missing certificate and, if
 /// needed, the certificate authority.
-pub(crate) fn make_missing(
+pub(crate) fn create_missing_certificates(
     dir: &Path,
     ids: &[NodeId],
     days: u32,
-) -> anyhow::Result<Vec<MemberFiles>> {
-    if !dir.join(CA_CERT).exists() {
-        make_authority(dir, DEFAULT_CLUSTER_NAME, DAYS_LONG)?;
+) -> anyhow::Result<Vec<MemberTlsFiles>> {
+    if !dir.join(CA_CERT_FILE).exists() {
+        create_certificate_authority(dir, DEFAULT_CLUSTER_NAME, AUTO_CERT_VALIDITY_DAYS)?;
     }
-    let is_new = |id: &NodeId| !member_files(dir, *id).cert.exists();
+    let is_new = |id: &NodeId| !member_tls_files(dir, *id).cert.exists();
     let missing: Vec<NodeId> = ids.iter().copied().filter(is_new).collect();
-    make_certificates(dir, &missing, days)?;
-    Ok(ids.iter().map(|id| member_files(dir, *id)).collect())
+    issue_member_certificates(dir, &missing, days)?;
+    Ok(ids.iter().map(|id| member_tls_files(dir, *id)).collect())
 }
 
-fn make_authority(dir: &Path, cluster_name: &str, days: u32) -> anyhow::Result<()> {
-    let [cert_path, key_path, staged] = [CA_CERT, CA_KEY, CA_CERT_STAGED].map(|it| dir.join(it));
-    let staged_key = interrupted_authority_key(dir);
+fn create_certificate_authority(dir: &Path, cluster_name: &str, days: u32) -> anyhow::Result<()> {
+    let [cert_path, key_path, staged] =
+        [CA_CERT_FILE, CA_KEY_FILE, STAGED_CA_CERT_FILE].map(|it| dir.join(it));
+    let staged_key = key_of_staged_authority(dir);
     let exists = |path: &Path| {
         format!(
             "{} already exists, and members would reject certificates from a new authority: use \
@@ -128,50 +131,55 @@ fn make_authority(dir: &Path, cluster_name: &str, days: u32) -> anyhow::Result<(
     };
     ensure!(!cert_path.exists(), exists(&cert_path));
     ensure!(!key_path.exists() || staged_key.is_some(), exists(&key_path));
-    create_dirs(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    create_dirs_durably(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let key = staged_key.map_or_else(KeyPair::generate, Ok)?;
-    let mut params = params(cluster_name, &format!("{cluster_name} authority"), days, vec![])?;
+    let mut params =
+        certificate_params(cluster_name, &format!("{cluster_name} authority"), days, vec![])?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let cert = params.self_signed(&key)?;
-    draft(&staged, &cert.pem(), 0o644)?.publish()?;
-    draft(&key_path, &key.serialize_pem(), 0o600)?.publish()?;
-    Ok(blockraft_storage::rename(&staged, &cert_path)?)
+    stage_pem_file(&staged, &cert.pem(), 0o644)?.publish()?;
+    stage_pem_file(&key_path, &key.serialize_pem(), 0o600)?.publish()?;
+    Ok(blockraft_storage::rename_durably(&staged, &cert_path)?)
 }
 
 /// Returns the authority's key if it belongs to a certificate that is still staged.
-fn interrupted_authority_key(dir: &Path) -> Option<KeyPair> {
-    let staged = fs::read(dir.join(CA_CERT_STAGED)).ok()?;
+fn key_of_staged_authority(dir: &Path) -> Option<KeyPair> {
+    let staged = fs::read(dir.join(STAGED_CA_CERT_FILE)).ok()?;
     let (_, pem) = x509_parser::pem::parse_x509_pem(&staged).ok()?;
-    let key = KeyPair::from_pem(&fs::read_to_string(dir.join(CA_KEY)).ok()?).ok()?;
+    let key = KeyPair::from_pem(&fs::read_to_string(dir.join(CA_KEY_FILE)).ok()?).ok()?;
     let cert = pem.parse_x509().ok()?;
     (*cert.public_key().subject_public_key.data == *key.public_key_raw()).then_some(key)
 }
 
-fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Vec<MemberFiles>> {
+fn issue_member_certificates(
+    dir: &Path,
+    ids: &[NodeId],
+    days: u32,
+) -> anyhow::Result<Vec<MemberTlsFiles>> {
     if ids.is_empty() {
         return Ok(Vec::new());
     }
     let read = |name: &str| {
         let path = dir.join(name);
-        let text = text_file::read(&path);
+        let text = text_file::read_text_file(&path);
         text.with_context(|| {
             format!("cannot read {}: create it with `blockraft cluster ca`", path.display())
         })
     };
-    let ca = read(CA_CERT)?;
-    let ca_key = KeyPair::from_pem(&read(CA_KEY)?);
+    let ca = read(CA_CERT_FILE)?;
+    let ca_key = KeyPair::from_pem(&read(CA_KEY_FILE)?);
     let ca_key = ca_key.with_context(|| {
-        format!("{CA_KEY} is not a PKCS#8 key: convert it with `openssl pkcs8 -topk8 -nocrypt -in {CA_KEY}`")
+        format!("{CA_KEY_FILE} is not a PKCS#8 key: convert it with `openssl pkcs8 -topk8 -nocrypt -in {CA_KEY_FILE}`")
     })?;
-    let issuer = Issuer::from_ca_cert_pem(&ca, ca_key).context(CA_CERT)?;
-    let cluster_name = check_authority(&ca).context(CA_CERT)?;
+    let issuer = Issuer::from_ca_cert_pem(&ca, ca_key).context(CA_CERT_FILE)?;
+    let cluster_name = cluster_name_of_valid_authority(&ca).context(CA_CERT_FILE)?;
     let mut issued = Vec::new();
     for id in ids {
         ensure!(*id > 0, "the node id must be at least 1");
         let name = format!("node-{id}");
-        let files = member_files(dir, *id);
-        let mut params = params(&cluster_name, &name, days, vec![name.clone()])?;
+        let files = member_tls_files(dir, *id);
+        let mut params = certificate_params(&cluster_name, &name, days, vec![name.clone()])?;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
@@ -179,8 +187,8 @@ fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Ve
         let key = KeyPair::generate()?;
         let cert = params.signed_by(&key, &issuer)?;
         // Both are written before either is replaced, so that a full disk leaves the old pair.
-        let key_file = draft(&files.key, &key.serialize_pem(), 0o600)?;
-        let cert_file = draft(&files.cert, &cert.pem(), 0o644)?;
+        let key_file = stage_pem_file(&files.key, &key.serialize_pem(), 0o600)?;
+        let cert_file = stage_pem_file(&files.cert, &cert.pem(), 0o644)?;
         key_file.publish()?;
         cert_file.publish()?;
         issued.push(files);
@@ -188,9 +196,9 @@ fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Ve
     Ok(issued)
 }
 
-fn member_files(dir: &Path, id: NodeId) -> MemberFiles {
-    MemberFiles {
-        ca: dir.join(CA_CERT),
+fn member_tls_files(dir: &Path, id: NodeId) -> MemberTlsFiles {
+    MemberTlsFiles {
+        ca: dir.join(CA_CERT_FILE),
         cert: dir.join(format!("node-{id}.pem")),
         key: dir.join(format!("node-{id}.key")),
     }
@@ -198,7 +206,7 @@ fn member_files(dir: &Path, id: NodeId) -> MemberFiles {
 
 /// Returns the parameters of a certificate whose subject names the cluster and the holder.
 #[expect(clippy::disallowed_methods, reason = "a certificate holds from now on")]
-fn params(
+fn certificate_params(
     cluster_name: &str,
     name: &str,
     days: u32,
@@ -209,13 +217,13 @@ fn params(
     params.distinguished_name.push(DnType::OrganizationName, cluster_name);
     params.distinguished_name.push(DnType::CommonName, name);
     let now = SystemTime::now();
-    params.not_before = (now - CLOCK_SLACK).into();
-    params.not_after = (now + DAY * days).into();
+    params.not_before = (now - CLOCK_SKEW_TOLERANCE).into();
+    params.not_after = (now + ONE_DAY * days).into();
     Ok(params)
 }
 
 /// Returns the cluster's name in the authority's certificate, which must not have expired.
-fn check_authority(ca: &str) -> anyhow::Result<String> {
+fn cluster_name_of_valid_authority(ca: &str) -> anyhow::Result<String> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(ca.as_bytes())?;
     let cert = pem.parse_x509()?;
     let expiry = cert.validity().not_after;
@@ -229,7 +237,7 @@ fn check_authority(ca: &str) -> anyhow::Result<String> {
 }
 
 /// Prepares the atomic replacement of a file: a running member reloads renewed certificates.
-fn draft(path: &Path, text: &str, mode: u32) -> anyhow::Result<PendingFile> {
+fn stage_pem_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<PendingFile> {
     let file = PendingFile::create_with_mode(path, mode).and_then(|file| {
         file.set_permissions(Permissions::from_mode(mode))?;
         file.with_content(text.as_bytes())

@@ -3,9 +3,9 @@
 
 use crate::{
     cli::CheckUpgradeArgs,
-    commands::{node::runtime, status},
+    commands::{node::create_runtime, status},
     system::{
-        client::Endpoint,
+        client::RpcEndpoint,
         output::{self, OutputFormat},
     },
 };
@@ -18,7 +18,7 @@ use std::{
 
 /// A member's reported readiness and its view of the voters.
 #[derive(Debug)]
-struct MemberState {
+struct MemberReadiness {
     is_ready: bool,
     /// The voters that the member knows, or `None` if it does not report them.
     voters: Option<BTreeSet<NodeId>>,
@@ -27,12 +27,13 @@ struct MemberState {
 pub(crate) fn run(args: &CheckUpgradeArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let mut probes = Vec::new();
     for (id, url) in &args.members {
-        let node = Endpoint::unverified(url)?;
-        probes.push(async move { (*id, probe(node).await) });
+        let node = RpcEndpoint::without_certificate_check(url)?;
+        probes.push(async move { (*id, probe_member(node).await) });
     }
-    let reason = decide(&runtime()?.block_on(join_all(probes)).into_iter().collect())?;
+    let reason =
+        check_upgrade_safety(&create_runtime()?.block_on(join_all(probes)).into_iter().collect())?;
     match format {
-        OutputFormat::Text => output::print(&format!("the upgrade may proceed: {reason}")),
+        OutputFormat::Text => output::print_result(&format!("the upgrade may proceed: {reason}")),
         OutputFormat::Json => {
             output::print_json(&serde_json::json!({ "safe": true, "reason": reason }));
         }
@@ -41,22 +42,24 @@ pub(crate) fn run(args: &CheckUpgradeArgs, format: OutputFormat) -> anyhow::Resu
 }
 
 /// Queries a member's readiness and voters. Returns `None` if the member does not respond.
-async fn probe(mut node: Endpoint) -> Option<MemberState> {
-    let readiness = node.readiness().await.ok()??;
+async fn probe_member(mut node: RpcEndpoint) -> Option<MemberReadiness> {
+    let readiness = node.probe_readiness().await.ok()??;
     let voters = match readiness.voters {
         Some(voters) => Some(voters),
         // Release 0.2.0 reports its voters only in `blockraft_status`.
-        None => status::request(&node).await.ok().map(|status| status.cluster.voters()),
+        None => status::request_node_status(&node).await.ok().map(|status| status.cluster.voters()),
     };
-    Some(MemberState { is_ready: readiness.ready, voters })
+    Some(MemberReadiness { is_ready: readiness.ready, voters })
 }
 
 /// Returns the reason why the upgrade is safe, or fails if it is not. `members` has every member
 /// that will run afterwards.
-fn decide(members: &BTreeMap<NodeId, Option<MemberState>>) -> anyhow::Result<String> {
+fn check_upgrade_safety(
+    members: &BTreeMap<NodeId, Option<MemberReadiness>>,
+) -> anyhow::Result<String> {
     // A member that is not ready may know an outdated membership.
     let reports = members.values().flatten();
-    let rank = |it: &&MemberState| (it.is_ready, it.voters.as_ref().map(|ids| !ids.is_empty()));
+    let rank = |it: &&MemberReadiness| (it.is_ready, it.voters.as_ref().map(|ids| !ids.is_empty()));
     let Some(report) = reports.max_by_key(rank) else {
         return Ok("no member responds, so there is no service to interrupt".to_owned());
     };
@@ -87,9 +90,9 @@ mod tests {
     /// `states` has a letter for each member from 1 on: ready, unready, or down.
     fn check(states: &str, voters: Option<&[NodeId]>) -> Result<String, String> {
         let voters = voters.map(|ids| ids.iter().copied().collect::<BTreeSet<_>>());
-        let state = |letter| MemberState { is_ready: letter == 'r', voters: voters.clone() };
+        let state = |letter| MemberReadiness { is_ready: letter == 'r', voters: voters.clone() };
         let states = states.chars().map(|letter| (letter != 'd').then(|| state(letter)));
-        decide(&(1..).zip(states).collect()).map_err(|error| error.to_string())
+        check_upgrade_safety(&(1..).zip(states).collect()).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! node is down.
 
 use crate::{
-    cli::{CLUSTER_PORT_DEFAULT, Command},
+    cli::{CLUSTER_PORT_DEFAULT, CliCommand},
     system::output,
 };
 use clap::{ArgMatches, parser::ValueSource};
@@ -18,26 +18,29 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Replaces the default of `--rpc` with the cluster address if the default port refuses
 /// connections, and prints a notice.
-pub(crate) fn fall_back_to_cluster_address(command: &mut Command, matches: &ArgMatches) {
-    if let Some(url) = replaceable_url(command, matches)
-        && needs_fallback(RPC_PORT_DEFAULT, CLUSTER_PORT_DEFAULT)
+pub(crate) fn fall_back_to_cluster_address(command: &mut CliCommand, matches: &ArgMatches) {
+    if let Some(url) = replaceable_rpc_url(command, matches)
+        && needs_port_fallback(RPC_PORT_DEFAULT, CLUSTER_PORT_DEFAULT)
     {
         *url = format!("http://127.0.0.1:{CLUSTER_PORT_DEFAULT}");
-        output::progress(&format!(
+        output::print_progress(&format!(
             "port {RPC_PORT_DEFAULT} refuses connections; using the cluster address {url}"
         ));
     }
 }
 
 /// Returns the command's `--rpc`, if it has its default value and any member can serve the command.
-fn replaceable_url<'a>(command: &'a mut Command, matches: &ArgMatches) -> Option<&'a mut String> {
+fn replaceable_rpc_url<'a>(
+    command: &'a mut CliCommand,
+    matches: &ArgMatches,
+) -> Option<&'a mut String> {
     let url = match command {
-        Command::Tx(args) => &mut args.rpc,
-        Command::Top(args) => &mut args.rpc,
+        CliCommand::Tx(args) => &mut args.rpc,
+        CliCommand::Top(args) => &mut args.rpc,
         // A health check must not pass because another node is ready.
-        Command::Status(args) if !args.ready => &mut args.rpc,
+        CliCommand::Status(args) if !args.ready => &mut args.rpc,
         // The cluster address may serve another chain, where a user's key must not spend funds.
-        Command::Load(args) if args.private_key.is_none() => args.rpc.first_mut()?,
+        CliCommand::Load(args) if args.private_key.is_none() => args.rpc.first_mut()?,
         _ => return None,
     };
     let source = matches.subcommand()?.1.value_source("rpc");
@@ -45,7 +48,7 @@ fn replaceable_url<'a>(command: &'a mut Command, matches: &ArgMatches) -> Option
 }
 
 /// Returns whether the first loopback port refuses connections, and the second accepts them.
-fn needs_fallback(port: u16, fallback_port: u16) -> bool {
+fn needs_port_fallback(port: u16, fallback_port: u16) -> bool {
     let connect = |port| {
         TcpStream::connect_timeout(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)), CONNECT_TIMEOUT)
     };
@@ -78,18 +81,18 @@ mod tests {
                 .mut_subcommands(|command| command.mut_args(|arg| arg.env(Resettable::Reset)));
             let matches = program.get_matches_from(format!("blockraft {line}").split(' '));
             let mut command = Cli::from_arg_matches(&matches).unwrap().command;
-            let url = replaceable_url(&mut command, &matches).cloned();
+            let url = replaceable_rpc_url(&mut command, &matches).cloned();
             assert_eq!(url, is_replaceable.then(|| default.clone()), "{line}");
         }
     }
 
     #[test]
     fn fallback_needs_a_port_that_refuses_and_a_cluster_address_that_accepts() {
-        let open = blockraft_test_support::free_ports(2);
+        let open = blockraft_test_support::reserve_ports(2);
         let closed = open + 1;
         let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, open)).unwrap();
         let rows = [(closed, open), (closed, closed), (open, open), (open, closed)];
-        let outcomes = rows.map(|(port, fallback_port)| needs_fallback(port, fallback_port));
+        let outcomes = rows.map(|(port, fallback_port)| needs_port_fallback(port, fallback_port));
         assert_eq!(outcomes, [true, false, false, false]);
     }
 }

@@ -4,12 +4,12 @@
 //! If it lacks the devnet's test key, it refuses the methods that the key guards.
 
 use super::{
-    devnet_socket::{self, Attachment, DevnetRequest},
-    last_run::LastRun,
+    devnet_socket::{self, AttachResponse, DevnetRequest},
+    last_run::LastRunSettings,
 };
 use crate::{cli::NodeArgs, system::output};
 use alloy_primitives::B256;
-use blockraft_api::ActivityLine;
+use blockraft_api::ActivityLogLine;
 use blockraft_primitives::NodeId;
 use std::{
     io::Write,
@@ -29,98 +29,103 @@ const ACTIVITY_QUEUE_LEN_MAX: usize = 1_024;
 pub(super) struct DevnetConnection {
     _stream: Option<UnixStream>,
     /// Sends lines to the devnet's terminal, if it has one.
-    pub(super) activity: Option<mpsc::Sender<ActivityLine>>,
+    pub(super) activity_sender: Option<mpsc::Sender<ActivityLogLine>>,
 }
 
 /// Attaches to the running devnet if `args` describe one of its members, and applies the devnet's
 /// accounts and test key requirement to `args`.
-pub(super) fn join(args: &mut NodeArgs) -> anyhow::Result<DevnetConnection> {
-    unlock_accounts(args)?;
-    let Some((root, id)) = args.datadir.as_deref().and_then(devnet_of) else {
+pub(super) fn attach_to_devnet(args: &mut NodeArgs) -> anyhow::Result<DevnetConnection> {
+    unlock_devnet_accounts(args)?;
+    let Some((root, id)) = args.datadir.as_deref().and_then(parse_devnet_member_dir) else {
         return Ok(DevnetConnection::default());
     };
-    let attached = devnet_socket::request(&root, &DevnetRequest::Attach(id), ATTACH_TIMEOUT)
-        .unwrap_or_else(|error| {
-            output::warning(&format!("the devnet will not stop this node at Ctrl-C: {error:#}"));
-            None
-        });
-    let (attachment, stream): (Option<Attachment>, _) = attached.unzip();
+    let attached =
+        devnet_socket::send_devnet_request(&root, &DevnetRequest::Attach(id), ATTACH_TIMEOUT)
+            .unwrap_or_else(|error| {
+                output::print_warning(&format!(
+                    "the devnet will not stop this node at Ctrl-C: {error:#}"
+                ));
+                None
+            });
+    let (attachment, stream): (Option<AttachResponse>, _) = attached.unzip();
     let is_guarded = match &attachment {
         Some(attachment) => attachment.has_test_key,
-        None => LastRun::may_have_had_test_key(&root),
+        None => LastRunSettings::may_have_had_test_key(&root),
     };
     if is_guarded && args.key.test_key.is_none() && has_test_methods(args)? {
-        output::warning(&format!(
+        output::print_warning(&format!(
             "this node lacks its devnet's --test-key, so it refuses test methods and signing to \
              every client; give --test-key, or start it with: {}",
-            restart_command(&root, id)
+            member_restart_command(&root, id)
         ));
         // No client can know this key.
         args.key.test_key = Some(format!("{:x}", B256::random()));
     }
-    let activity = match &stream {
+    let activity_sender = match &stream {
         Some(stream) if attachment.is_some_and(|attachment| attachment.prints_activity) => {
-            Some(send_activity(stream.try_clone()?)?)
+            Some(spawn_activity_writer(stream.try_clone()?)?)
         }
         _ => None,
     };
-    Ok(DevnetConnection { _stream: stream, activity })
+    Ok(DevnetConnection { _stream: stream, activity_sender })
 }
 
 /// Returns the command that starts a stopped member of the devnet on `root`.
-pub(crate) fn restart_command(root: &Path, id: NodeId) -> String {
+pub(crate) fn member_restart_command(root: &Path, id: NodeId) -> String {
     let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
-    format!("blockraft devnet restart {id} --datadir {}", output::shell_word(root))
+    format!("blockraft devnet restart {id} --datadir {}", output::shell_quote(root))
 }
 
 /// Fails with a remedy if `config` is the missing `node.toml` of a running devnet's member, as
 /// after its directory was emptied.
 pub(super) fn check_config_exists(config: &Path) -> anyhow::Result<()> {
     if !config.exists()
-        && let Some((root, id)) = config.parent().and_then(devnet_of)
+        && let Some((root, id)) = config.parent().and_then(parse_devnet_member_dir)
         && devnet_socket::is_devnet_running(&root)
     {
         anyhow::bail!(
             "{} does not exist; the running devnet creates it again with: {}",
             config.display(),
-            restart_command(&root, id)
+            member_restart_command(&root, id)
         );
     }
     Ok(())
 }
 
 /// Returns the devnet's directory and the member's id, if `datadir` is `node-ID` of a devnet.
-fn devnet_of(datadir: &Path) -> Option<(PathBuf, NodeId)> {
+fn parse_devnet_member_dir(datadir: &Path) -> Option<(PathBuf, NodeId)> {
     // The member's directory may be a link to another disk, or be reached through a link.
     [std::path::absolute(datadir), datadir.canonicalize()].into_iter().flatten().find_map(|path| {
         let id = path.file_name()?.to_str()?.strip_prefix("node-")?.parse().ok()?;
         let root = path.parent()?;
-        let is_devnet = LastRun::exists(root) || root.join(devnet_socket::SOCKET_NAME).exists();
+        let is_devnet =
+            LastRunSettings::exists(root) || root.join(devnet_socket::DEVNET_SOCKET_NAME).exists();
         is_devnet.then(|| (root.to_owned(), id))
     })
 }
 
 /// Returns whether the node will serve test methods. Other nodes refuse to start with a test key.
 fn has_test_methods(args: &NodeArgs) -> anyhow::Result<bool> {
-    if args.authrpc.is_on() || args.follow.is_on() {
+    if args.authrpc.is_enabled() || args.follow.is_enabled() {
         return Ok(false);
     }
-    let genesis = args.datadir.as_deref().map(blockraft_storage::read_genesis).transpose()?;
+    let genesis =
+        args.datadir.as_deref().map(blockraft_storage::read_stored_genesis).transpose()?;
     Ok(genesis.flatten().is_none_or(|it| it.options.development && !it.options.engine))
 }
 
 /// Unlocks the accounts of a devnet on a member that is started with its `node.toml`.
-fn unlock_accounts(args: &mut NodeArgs) -> anyhow::Result<()> {
+fn unlock_devnet_accounts(args: &mut NodeArgs) -> anyhow::Result<()> {
     let Some((config, id)) = args.config.as_ref().zip(args.node_id) else { return Ok(()) };
     let config = std::path::absolute(config)?;
     // A following node has no pool to take the nonces of its own transactions from.
     if args.devnet_keys.is_none()
-        && !args.follow.is_on()
+        && !args.follow.is_enabled()
         && config.ends_with(format!("node-{id}/node.toml"))
-        && let Some(root) = config.ancestors().nth(2).filter(|root| LastRun::exists(root))
+        && let Some(root) = config.ancestors().nth(2).filter(|root| LastRunSettings::exists(root))
     {
-        let run = LastRun::read(root);
-        let accounts = run.accounts(args.key.test_key.is_some());
+        let run = LastRunSettings::read(root);
+        let accounts = run.accessible_accounts(args.key.test_key.is_some());
         let signers = accounts.iter().take(run.unlocked_count).map(|account| account.signer());
         args.devnet_keys = Some(signers.collect::<Result<_, _>>()?);
     }
@@ -128,13 +133,13 @@ fn unlock_accounts(args: &mut NodeArgs) -> anyhow::Result<()> {
 }
 
 /// Starts a thread that writes lines to the devnet, so that a slow terminal cannot stall the node.
-fn send_activity(mut stream: UnixStream) -> std::io::Result<mpsc::Sender<ActivityLine>> {
-    let (lines, mut queue) = mpsc::channel::<ActivityLine>(ACTIVITY_QUEUE_LEN_MAX);
+fn spawn_activity_writer(mut stream: UnixStream) -> std::io::Result<mpsc::Sender<ActivityLogLine>> {
+    let (lines, mut queue) = mpsc::channel::<ActivityLogLine>(ACTIVITY_QUEUE_LEN_MAX);
     std::thread::Builder::new().name("activity".to_owned()).spawn(move || {
         while let Some(line) = queue.blocking_recv() {
             // Timed blocks and `--load` would bury the lines of a user's contracts.
             if line.kind.is_diagnostic()
-                && stream.write_all(&devnet_socket::json_line(&line)).is_err()
+                && stream.write_all(&devnet_socket::encode_json_line(&line)).is_err()
             {
                 return;
             }

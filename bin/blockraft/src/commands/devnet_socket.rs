@@ -5,7 +5,7 @@
 //! ends must run as the same user, because the response to a restart holds the devnet's secrets.
 
 use anyhow::{Context, ensure};
-use blockraft_node::operator::SocketPath;
+use blockraft_node::operator::UnixSocketPath;
 use blockraft_primitives::NodeId;
 use nix::unistd::Uid;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -16,7 +16,7 @@ use tokio::{
 };
 
 /// The socket's name in the devnet's directory.
-pub(crate) const SOCKET_NAME: &str = "devnet.sock";
+pub(crate) const DEVNET_SOCKET_NAME: &str = "devnet.sock";
 
 /// A request to a running devnet. The response is a `Result` whose error is a message.
 #[derive(Debug, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub(crate) enum DevnetRequest {
     /// [`MemberCommandLine`].
     Restart(NodeId),
     /// Registers the calling process as the given running member. The response is an
-    /// [`Attachment`].
+    /// [`AttachResponse`].
     Attach(NodeId),
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct MemberCommandLine {
 
 impl MemberCommandLine {
     /// Returns the command that runs the member with this program.
-    pub(crate) fn command(&self) -> io::Result<std::process::Command> {
+    pub(crate) fn to_command(&self) -> io::Result<std::process::Command> {
         let mut command = std::process::Command::new(std::env::current_exe()?);
         command.args(&self.arguments).env_clear().envs(self.variables.iter().cloned());
         if let Some(directory) = &self.working_directory {
@@ -54,7 +54,7 @@ impl MemberCommandLine {
 /// The settings of a devnet that apply to every member, however it was started.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Attachment {
+pub(crate) struct AttachResponse {
     pub(crate) has_test_key: bool,
     /// Whether the devnet prints the lines that the member writes to the connection.
     pub(crate) prints_activity: bool,
@@ -62,17 +62,17 @@ pub(crate) struct Attachment {
 
 /// Returns whether a devnet is running on `root`.
 pub(crate) fn is_devnet_running(root: &Path) -> bool {
-    connect(root).is_ok()
+    connect_to_devnet(root).is_ok()
 }
 
 /// Sends a request, and returns the response and the open connection. Returns `None` if no devnet
 /// is running on `root`.
-pub(crate) fn request<T: DeserializeOwned>(
+pub(crate) fn send_devnet_request<T: DeserializeOwned>(
     root: &Path,
     request: &DevnetRequest,
     timeout: Duration,
 ) -> anyhow::Result<Option<(T, net::UnixStream)>> {
-    let stream = match connect(root) {
+    let stream = match connect_to_devnet(root) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             return Err(error).context("only the user who started the devnet can reach it");
         }
@@ -82,8 +82,8 @@ pub(crate) fn request<T: DeserializeOwned>(
     let exchange = async {
         stream.set_nonblocking(true)?;
         let mut stream = UnixStream::from_std(stream)?;
-        check_user(&stream)?;
-        stream.write_all(&json_line(request)).await?;
+        check_peer_is_same_user(&stream)?;
+        stream.write_all(&encode_json_line(request)).await?;
         let mut line = String::new();
         let mut reader = BufReader::new(&mut stream);
         let read = tokio::time::timeout(timeout, reader.read_line(&mut line)).await;
@@ -99,7 +99,7 @@ pub(crate) fn request<T: DeserializeOwned>(
 }
 
 /// Fails unless the other end of a connection runs as the same user as this process.
-pub(crate) fn check_user(stream: &UnixStream) -> anyhow::Result<()> {
+pub(crate) fn check_peer_is_same_user(stream: &UnixStream) -> anyhow::Result<()> {
     let user = stream.peer_cred()?.uid();
     ensure!(
         user == Uid::effective().as_raw(),
@@ -109,12 +109,12 @@ pub(crate) fn check_user(stream: &UnixStream) -> anyhow::Result<()> {
 }
 
 /// Encodes a message as one newline-terminated line of JSON.
-pub(crate) fn json_line(message: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode_json_line(message: &impl Serialize) -> Vec<u8> {
     let mut line = serde_json::to_vec(message).expect("messages are plain data");
     line.push(b'\n');
     line
 }
 
-fn connect(root: &Path) -> io::Result<net::UnixStream> {
-    net::UnixStream::connect(&SocketPath::named(root, SOCKET_NAME)?.path)
+fn connect_to_devnet(root: &Path) -> io::Result<net::UnixStream> {
+    net::UnixStream::connect(&UnixSocketPath::with_file_name(root, DEVNET_SOCKET_NAME)?.path)
 }

@@ -8,7 +8,7 @@ use alloy_primitives::B256;
 use anyhow::Context;
 use blockraft_launch::EngineApiConfig;
 use blockraft_rpc::JwtSecret;
-use blockraft_storage::{PendingFile, create_dirs};
+use blockraft_storage::{PendingFile, create_dirs_durably};
 use std::{
     fs, io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -16,29 +16,29 @@ use std::{
 };
 
 /// The Engine API's default port, as given by its specification.
-const PORT: u16 = 8551;
+const ENGINE_API_PORT_DEFAULT: u16 = 8551;
 /// File name of the JWT secret in a data directory.
-const SECRET_FILE: &str = "jwtsecret";
+const JWT_SECRET_FILE: &str = "jwtsecret";
 
 /// Returns the Engine API's configuration, or `None` if no flag enables it. Generates the JWT
 /// secret if it is missing.
-pub(crate) fn config(
+pub(crate) fn load_engine_api_config(
     args: &AuthRpcArgs,
     datadir: &Path,
 ) -> anyhow::Result<Option<EngineApiConfig>> {
-    if !args.is_on() {
+    if !args.is_enabled() {
         return Ok(None);
     }
-    let path = secret_file(args, datadir);
+    let path = jwt_secret_path(args, datadir);
     // An earlier release did not sync the secret that it generated, so a power cut may have
     // emptied it. A file that the user has named may be an unfilled mount, and is never replaced.
     if args.jwtsecret.is_none() && fs::read(&path).is_ok_and(|bytes| bytes.iter().all(|b| *b == 0))
     {
-        blockraft_storage::remove_file(&path)?;
+        blockraft_storage::remove_file_if_exists(&path)?;
     }
-    let secret = secret(&path)?;
+    let secret = read_or_create_jwt_secret(&path)?;
     Ok(Some(EngineApiConfig {
-        listen: address(args),
+        listen: engine_api_address(args),
         secret,
         virtual_hosts: args.vhosts.clone().unwrap_or_default(),
         commit: format!("0x{:0<8}", env!("BLOCKRAFT_COMMIT")),
@@ -46,28 +46,39 @@ pub(crate) fn config(
 }
 
 /// Returns the address that the Engine API listens on.
-pub(crate) fn address(args: &AuthRpcArgs) -> SocketAddr {
-    SocketAddr::new(args.addr.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), args.port.unwrap_or(PORT))
+pub(crate) fn engine_api_address(args: &AuthRpcArgs) -> SocketAddr {
+    SocketAddr::new(
+        args.addr.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        args.port.unwrap_or(ENGINE_API_PORT_DEFAULT),
+    )
 }
 
 /// Returns the path of the JWT secret file.
-pub(crate) fn secret_file(args: &AuthRpcArgs, datadir: &Path) -> PathBuf {
-    args.jwtsecret.clone().unwrap_or_else(|| datadir.join(SECRET_FILE))
+pub(crate) fn jwt_secret_path(args: &AuthRpcArgs, datadir: &Path) -> PathBuf {
+    args.jwtsecret.clone().unwrap_or_else(|| datadir.join(JWT_SECRET_FILE))
 }
 
 /// Returns the Engine API arguments that all nodes of the devnet in `root` share. They name one JWT
 /// secret, which is generated if it is missing.
-pub(crate) fn shared(args: &AuthRpcArgs, root: &Path) -> anyhow::Result<AuthRpcArgs> {
-    let Some(config) = config(args, root)? else { return Ok(AuthRpcArgs::default()) };
+pub(crate) fn shared_devnet_authrpc_args(
+    args: &AuthRpcArgs,
+    root: &Path,
+) -> anyhow::Result<AuthRpcArgs> {
+    let Some(config) = load_engine_api_config(args, root)? else {
+        return Ok(AuthRpcArgs::default());
+    };
     Ok(AuthRpcArgs {
         port: Some(config.listen.port()),
-        jwtsecret: Some(secret_file(args, root)),
+        jwtsecret: Some(jwt_secret_path(args, root)),
         ..args.clone()
     })
 }
 
 /// Returns the Engine API arguments of one devnet node, whose port is the shared one plus `offset`.
-pub(crate) fn of_node(shared: &AuthRpcArgs, offset: u16) -> anyhow::Result<AuthRpcArgs> {
+pub(crate) fn authrpc_args_for_node(
+    shared: &AuthRpcArgs,
+    offset: u16,
+) -> anyhow::Result<AuthRpcArgs> {
     let port = shared.port.map(|port| {
         port.checked_add(offset).context(
             "--authrpc.port is too high to give each node its own port: choose a lower one",
@@ -77,25 +88,29 @@ pub(crate) fn of_node(shared: &AuthRpcArgs, offset: u16) -> anyhow::Result<AuthR
 }
 
 /// Reads the JWT secret, or generates it if the file does not exist.
-fn secret(path: &Path) -> anyhow::Result<JwtSecret> {
-    match text_file::read(path) {
+fn read_or_create_jwt_secret(path: &Path) -> anyhow::Result<JwtSecret> {
+    match text_file::read_text_file(path) {
         Ok(text) => JwtSecret::from_hex(&text).with_context(|| path.display().to_string()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => make_secret(path),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => create_jwt_secret(path),
         Err(error) => {
             Err(error).with_context(|| format!("cannot read the JWT secret {}", path.display()))
         }
     }
 }
 
-fn make_secret(path: &Path) -> anyhow::Result<JwtSecret> {
+fn create_jwt_secret(path: &Path) -> anyhow::Result<JwtSecret> {
     let secret = JwtSecret::new(B256::random().0);
     if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-        create_dirs(folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        create_dirs_durably(folder)
+            .with_context(|| format!("cannot create {}", folder.display()))?;
     }
     PendingFile::create_with_mode(path, 0o600)
         .and_then(|file| file.with_content(secret.to_hex().as_bytes())?.publish_new())
         .with_context(|| format!("cannot write the JWT secret {}", path.display()))?;
-    output::progress(&format!("generated a JWT secret for the Engine API: {}", path.display()));
+    output::print_progress(&format!(
+        "generated a JWT secret for the Engine API: {}",
+        path.display()
+    ));
     Ok(secret)
 }
 
@@ -106,39 +121,50 @@ mod tests {
     #[test]
     fn jwt_secret_is_generated_once_and_reused() {
         let datadir = tempfile::tempdir().unwrap();
-        assert!(config(&AuthRpcArgs::default(), datadir.path()).unwrap().is_none());
+        assert!(load_engine_api_config(&AuthRpcArgs::default(), datadir.path()).unwrap().is_none());
         let args = AuthRpcArgs { port: Some(8552), ..AuthRpcArgs::default() };
-        let generated = config(&args, datadir.path()).unwrap().unwrap();
+        let generated = load_engine_api_config(&args, datadir.path()).unwrap().unwrap();
         assert_eq!(generated.listen, "127.0.0.1:8552".parse().unwrap());
-        let read = config(&args, datadir.path()).unwrap().unwrap();
+        let read = load_engine_api_config(&args, datadir.path()).unwrap().unwrap();
         assert_eq!(generated.secret, read.secret);
-        let path = datadir.path().join(SECRET_FILE);
+        let path = datadir.path().join(JWT_SECRET_FILE);
         assert_eq!(fs::read_to_string(&path).unwrap(), generated.secret.to_hex());
 
         fs::write(&path, format!("\u{feff}{}\r\n", generated.secret.to_hex())).unwrap();
-        assert_eq!(config(&args, datadir.path()).unwrap().unwrap().secret, generated.secret);
+        assert_eq!(
+            load_engine_api_config(&args, datadir.path()).unwrap().unwrap().secret,
+            generated.secret
+        );
 
         fs::write(&path, "").unwrap();
         let named = AuthRpcArgs { jwtsecret: Some(path.clone()), ..args.clone() };
-        assert!(config(&named, datadir.path()).is_err());
-        assert_ne!(config(&args, datadir.path()).unwrap().unwrap().secret, generated.secret);
+        assert!(load_engine_api_config(&named, datadir.path()).is_err());
+        assert_ne!(
+            load_engine_api_config(&args, datadir.path()).unwrap().unwrap().secret,
+            generated.secret
+        );
 
         fs::write(&path, "0x12").unwrap();
-        let refused = config(&args, datadir.path()).unwrap_err();
+        let refused = load_engine_api_config(&args, datadir.path()).unwrap_err();
         assert!(format!("{refused:#}").contains("invalid JWT secret"), "{refused:#}");
         let elsewhere = AuthRpcArgs { jwtsecret: Some(datadir.path().join("a/b")), ..args };
-        assert_ne!(config(&elsewhere, datadir.path()).unwrap().unwrap().secret, generated.secret);
+        assert_ne!(
+            load_engine_api_config(&elsewhere, datadir.path()).unwrap().unwrap().secret,
+            generated.secret
+        );
     }
 
     #[test]
     fn devnet_nodes_share_a_jwt_secret_and_use_distinct_engine_ports() {
         let root = tempfile::tempdir().unwrap();
-        assert!(!shared(&AuthRpcArgs::default(), root.path()).unwrap().is_on());
+        assert!(
+            !shared_devnet_authrpc_args(&AuthRpcArgs::default(), root.path()).unwrap().is_enabled()
+        );
         let args = AuthRpcArgs { port: Some(9000), ..AuthRpcArgs::default() };
-        let shared = shared(&args, root.path()).unwrap();
-        let nodes = [0, 2].map(|offset| of_node(&shared, offset).unwrap());
+        let shared = shared_devnet_authrpc_args(&args, root.path()).unwrap();
+        let nodes = [0, 2].map(|offset| authrpc_args_for_node(&shared, offset).unwrap());
         assert_eq!(nodes.clone().map(|node| node.port), [Some(9000), Some(9002)]);
         assert!(nodes[1].jwtsecret.as_ref().is_some_and(|path| path.exists()));
-        assert!(of_node(&AuthRpcArgs { port: Some(u16::MAX), ..shared }, 1).is_err());
+        assert!(authrpc_args_for_node(&AuthRpcArgs { port: Some(u16::MAX), ..shared }, 1).is_err());
     }
 }

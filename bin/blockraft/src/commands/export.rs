@@ -1,72 +1,73 @@
 //! `blockraft export`: writes a data directory's blocks to a chain file.
 
 use crate::{
-    cli::ExportArgs,
+    cli::ExportChainArgs,
     system::{
         datadir, interrupt,
         logging::start_logging,
         output::{self, OutputFormat},
         output_file,
-        progress::Progress,
+        progress::BlockProgressDisplay,
     },
 };
 use anyhow::Context;
-use blockraft_node::import::{ExportSummary, export_chain, export_range};
-use blockraft_storage::{RetiredCopy, Store, StoreOptions};
+use blockraft_node::import::{ChainExportSummary, export_chain, resolve_export_range};
+use blockraft_storage::{RetiredGenerationCopy, Store, StoreOptions};
 use std::{
     io::{self, Write},
     path::Path,
     process::ExitCode,
 };
 
-pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: ExportChainArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_logging(false);
-    let (_copy, store) = open(&args)?;
-    let blocks = export_range(&store, args.from, args.to)?;
+    let (_copy, store) = open_store_for_export(&args)?;
+    let blocks = resolve_export_range(&store, args.from, args.to)?;
     let from = *blocks.start();
     let to = *blocks.end();
     let count = to - from + 1;
     let to_stdout = args.out == Path::new("-");
-    let mut progress = Progress::start("exported", Some(count));
+    let mut progress = BlockProgressDisplay::start("exported", Some(count));
     let mut exported_count = 0;
     let export = |mut out: &mut dyn Write| {
         let summary = export_chain(&store, blocks, &mut out, &mut || {
             exported_count += 1;
-            progress.show(exported_count, 0);
+            progress.update(exported_count, 0);
         });
         anyhow::Ok(summary?)
     };
     let exported = if to_stdout {
-        output_file::buffered(io::stdout().lock(), export)
-    } else if output_file::is_stream(&args.out) {
+        output_file::write_buffered(io::stdout().lock(), export)
+    } else if output_file::is_stream_path(&args.out) {
         output_file::write_in_place(&args.out, export)
     } else {
         interrupt::discard_pending_files_on_signal()?;
-        output_file::write_with(&args.out, export)
+        output_file::write_output_file_with(&args.out, export)
     };
     let write_error = || format!("cannot write {}", args.out.display());
-    let ExportSummary { bytes, not_carried } = exported.with_context(write_error)?;
+    let ChainExportSummary { file_size_bytes, omitted_settings } =
+        exported.with_context(write_error)?;
     if to_stdout {
         output_file::sync_stdout().with_context(write_error)?;
     }
     progress.finish();
-    if !not_carried.is_empty() {
-        output::progress(&format!(
+    if !omitted_settings.is_empty() {
+        output::print_progress(&format!(
             "warning: the exported file does not include these settings: {}. Add them to the genesis file used for the \
              import, or use `blockraft snapshot save`, which keeps all settings",
-            not_carried.join(", ")
+            omitted_settings.join(", ")
         ));
     }
-    let text = format!("exported {count} blocks from {from} to {to} {bytes} bytes");
+    let text = format!("exported {count} blocks from {from} to {to} {file_size_bytes} bytes");
     match format {
-        _ if to_stdout => output::progress(&text),
-        OutputFormat::Text => output::print(&text),
+        _ if to_stdout => output::print_progress(&text),
+        OutputFormat::Text => output::print_result(&text),
         OutputFormat::Json => output::print_json(&serde_json::json!({
             "exported": count,
             "from": from,
             "to": to,
-            "bytes": bytes,
-            "notCarried": not_carried,
+            "bytes": file_size_bytes,
+            "notCarried": omitted_settings,
             "file": args.out,
         })),
     }
@@ -74,17 +75,19 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
 }
 
 /// Opens the directory, or a temporary copy of a retired generation whose disk is full.
-fn open(args: &ExportArgs) -> anyhow::Result<(Option<RetiredCopy>, Store)> {
-    let error = match datadir::open(&args.datadir, StoreOptions::default()) {
-        Err(error) if error.is_full() => error,
+fn open_store_for_export(
+    args: &ExportChainArgs,
+) -> anyhow::Result<(Option<RetiredGenerationCopy>, Store)> {
+    let error = match datadir::open_store_when_unlocked(&args.datadir, StoreOptions::default()) {
+        Err(error) if error.is_out_of_space() => error,
         opened => return Ok((None, opened?)),
     };
-    let copy_location = if args.out == Path::new("-") || output_file::is_stream(&args.out) {
+    let copy_location = if args.out == Path::new("-") || output_file::is_stream_path(&args.out) {
         std::env::temp_dir().join(format!("blockraft-export-{}", std::process::id()))
     } else {
         args.out.clone()
     };
-    let copy = RetiredCopy::create(&args.datadir, &copy_location)?.ok_or(error)?;
+    let copy = RetiredGenerationCopy::create(&args.datadir, &copy_location)?.ok_or(error)?;
     let store = Store::open(copy.path())?;
     Ok((Some(copy), store))
 }

@@ -1,9 +1,9 @@
 //! `blockraft genesis`: writes the genesis file of a new chain.
 
 use crate::{
-    cli::GenesisArgs,
+    cli::NewGenesisArgs,
     commands::{
-        init::{DEV_GENESIS, add_blob_limits, set_hardfork},
+        init::{DEV_GENESIS, activate_hardforks_up_to, add_default_blob_limits},
         settings::warn_of_allowlists,
     },
     system::{
@@ -17,20 +17,20 @@ use blockraft_storage::PendingFile;
 use std::process::ExitCode;
 
 /// Block gas limit, unless a flag or a forked block sets it.
-const GAS_LIMIT_DEFAULT: u64 = 100_000_000;
+const BLOCK_GAS_LIMIT_DEFAULT: u64 = 100_000_000;
 
 /// Writes a new genesis file. If the arguments request a fork of another chain, `with_fork` adapts
 /// the genesis to it.
 pub(crate) fn run(
-    args: &GenesisArgs,
-    with_fork: fn(&GenesisArgs, ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
+    args: &NewGenesisArgs,
+    with_fork: fn(&NewGenesisArgs, ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
     format: OutputFormat,
 ) -> anyhow::Result<ExitCode> {
-    let genesis = with_fork(args, build(args)?)?;
+    let genesis = with_fork(args, build_genesis(args)?)?;
     let mut text = Vec::new();
     genesis.write_json(&mut text)?;
     let Some(file) = &args.out else {
-        output::print(&String::from_utf8(text)?);
+        output::print_result(&String::from_utf8(text)?);
         output_file::sync_stdout().context("cannot write standard output")?;
         return Ok(ExitCode::SUCCESS);
     };
@@ -45,12 +45,12 @@ pub(crate) fn run(
             "chainId": genesis.spec.chain_id,
             "genesisHash": genesis.hash(),
         })),
-        OutputFormat::Text => output::print(&format!(
+        OutputFormat::Text => output::print_result(&format!(
             "{} defines chain {} with genesis block {}\n\nnext, try it on this machine:\n  blockraft devnet --genesis {}{}",
             file.display(),
             genesis.spec.chain_id,
             genesis.hash(),
-            output::shell_word(file),
+            output::shell_quote(file),
             if args.fork.upstream.has_url() { " --fork-url URL" } else { "" },
         )),
     }
@@ -59,7 +59,7 @@ pub(crate) fn run(
 
 /// Builds a genesis from the built-in chain's hardforks and contracts, and the given accounts and
 /// options. The development accounts are left out: their private keys are published.
-fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
+fn build_genesis(args: &NewGenesisArgs) -> anyhow::Result<ClusterGenesis> {
     let is_fork = args.fork.upstream.has_url();
     ensure!(
         is_fork || args.free_gas || !args.funds.is_empty(),
@@ -73,11 +73,11 @@ fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
         account.balance = *balance;
     }
     genesis.config.chain_id = args.chain_id;
-    genesis.gas_limit = args.gas_limit.unwrap_or(GAS_LIMIT_DEFAULT);
+    genesis.gas_limit = args.gas_limit.unwrap_or(BLOCK_GAS_LIMIT_DEFAULT);
     let hardfork = args.hardfork.unwrap_or(Hardfork::DEFAULT);
-    set_hardfork(&mut genesis.config, hardfork);
-    add_blob_limits(&mut genesis.config, hardfork);
-    let lists = args.allowlists.lists()?;
+    activate_hardforks_up_to(&mut genesis.config, hardfork);
+    add_default_blob_limits(&mut genesis.config, hardfork);
+    let lists = args.allowlists.to_allowlists()?;
     warn_of_allowlists(&lists);
     let Allowlists { senders, deployers } = lists;
     let options = ClusterOptions {
@@ -97,14 +97,14 @@ fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
 mod tests {
     use super::*;
     use crate::{
-        cli::{Cli, Command, DEFAULT_CLUSTER_NAME},
-        commands::init::cluster_id,
+        cli::{Cli, CliCommand, DEFAULT_CLUSTER_NAME},
+        commands::init::derive_cluster_id,
     };
     use alloy_primitives::{B256, b256};
     use clap::Parser;
 
     /// The genesis hash and the cluster id of each `--hardfork`, as release 507ed04 computes them.
-    const RELEASED: [(&str, B256, B256); 6] = [
+    const RELEASED_GENESIS_HASHES: [(&str, B256, B256); 6] = [
         (
             "paris",
             b256!("abbd17ab3a5533b0d7a9ca653130bbca44278a9d501a9b7581d5b3d1c0bc4e78"),
@@ -140,19 +140,19 @@ mod tests {
     fn genesis_of(hardfork: &str) -> ClusterGenesis {
         let flags = ["--chain-id", "4711", "--free-gas", "--hardfork", hardfork];
         let cli = Cli::parse_from(["blockraft", "genesis"].into_iter().chain(flags));
-        let Command::Genesis(args) = cli.command else { panic!("another command") };
-        build(&args).unwrap()
+        let CliCommand::Genesis(args) = cli.command else { panic!("another command") };
+        build_genesis(&args).unwrap()
     }
 
     #[test]
     fn genesis_hashes_and_cluster_ids_are_those_of_earlier_releases() {
-        for (hardfork, hash, id) in RELEASED {
+        for (hardfork, hash, id) in RELEASED_GENESIS_HASHES {
             // The files of earlier releases have no blob limits for Amsterdam.
             let mut file = genesis_of(hardfork).to_genesis();
             file.config.blob_schedule.remove("amsterdam");
             let genesis =
                 ClusterGenesis::from_file(&serde_json::to_vec(&file).unwrap()[..]).unwrap();
-            let got = (genesis.hash(), cluster_id(&genesis, DEFAULT_CLUSTER_NAME));
+            let got = (genesis.hash(), derive_cluster_id(&genesis, DEFAULT_CLUSTER_NAME));
             assert_eq!(got, (hash, id), "{hardfork}");
         }
     }

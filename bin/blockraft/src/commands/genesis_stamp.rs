@@ -6,27 +6,29 @@ use blockraft_primitives::NodeId;
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 /// Name of the file in the data directory that records the last successful genesis check.
-const STAMP: &str = "genesis.checked";
+const GENESIS_STAMP_FILE: &str = "genesis.checked";
 /// Minimum size of a genesis file whose check is cached. A smaller file is read at every start,
 /// which is quick and repeats its warnings.
-const STAMPED_BYTES_MIN: u64 = 1 << 20;
+const STAMPED_GENESIS_BYTES_MIN: u64 = 1 << 20;
 
 /// Runs `prepare`, unless it has succeeded before with these arguments and no file that it compares
 /// has been written since.
-pub(crate) fn prepare_once(
+pub(crate) fn prepare_unless_genesis_unchanged(
     datadir: &Path,
     file: &Path,
     node_id: NodeId,
     cluster_name: &str,
     prepare: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let Some(given) = version(file).filter(|_| is_large(file)) else { return prepare() };
+    let Some(given) = file_fingerprint(file).filter(|_| is_large_genesis_file(file)) else {
+        return prepare();
+    };
     let stamp = || {
-        let stored = version(&datadir.join("genesis.json"))?;
-        let identity = version(&datadir.join("identity"))?;
+        let stored = file_fingerprint(&datadir.join("genesis.json"))?;
+        let identity = file_fingerprint(&datadir.join("identity"))?;
         Some(format!("{given}\n{stored}\n{identity}\n{node_id} {cluster_name:?}\n"))
     };
-    let path = datadir.join(STAMP);
+    let path = datadir.join(GENESIS_STAMP_FILE);
     if stamp()
         .is_some_and(|stamp| fs::read_to_string(&path).is_ok_and(|recorded| recorded == stamp))
     {
@@ -35,7 +37,7 @@ pub(crate) fn prepare_once(
     prepare()?;
     if let Err(error) = stamp()
         .context("the genesis file is missing or unreadable")
-        .and_then(|stamp| Ok(blockraft_storage::write_file(&path, stamp.as_bytes())?))
+        .and_then(|stamp| Ok(blockraft_storage::write_file_durably(&path, stamp.as_bytes())?))
     {
         tracing::warn!(
             %error,
@@ -45,12 +47,12 @@ pub(crate) fn prepare_once(
     Ok(())
 }
 
-fn is_large(file: &Path) -> bool {
-    fs::metadata(file).is_ok_and(|metadata| metadata.len() >= STAMPED_BYTES_MIN)
+fn is_large_genesis_file(file: &Path) -> bool {
+    fs::metadata(file).is_ok_and(|metadata| metadata.len() >= STAMPED_GENESIS_BYTES_MIN)
 }
 
 /// Returns a fingerprint that changes whenever the file is written or replaced.
-fn version(file: &Path) -> Option<String> {
+fn file_fingerprint(file: &Path) -> Option<String> {
     let file = fs::metadata(file).ok()?;
     Some(format!("{} {} {}.{}", file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
 }
@@ -69,7 +71,7 @@ mod tests {
             fs::write(dir.path().join(name), "{}").unwrap();
         }
         let start = |node_id, result: anyhow::Result<()>| {
-            let _ = prepare_once(dir.path(), &file, node_id, "c", || {
+            let _ = prepare_unless_genesis_unchanged(dir.path(), &file, node_id, "c", || {
                 count.set(count.get() + 1);
                 result
             });

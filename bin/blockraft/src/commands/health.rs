@@ -2,12 +2,12 @@
 //! address.
 
 use crate::{
-    cli::{self, Cli, Command, HealthArgs, config_file},
-    commands::node::runtime,
+    cli::{self, Cli, CliCommand, HealthCheckArgs, config_file},
+    commands::node::create_runtime,
     system::{
-        client::{Endpoint, Readiness},
+        client::{ReadinessResponse, RpcEndpoint},
         output::{self, OutputFormat},
-        ports::reachable,
+        ports::locally_reachable_address,
     },
 };
 use anyhow::Context;
@@ -22,42 +22,47 @@ use std::{
 };
 
 /// Succeeds if the node is ready. A devnet is healthy while any of its members is.
-pub(crate) fn run(args: HealthArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: HealthCheckArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let urls = match args.rpc {
         Some(url) => vec![url],
-        None => local_addresses()?.iter().map(|address| format!("http://{address}")).collect(),
+        None => discover_local_rpc_addresses()?
+            .iter()
+            .map(|address| format!("http://{address}"))
+            .collect(),
     };
     let probes = urls.iter().map(|url| require_ready(url).boxed());
-    let (readiness, _) = runtime()?.block_on(select_ok(probes))?;
+    let (readiness, _) = create_runtime()?.block_on(select_ok(probes))?;
     match format {
-        OutputFormat::Text => output::print("ready"),
+        OutputFormat::Text => output::print_result("ready"),
         OutputFormat::Json => output::print_json(&readiness),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn require_ready(url: &str) -> anyhow::Result<Readiness> {
-    let mut node = Endpoint::unverified(url)?;
-    let readiness = node.readiness().await;
-    let readiness = readiness.with_context(|| format!("no response from {}", node.authority()))?;
-    let readiness = readiness
-        .with_context(|| format!("{} did not respond like a BlockRaFT node", node.authority()))?;
+async fn require_ready(url: &str) -> anyhow::Result<ReadinessResponse> {
+    let mut node = RpcEndpoint::without_certificate_check(url)?;
+    let readiness = node.probe_readiness().await;
+    let readiness =
+        readiness.with_context(|| format!("no response from {}", node.host_and_port()))?;
+    let readiness = readiness.with_context(|| {
+        format!("{} did not respond like a BlockRaFT node", node.host_and_port())
+    })?;
     anyhow::ensure!(readiness.ready, "not ready: {}", readiness.reasons.join("; "));
     Ok(readiness)
 }
 
 /// Returns the RPC addresses of the first server that runs from this executable. If none is
 /// visible, returns the addresses that environment variables configure for `node` and `dev`.
-fn local_addresses() -> anyhow::Result<Vec<SocketAddr>> {
-    for command_line in command_lines() {
-        let addresses = rpc_addresses(command_line)?;
+fn discover_local_rpc_addresses() -> anyhow::Result<Vec<SocketAddr>> {
+    for command_line in running_blockraft_command_lines() {
+        let addresses = rpc_addresses_of_command_line(command_line)?;
         if !addresses.is_empty() {
             return Ok(addresses);
         }
     }
     let mut addresses = Vec::new();
     for command in ["node", "dev"] {
-        addresses.extend(rpc_addresses(vec!["blockraft".into(), command.into()])?);
+        addresses.extend(rpc_addresses_of_command_line(vec!["blockraft".into(), command.into()])?);
     }
     anyhow::ensure!(
         !addresses.is_empty(),
@@ -68,7 +73,7 @@ fn local_addresses() -> anyhow::Result<Vec<SocketAddr>> {
 
 /// Returns the command lines of the processes that run this executable, ordered by process id. The
 /// list is empty on a system without `/proc`.
-pub(super) fn command_lines() -> Vec<Vec<OsString>> {
+pub(super) fn running_blockraft_command_lines() -> Vec<Vec<OsString>> {
     let current_exe = std::env::current_exe().ok();
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut ids: Vec<u32> =
@@ -85,24 +90,24 @@ pub(super) fn command_lines() -> Vec<Vec<OsString>> {
 }
 
 /// Returns the addresses at which a command serves RPC; none if it is not a server.
-fn rpc_addresses(command_line: Vec<OsString>) -> anyhow::Result<Vec<SocketAddr>> {
+fn rpc_addresses_of_command_line(command_line: Vec<OsString>) -> anyhow::Result<Vec<SocketAddr>> {
     let cli =
         cli::parse_command_line(command_line).and_then(|matches| Cli::from_arg_matches(&matches));
     let listening = match cli.map(|cli| cli.command) {
-        Ok(Command::Node(args)) => vec![config_file::merged(*args)?.rpc_addr()],
-        Ok(Command::Dev(args)) => vec![(args.host, args.port).into()],
-        Ok(Command::Forward(args)) => vec![(args.host, args.cluster_port).into()],
-        Ok(Command::Anvil(args)) => {
+        Ok(CliCommand::Node(args)) => vec![config_file::merge_config_file(*args)?.rpc_addr()],
+        Ok(CliCommand::Dev(args)) => vec![(args.host, args.port).into()],
+        Ok(CliCommand::Forward(args)) => vec![(args.host, args.cluster_port).into()],
+        Ok(CliCommand::Anvil(args)) => {
             args.host.iter().map(|host| (*host, args.port).into()).collect()
         }
-        Ok(Command::Devnet(args)) => {
+        Ok(CliCommand::Devnet(args)) => {
             let count = args.nodes.unwrap_or(cli::DevnetArgs::NODE_COUNT_DEFAULT);
-            let ports = (args.first_port()..=u16::MAX).take(count.into());
+            let ports = (args.first_rpc_port()..=u16::MAX).take(count.into());
             ports.map(|port| (args.host, port).into()).collect()
         }
         _ => Vec::new(),
     };
-    Ok(listening.into_iter().map(reachable).collect())
+    Ok(listening.into_iter().map(locally_reachable_address).collect())
 }
 
 #[cfg(test)]
@@ -125,7 +130,9 @@ mod tests {
             ("blockraft health", ""),
             ("blockraft --no-such-flag", ""),
         ] {
-            let found = rpc_addresses(line.split(' ').map(OsString::from).collect()).unwrap();
+            let found =
+                rpc_addresses_of_command_line(line.split(' ').map(OsString::from).collect())
+                    .unwrap();
             let found: Vec<_> = found.iter().map(ToString::to_string).collect();
             assert_eq!(found.join(" "), expected, "{line}");
         }

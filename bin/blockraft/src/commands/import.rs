@@ -1,23 +1,23 @@
 //! `blockraft import`: imports the blocks of a chain file into a data directory.
 
 use crate::{
-    cli::{DEFAULT_CLUSTER_NAME, History, ImportArgs},
+    cli::{BlockRetention, DEFAULT_CLUSTER_NAME, ImportChainArgs},
     commands::init,
     system::{
         datadir,
         logging::start_logging,
         output::{self, OutputFormat},
         processors,
-        progress::{self, Progress},
+        progress::{self, BlockProgressDisplay},
     },
 };
 use anyhow::{Context, ensure};
 use blockraft_node::{
     import::{
-        ChainSource, ImportProgress, ImportStages, ImportSummary, Workers, count_blocks,
-        import_chain,
+        ChainFileReader, ChainImportProgress, ChainImportSummary, ImportParallelism,
+        ImportStageTimes, count_chain_file_blocks, import_chain,
     },
-    is_read_only,
+    is_read_only_chain,
 };
 use blockraft_storage::StoreOptions;
 use std::{
@@ -30,17 +30,22 @@ use std::{
 };
 
 /// Node id of a data directory that an import creates.
-const NODE_ID: u64 = 1;
+const IMPORTED_DATADIR_NODE_ID: u64 = 1;
 
-pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_logging(false);
-    let threads = processors::threads(args.threads);
-    let workers = Workers { executors: args.executors, threads };
+    let threads = processors::worker_thread_count(args.threads);
+    let workers = ImportParallelism { executors: args.executors, threads };
     rayon::ThreadPoolBuilder::new().num_threads(workers.threads).build_global()?;
     let genesis = init::read_genesis(&args.genesis)?;
-    let (total, file) = open(&args.chain)?;
-    match blockraft_storage::read_genesis(&args.datadir)? {
-        None => init::prepare(&args.datadir, &genesis, NODE_ID, DEFAULT_CLUSTER_NAME)?,
+    let (total, file) = open_chain_file(&args.chain)?;
+    match blockraft_storage::read_stored_genesis(&args.datadir)? {
+        None => init::prepare_datadir(
+            &args.datadir,
+            &genesis,
+            IMPORTED_DATADIR_NODE_ID,
+            DEFAULT_CLUSTER_NAME,
+        )?,
         Some(stored) => ensure!(
             stored.hash() == genesis.hash(),
             "data directory {} belongs to the chain with genesis hash {}, not {}: use that chain's genesis file, or a \
@@ -51,33 +56,39 @@ pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<Exit
         ),
     }
     let mut options = StoreOptions::default();
-    options.history_blocks = args.history.map_or(options.history_blocks, History::blocks);
-    let store = datadir::open(&args.datadir, options)?;
-    let mut progress = Progress::start("imported", total);
+    options.history_blocks =
+        args.history.map_or(options.history_blocks, BlockRetention::block_count);
+    let store = datadir::open_store_when_unlocked(&args.datadir, options)?;
+    let mut progress = BlockProgressDisplay::start("imported", total);
     let trie_bytes = args.trie_memory.map(|mib| mib as usize * (1 << 20));
     let imported = import_chain(
         &store,
         &genesis,
         workers,
         trie_bytes,
-        ChainSource::new(file),
+        ChainFileReader::new(file),
         &mut |counts| {
-            progress.show(counts.blocks(), counts.gas);
+            progress.update(counts.processed_blocks(), counts.gas_used);
         },
     )
     .with_context(|| format!("cannot import into {}", args.datadir.display()))?;
     let elapsed = progress.finish();
-    if imported.progress.imported > 0 {
-        let ImportProgress { imported: blocks, gas, .. } = imported.progress;
-        output::progress(&progress::speed("imported", blocks, gas, elapsed));
-        output::progress(&busy_stages(&imported.stages, elapsed));
+    if imported.progress.imported_blocks > 0 {
+        let ChainImportProgress { imported_blocks: blocks, gas_used, .. } = imported.progress;
+        output::print_progress(&progress::format_throughput_summary(
+            "imported", blocks, gas_used, elapsed,
+        ));
+        output::print_progress(&format_stage_utilisation(&imported.stage_times, elapsed));
     }
-    print(&imported, elapsed, format);
-    if imported.failure.is_none() && genesis.spec.signers().is_some() && is_read_only(&store) {
-        output::progress(&format!(
+    print_import_summary(&imported, elapsed, format);
+    if imported.failure.is_none()
+        && genesis.spec.poa_schedule().is_some()
+        && is_read_only_chain(&store)
+    {
+        output::print_progress(&format!(
             "the chain is read-only. Once its signers have stopped and all blocks are here, continue it with: \
              blockraft take-over --datadir {}",
-            output::shell_word(&args.datadir)
+            output::shell_quote(&args.datadir)
         ));
     }
     let Some(failure) = imported.failure else { return Ok(ExitCode::SUCCESS) };
@@ -92,7 +103,7 @@ pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<Exit
 }
 
 /// Opens the chain file, and returns its block count too if that is cheap to determine.
-fn open(path: &Path) -> anyhow::Result<(Option<u64>, Box<dyn Read + Send>)> {
+fn open_chain_file(path: &Path) -> anyhow::Result<(Option<u64>, Box<dyn Read + Send>)> {
     if path == Path::new("-") {
         return Ok((None, Box::new(io::stdin())));
     }
@@ -101,54 +112,55 @@ fn open(path: &Path) -> anyhow::Result<(Option<u64>, Box<dyn Read + Send>)> {
     if !file.metadata().with_context(read_error)?.is_file() {
         return Ok((None, Box::new(file)));
     }
-    let total = count_blocks(&file).with_context(read_error)?;
+    let total = count_chain_file_blocks(&file).with_context(read_error)?;
     file.rewind().with_context(read_error)?;
     Ok((total, Box::new(file)))
 }
 
 /// Formats the percentage of the elapsed time for which each import stage was busy.
-fn busy_stages(stages: &ImportStages, elapsed: Duration) -> String {
+fn format_stage_utilisation(stages: &ImportStageTimes, elapsed: Duration) -> String {
     let share = |(name, busy): (&str, Duration)| {
         format!("{name} {:.0} %", 100.0 * busy.as_secs_f64() / elapsed.as_secs_f64())
     };
-    let shares: Vec<String> = named_stages(stages).into_iter().map(share).collect();
+    let shares: Vec<String> = named_stage_durations(stages).into_iter().map(share).collect();
     format!("utilisation of the import stages: {}", shares.join(", "))
 }
 
-fn named_stages(stages: &ImportStages) -> [(&'static str, Duration); 5] {
-    let ImportStages { decode, recover, execute, hash, write } = *stages;
+fn named_stage_durations(stages: &ImportStageTimes) -> [(&'static str, Duration); 5] {
+    let ImportStageTimes { decode, recover_senders, execute, state_root, write } = *stages;
     [
         ("decode", decode),
-        ("recover", recover),
+        ("recover", recover_senders),
         ("execute", execute),
-        ("hash", hash),
+        ("hash", state_root),
         ("write", write),
     ]
 }
 
-fn print(imported: &ImportSummary, elapsed: Duration, format: OutputFormat) {
-    let ImportSummary { progress, stages, number, head, root, failure } = imported;
+fn print_import_summary(imported: &ChainImportSummary, elapsed: Duration, format: OutputFormat) {
+    let ChainImportSummary { progress, stage_times, head_number, head_hash, state_root, failure } =
+        imported;
     match format {
         OutputFormat::Text => {
-            output::print(&format!(
-                "imported {} blocks head {head} root {root}",
-                progress.imported
+            output::print_result(&format!(
+                "imported {} blocks head {head_hash} root {state_root}",
+                progress.imported_blocks
             ));
         }
         OutputFormat::Json => output::print_json(&serde_json::json!({
-            "imported": progress.imported,
-            "known": progress.known,
+            "imported": progress.imported_blocks,
+            "known": progress.known_blocks,
             "transactions": progress.transactions,
-            "gas": progress.gas,
-            "number": number,
-            "head": head,
-            "root": root,
+            "gas": progress.gas_used,
+            "number": head_number,
+            "head": head_hash,
+            "root": state_root,
             "seconds": elapsed.as_secs_f64(),
-            "busySeconds": named_stages(stages)
+            "busySeconds": named_stage_durations(stage_times)
                 .map(|(name, busy)| (name, busy.as_secs_f64()))
                 .into_iter()
                 .collect::<BTreeMap<_, _>>(),
-            "mgasPerSecond": progress.gas as f64 / 1e6 / elapsed.as_secs_f64(),
+            "mgasPerSecond": progress.gas_used as f64 / 1e6 / elapsed.as_secs_f64(),
             "error": failure.as_ref().map(ToString::to_string),
         })),
     }

@@ -2,9 +2,9 @@
 
 use crate::{
     accounts::DevAccount,
-    cli::{ChainArgs, DEFAULT_CLUSTER_NAME, InitArgs},
+    cli::{DEFAULT_CLUSTER_NAME, DevChainArgs, InitDatadirArgs},
     system::{
-        datadir::when_unlocked,
+        datadir::retry_while_locked,
         memory,
         output::{self, OutputFormat},
     },
@@ -12,8 +12,11 @@ use crate::{
 use alloy_genesis::ChainConfig;
 use alloy_primitives::{B256, keccak256};
 use anyhow::Context;
-use blockraft_primitives::{ClusterGenesis, Hardfork, KeyEffect, KeyFinding, NodeId, Transition};
-use blockraft_storage::{Identity, StorageError, has_chain};
+use blockraft_primitives::{
+    ClusterGenesis, GenesisDiagnostic, GenesisDiagnosticSeverity, Hardfork, NodeId,
+    PoaGenesisTransition,
+};
+use blockraft_storage::{NodeIdentity, StorageError, datadir_has_chain};
 use std::{
     fs::{self, File},
     net::SocketAddr,
@@ -31,31 +34,36 @@ const CLUSTER_NAME_FILE: &str = "cluster-name";
 /// Size above which reading a genesis file takes seconds, and is announced to the user.
 const LARGE_GENESIS_BYTES: u64 = 50 << 20;
 
-pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let InitArgs { genesis: file, state_dump, header, datadir, node_id, cluster_name } = args;
-    memory::use_small_pages();
+pub(crate) fn run(args: InitDatadirArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let InitDatadirArgs { genesis: file, state_dump, header, datadir, node_id, cluster_name } =
+        args;
+    memory::disable_transparent_huge_pages();
     let genesis = match state_dump.zip(header) {
-        None => prepare_from(&datadir, &file, Ok, node_id, &cluster_name)?,
+        None => prepare_datadir_from_genesis_file(&datadir, &file, Ok, node_id, &cluster_name)?,
         Some((dump, header)) => {
-            let genesis = super::state_dump::read(read_genesis(&file)?, &dump, &header)?;
-            output::progress("the state root matches the header; writing the state");
-            prepare(&datadir, &genesis, node_id, &cluster_name)?;
+            let genesis = super::state_dump::read_genesis_from_state_dump(
+                read_genesis(&file)?,
+                &dump,
+                &header,
+            )?;
+            output::print_progress("the state root matches the header; writing the state");
+            prepare_datadir(&datadir, &genesis, node_id, &cluster_name)?;
             genesis
         }
     };
-    if let Some(warning) = missing_contracts(&genesis) {
-        output::progress(&warning);
+    if let Some(warning) = missing_system_contracts_warning(&genesis) {
+        output::print_progress(&warning);
     }
-    if genesis.has_signers_rules && genesis.genesis.config.shanghai_time.is_none() {
-        output::progress(
+    if genesis.has_poa_rules && genesis.genesis.config.shanghai_time.is_none() {
+        output::print_progress(
             "this chain does not activate Shanghai, so contracts from current compilers will fail on it: `blockraft \
              settings set --hardfork osaka` brings the running chain to current rules",
         );
     } else if genesis.genesis.config.london_block.is_none() {
-        output::progress(&format!(
+        output::print_progress(&format!(
             "warning: this chain has the rules of {:?} and never reaches London, so most of today's contracts and wallets \
              fail on it: `blockraft genesis` writes a file with current forks",
-            genesis.spec.fork_of(&genesis.header)
+            genesis.spec.active_hardfork(&genesis.header)
         ));
     }
     match format {
@@ -66,7 +74,7 @@ pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCo
             "genesisHash": genesis.hash(),
             "stateRoot": genesis.header.state_root,
         })),
-        OutputFormat::Text => output::print(&format!(
+        OutputFormat::Text => output::print_result(&format!(
             "initialised {} for node {}\n\
              chain id     {}\n\
              genesis hash {}\n\
@@ -79,7 +87,7 @@ pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCo
             genesis.spec.chain_id,
             genesis.hash(),
             genesis.header.state_root,
-            output::shell_word(&datadir),
+            output::shell_quote(&datadir),
         )),
     }
     Ok(ExitCode::SUCCESS)
@@ -91,31 +99,33 @@ pub(crate) fn read_genesis(path: &Path) -> anyhow::Result<ClusterGenesis> {
         File::open(path).with_context(|| format!("cannot read genesis file {}", path.display()))?;
     let bytes = file.metadata().map_or(0, |metadata| metadata.len());
     if bytes > LARGE_GENESIS_BYTES {
-        output::progress(&format!(
+        output::print_progress(&format!(
             "reading and hashing the accounts of {} ({} MiB)",
             path.display(),
             bytes >> 20
         ));
     }
     let genesis = ClusterGenesis::from_file(file).with_context(|| path.display().to_string())?;
-    for note in &genesis.notes {
-        output::progress(&format!("{}: {note}", path.display()));
+    for note in &genesis.hardfork_notes {
+        output::print_progress(&format!("{}: {note}", path.display()));
     }
-    for finding in review(&genesis) {
-        output::progress(&format!("warning: {}: {finding}", path.display()));
+    for finding in diagnose_genesis(&genesis) {
+        output::print_progress(&format!("warning: {}: {finding}", path.display()));
     }
     Ok(genesis)
 }
 
 #[expect(clippy::disallowed_methods, reason = "a fork far ahead is harmless")]
-fn review(genesis: &ClusterGenesis) -> Vec<KeyFinding> {
-    genesis.review(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
+fn diagnose_genesis(genesis: &ClusterGenesis) -> Vec<GenesisDiagnostic> {
+    genesis
+        .diagnose_keys(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
 }
 
 /// Fails if a JSON key of the genesis describes a chain that this release refuses to create.
-fn check_keys(genesis: &ClusterGenesis) -> anyhow::Result<()> {
-    let mut refused =
-        review(genesis).into_iter().filter(|finding| finding.effect == KeyEffect::Refused);
+fn check_genesis_json_keys(genesis: &ClusterGenesis) -> anyhow::Result<()> {
+    let mut refused = diagnose_genesis(genesis)
+        .into_iter()
+        .filter(|finding| finding.severity == GenesisDiagnosticSeverity::Refused);
     let Some(finding) = refused.next() else { return Ok(()) };
     anyhow::bail!(
         "the genesis is refused: {finding}. Correct the file; to join an existing chain that was created from \
@@ -127,7 +137,7 @@ fn check_keys(genesis: &ClusterGenesis) -> anyhow::Result<()> {
 /// Prepares a data directory from a genesis file, and returns the directory's genesis. An existing
 /// directory keeps its stored genesis, and the differences from the file are printed. `adapt` may
 /// change the options of the file's genesis.
-pub(crate) fn prepare_from(
+pub(crate) fn prepare_datadir_from_genesis_file(
     datadir: &Path,
     file: &Path,
     adapt: fn(ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
@@ -135,69 +145,73 @@ pub(crate) fn prepare_from(
     cluster_name: &str,
 ) -> anyhow::Result<ClusterGenesis> {
     let prepared = read_genesis(file).and_then(adapt).and_then(|genesis| {
-        let genesis = same_fork_at_other_block(datadir, &genesis).unwrap_or(genesis);
-        prepare(datadir, &genesis, node_id, cluster_name)?;
+        let genesis = stored_genesis_of_reset_fork(datadir, &genesis).unwrap_or(genesis);
+        prepare_datadir(datadir, &genesis, node_id, cluster_name)?;
         Ok(genesis)
     });
     match prepared {
         Ok(genesis) => {
-            let stored = blockraft_storage::read_rules(datadir, genesis.header.state_root)?;
+            let stored = blockraft_storage::read_genesis_without_accounts(
+                datadir,
+                genesis.header.state_root,
+            )?;
             for difference in stored.differences(&genesis) {
-                output::progress(&format!("{} keeps {difference}", datadir.display()));
+                output::print_progress(&format!("{} keeps {difference}", datadir.display()));
             }
             // Both have one state root, so the accounts are the same.
             Ok(ClusterGenesis { accounts: genesis.accounts, ..stored })
         }
-        Err(_) if is_made_from(datadir, file, node_id, cluster_name) => {
-            output::progress(&format!(
+        Err(_) if is_legacy_datadir_of_genesis_file(datadir, file, node_id, cluster_name) => {
+            output::print_progress(&format!(
                 "{} was created by an earlier release, which interpreted {} differently; the existing chain is unchanged",
                 datadir.display(),
                 file.display(),
             ));
-            blockraft_storage::read_genesis(datadir)?
+            blockraft_storage::read_stored_genesis(datadir)?
                 .context("the data directory has no genesis file")
         }
         Err(error) => Err(error),
     }
 }
 
-/// Accepts the failure of [`prepare_from`] if the file only adds transitions to the directory's
-/// genesis, and returns those. The directory keeps its genesis, and the node proposes them through
-/// the log.
+/// Accepts the failure of [`prepare_datadir_from_genesis_file`] if the file only adds transitions
+/// to the directory's genesis, and returns those. The directory keeps its genesis, and the node
+/// proposes them through the log.
 pub(crate) fn accept_added_transitions(
     datadir: &Path,
     file: &Path,
     node_id: NodeId,
     cluster_name: &str,
     error: anyhow::Error,
-) -> anyhow::Result<Vec<Transition>> {
+) -> anyhow::Result<Vec<PoaGenesisTransition>> {
     let given = fs::File::open(file).ok().and_then(|file| ClusterGenesis::from_file(file).ok());
-    let stored = blockraft_storage::read_genesis(datadir).ok().flatten();
+    let stored = blockraft_storage::read_stored_genesis(datadir).ok().flatten();
     let Some((given, stored)) = given.zip(stored) else { return Err(error) };
-    let added = stored.transitions_added_by(&given).ok_or(error)?;
-    check_keys(&given)?;
-    prepare(datadir, &stored, node_id, cluster_name)?;
+    let added = stored.poa_transitions_added_by(&given).ok_or(error)?;
+    check_genesis_json_keys(&given)?;
+    prepare_datadir(datadir, &stored, node_id, cluster_name)?;
     Ok(added)
 }
 
-/// Accepts the failure of [`prepare_from`] for a node that was given no cluster name, if only the
-/// recorded name is wrong. The directory's identity has the cluster's id, so the node can do
-/// without the name.
-pub(crate) fn accept_lost_name(
+/// Accepts the failure of [`prepare_datadir_from_genesis_file`] for a node that was given no
+/// cluster name, if only the recorded name is wrong. The directory's identity has the cluster's id,
+/// so the node can do without the name.
+pub(crate) fn accept_unrecorded_cluster_name(
     datadir: &Path,
     file: &Path,
     adapt: fn(ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
     error: anyhow::Error,
 ) -> anyhow::Result<()> {
-    if !matches!(error.downcast_ref(), Some(StorageError::AnotherCluster { .. })) {
+    if !matches!(error.downcast_ref(), Some(StorageError::ClusterMismatch { .. })) {
         return Err(error);
     }
     let given = adapt(read_genesis(file)?)?;
-    let stored = blockraft_storage::read_rules(datadir, given.header.state_root)?;
-    if cluster_id(&stored, "") != cluster_id(&given, "") {
+    let stored =
+        blockraft_storage::read_genesis_without_accounts(datadir, given.header.state_root)?;
+    if derive_cluster_id(&stored, "") != derive_cluster_id(&given, "") {
         return Err(error);
     }
-    output::progress(&format!(
+    output::print_progress(&format!(
         "warning: {} does not record the name of this node's cluster: start once with --cluster-name to record it",
         datadir.join(CLUSTER_NAME_FILE).display()
     ));
@@ -206,18 +220,24 @@ pub(crate) fn accept_lost_name(
 
 /// Returns whether an earlier release created the data directory from this genesis file. Such
 /// releases ignored JSON keys with a different letter case.
-fn is_made_from(datadir: &Path, file: &Path, node_id: NodeId, cluster_name: &str) -> bool {
-    let Ok(Some(stored)) = blockraft_storage::read_genesis(datadir) else { return false };
+fn is_legacy_datadir_of_genesis_file(
+    datadir: &Path,
+    file: &Path,
+    node_id: NodeId,
+    cluster_name: &str,
+) -> bool {
+    let Ok(Some(stored)) = blockraft_storage::read_stored_genesis(datadir) else { return false };
     let Ok(text) = fs::read_to_string(file) else { return false };
     let Ok(genesis) = ClusterGenesis::from_json(&text) else { return false };
-    stored.hash() == genesis.hash() && prepare(datadir, &genesis, node_id, cluster_name).is_ok()
+    stored.hash() == genesis.hash()
+        && prepare_datadir(datadir, &genesis, node_id, cluster_name).is_ok()
 }
 
 /// Returns the genesis of `dev` and `devnet`: the `--genesis` file, or the built-in one with
 /// `accounts` funded. The arguments may override the block time and gas limit. The result is marked
 /// as a development chain.
 pub(crate) fn development_genesis(
-    args: &ChainArgs,
+    args: &DevChainArgs,
     accounts: &[DevAccount],
     block_time_ms: Option<u64>,
 ) -> anyhow::Result<ClusterGenesis> {
@@ -227,11 +247,11 @@ pub(crate) fn development_genesis(
             let mut genesis = ClusterGenesis::from_json(DEV_GENESIS)
                 .context("cannot parse the built-in genesis")?
                 .to_genesis();
-            if args.mnemonic.is_some() && !crate::accounts::are_public(accounts) {
+            if args.mnemonic.is_some() && !crate::accounts::are_public_test_accounts(accounts) {
                 // The built-in accounts without code are the public test accounts.
                 genesis.alloc.retain(|_, account| account.code.is_some());
             }
-            crate::accounts::fund(&mut genesis, accounts, args.balance);
+            crate::accounts::fund_accounts(&mut genesis, accounts, args.balance);
             genesis
         }
     };
@@ -242,10 +262,10 @@ pub(crate) fn development_genesis(
         genesis.config.chain_id = chain_id;
     }
     if let Some(hardfork) = args.hardfork {
-        set_hardfork(&mut genesis.config, hardfork);
+        activate_hardforks_up_to(&mut genesis.config, hardfork);
         // A file keeps its blob schedule, which is part of the identity of chains made from it.
         if args.genesis.is_none() {
-            add_blob_limits(&mut genesis.config, hardfork);
+            add_default_blob_limits(&mut genesis.config, hardfork);
         }
     }
     let mut options = ClusterGenesis::new(genesis.clone())?.options;
@@ -257,15 +277,15 @@ pub(crate) fn development_genesis(
 }
 
 /// Activates the post-Paris hardforks up to `newest` at genesis, and disables all later ones.
-pub(crate) fn set_hardfork(config: &mut ChainConfig, newest: Hardfork) {
-    for hardfork in Hardfork::required().filter(|hardfork| hardfork.begins_at_time()) {
-        hardfork.set_start(config, (hardfork <= newest).then_some(0));
+pub(crate) fn activate_hardforks_up_to(config: &mut ChainConfig, newest: Hardfork) {
+    for hardfork in Hardfork::all_required().filter(|hardfork| hardfork.activates_by_timestamp()) {
+        hardfork.set_activation_in_config(config, (hardfork <= newest).then_some(0));
     }
 }
 
 /// Adds the public networks' blob limits for each hardfork up to `newest` that has none configured.
-pub(crate) fn add_blob_limits(config: &mut ChainConfig, newest: Hardfork) {
-    for hardfork in Hardfork::required().filter(|hardfork| *hardfork <= newest) {
+pub(crate) fn add_default_blob_limits(config: &mut ChainConfig, newest: Hardfork) {
+    for hardfork in Hardfork::all_required().filter(|hardfork| *hardfork <= newest) {
         if let Some(params) = hardfork.blob_params() {
             config.blob_schedule.entry(hardfork.name().to_owned()).or_insert(params);
         }
@@ -273,11 +293,11 @@ pub(crate) fn add_blob_limits(config: &mut ChainConfig, newest: Hardfork) {
 }
 
 /// Fails if `dev` is started on a directory that `devnet` created, or the reverse.
-pub(crate) fn check_kind(datadir: &Path, is_devnet: bool) -> anyhow::Result<()> {
+pub(crate) fn check_dev_datadir_layout(datadir: &Path, is_devnet: bool) -> anyhow::Result<()> {
     let (is_other_layout, command) = if is_devnet {
-        (has_chain(datadir), "dev")
+        (datadir_has_chain(datadir), "dev")
     } else {
-        (has_chain(&datadir.join("node-1")), "devnet")
+        (datadir_has_chain(&datadir.join("node-1")), "devnet")
     };
     let datadir = datadir.display();
     anyhow::ensure!(
@@ -288,8 +308,8 @@ pub(crate) fn check_kind(datadir: &Path, is_devnet: bool) -> anyhow::Result<()> 
 }
 
 /// Returns a warning if the genesis state lacks system contracts that the chain's blocks will call.
-fn missing_contracts(genesis: &ClusterGenesis) -> Option<String> {
-    let missing = blockraft_execution::request_contracts(&genesis.spec, u64::MAX - 1)
+fn missing_system_contracts_warning(genesis: &ClusterGenesis) -> Option<String> {
+    let missing = blockraft_execution::request_contract_addresses(&genesis.spec, u64::MAX - 1)
         .iter()
         .filter(|address| {
             genesis.accounts.get(**address).is_none_or(|account| account.code.is_none())
@@ -308,55 +328,63 @@ fn missing_contracts(genesis: &ClusterGenesis) -> Option<String> {
 
 /// Initialises a data directory. A directory that is already initialised for the same chain and
 /// member is left unchanged.
-pub(crate) fn prepare(
+pub(crate) fn prepare_datadir(
     datadir: &Path,
     genesis: &ClusterGenesis,
     node_id: NodeId,
     cluster_name: &str,
 ) -> anyhow::Result<()> {
-    if !has_chain(datadir) {
-        check_keys(genesis)?;
+    if !datadir_has_chain(datadir) {
+        check_genesis_json_keys(genesis)?;
     }
     ensure_no_dangling_link(datadir)?;
-    let earlier = genesis.of_first_release().filter(|earlier| {
-        let on_disk = blockraft_storage::read_rules(datadir, earlier.header.state_root);
+    let earlier = genesis.as_built_by_first_release().filter(|earlier| {
+        let on_disk =
+            blockraft_storage::read_genesis_without_accounts(datadir, earlier.header.state_root);
         on_disk.is_ok_and(|on_disk| on_disk.hash() == earlier.hash())
     });
-    let stored = earlier.or_else(|| same_fork_at_other_block(datadir, genesis));
-    let stored = stored.or_else(|| with_incomplete_forks(datadir, genesis));
+    let stored = earlier.or_else(|| stored_genesis_of_reset_fork(datadir, genesis));
+    let stored = stored.or_else(|| stored_genesis_with_incomplete_hardforks(datadir, genesis));
     let genesis = stored.as_ref().unwrap_or(genesis);
-    let identity = identity(genesis, node_id, cluster_name)?;
-    when_unlocked(|| blockraft_storage::init(datadir, genesis, &identity)).map_err(|error| {
-        let differences = match &error {
-            StorageError::AnotherGenesis { .. } | StorageError::AnotherCluster { .. } => {
-                other_rules(datadir, genesis)
-            }
-            _ => String::new(),
-        };
-        anyhow::Error::new(error)
-            .context(format!("cannot initialise {}{differences}", datadir.display()))
-    })?;
+    let identity = member_identity(genesis, node_id, cluster_name)?;
+    retry_while_locked(|| blockraft_storage::init_datadir(datadir, genesis, &identity)).map_err(
+        |error| {
+            let differences = match &error {
+                StorageError::GenesisMismatch { .. } | StorageError::ClusterMismatch { .. } => {
+                    format_genesis_differences(datadir, genesis)
+                }
+                _ => String::new(),
+            };
+            anyhow::Error::new(error)
+                .context(format!("cannot initialise {}{differences}", datadir.display()))
+        },
+    )?;
     record_cluster_name(datadir, cluster_name)
 }
 
 /// Returns the stored genesis if it and `given` describe the same forked chain, and differ only
 /// because the fork was reset to another block.
-fn same_fork_at_other_block(datadir: &Path, given: &ClusterGenesis) -> Option<ClusterGenesis> {
+fn stored_genesis_of_reset_fork(datadir: &Path, given: &ClusterGenesis) -> Option<ClusterGenesis> {
     let given_first = given.options.fork.as_ref()?.first_hashes;
-    let stored = blockraft_storage::read_genesis(datadir).ok()??;
+    let stored = blockraft_storage::read_stored_genesis(datadir).ok()??;
     let was_reset = given_first.or(stored.options.fork.as_ref()?.first_hashes).is_some();
-    (was_reset && identifying_hashes(&stored) == identifying_hashes(given)).then_some(stored)
+    (was_reset && genesis_identity_hashes(&stored) == genesis_identity_hashes(given))
+        .then_some(stored)
 }
 
 /// Returns the stored genesis if an earlier release created it from the same file as `given`, but
 /// without completing its hardfork schedule.
-fn with_incomplete_forks(datadir: &Path, given: &ClusterGenesis) -> Option<ClusterGenesis> {
-    if !given.has_signers_rules {
+fn stored_genesis_with_incomplete_hardforks(
+    datadir: &Path,
+    given: &ClusterGenesis,
+) -> Option<ClusterGenesis> {
+    if !given.has_poa_rules {
         return None;
     }
-    let stored = blockraft_storage::read_genesis(datadir).ok()??;
-    let is_same = !stored.has_signers_rules
-        && identifying_hashes(&stored.as_read_today().ok()?) == identifying_hashes(given);
+    let stored = blockraft_storage::read_stored_genesis(datadir).ok()??;
+    let is_same = !stored.has_poa_rules
+        && genesis_identity_hashes(&stored.as_read_by_current_release().ok()?)
+            == genesis_identity_hashes(given);
     is_same.then_some(stored)
 }
 
@@ -372,13 +400,15 @@ fn ensure_no_dangling_link(datadir: &Path) -> anyhow::Result<()> {
 }
 
 /// Formats the differences between the stored genesis and `genesis` for an error message.
-fn other_rules(datadir: &Path, genesis: &ClusterGenesis) -> String {
-    const SHOWN: usize = 8;
-    let Ok(Some(stored)) = blockraft_storage::read_genesis(datadir) else { return String::new() };
+fn format_genesis_differences(datadir: &Path, genesis: &ClusterGenesis) -> String {
+    const SHOWN_DIFFERENCES_MAX: usize = 8;
+    let Ok(Some(stored)) = blockraft_storage::read_stored_genesis(datadir) else {
+        return String::new();
+    };
     let mut differences =
         stored.differences(genesis).into_iter().chain(stored.account_differences(genesis));
     let mut text = String::new();
-    for difference in differences.by_ref().take(SHOWN) {
+    for difference in differences.by_ref().take(SHOWN_DIFFERENCES_MAX) {
         text += &format!("\n  it has {difference}");
     }
     if let more @ 1.. = differences.count() {
@@ -388,33 +418,33 @@ fn other_rules(datadir: &Path, genesis: &ClusterGenesis) -> String {
 }
 
 /// Returns a member's identity: its cluster id and node id.
-pub(crate) fn identity(
+pub(crate) fn member_identity(
     genesis: &ClusterGenesis,
     node_id: NodeId,
     cluster_name: &str,
-) -> anyhow::Result<Identity> {
+) -> anyhow::Result<NodeIdentity> {
     anyhow::ensure!(node_id > 0, "the node id must be at least 1");
-    Ok(Identity { cluster_id: cluster_id(genesis, cluster_name), node_id })
+    Ok(NodeIdentity { cluster_id: derive_cluster_id(genesis, cluster_name), node_id })
 }
 
 /// Returns the `--cluster-name` flag that a new node needs to join this data directory's cluster,
 /// or an empty string for the default name.
-pub(crate) fn cluster_flag(datadir: &Path) -> anyhow::Result<String> {
-    let genesis = blockraft_storage::read_genesis(datadir)?
+pub(crate) fn cluster_name_flag(datadir: &Path) -> anyhow::Result<String> {
+    let genesis = blockraft_storage::read_stored_genesis(datadir)?
         .context("the data directory has no genesis file")?;
-    let name = cluster_name(datadir);
-    let is_name_correct =
-        blockraft_storage::read_identity(datadir)?.cluster_id == cluster_id(&genesis, &name);
+    let name = read_cluster_name(datadir);
+    let is_name_correct = blockraft_storage::read_datadir_identity(datadir)?.cluster_id
+        == derive_cluster_id(&genesis, &name);
     Ok(match (is_name_correct, name == DEFAULT_CLUSTER_NAME) {
         (true, true) => String::new(),
-        (true, false) => format!(" --cluster-name {}", output::shell_word(name)),
+        (true, false) => format!(" --cluster-name {}", output::shell_quote(name)),
         // Earlier releases did not record the name.
         (false, _) => " --cluster-name THE-CLUSTERS-NAME".to_owned(),
     })
 }
 
 /// Returns the name that a data directory has recorded for its cluster, or the default.
-pub(crate) fn cluster_name(datadir: &Path) -> String {
+pub(crate) fn read_cluster_name(datadir: &Path) -> String {
     fs::read_to_string(datadir.join(CLUSTER_NAME_FILE))
         .unwrap_or_else(|_| DEFAULT_CLUSTER_NAME.to_owned())
 }
@@ -422,16 +452,16 @@ pub(crate) fn cluster_name(datadir: &Path) -> String {
 /// Records the name of a directory's cluster. The identity holds only a hash of it.
 pub(crate) fn record_cluster_name(datadir: &Path, name: &str) -> anyhow::Result<()> {
     let path = datadir.join(CLUSTER_NAME_FILE);
-    if cluster_name(datadir) == name {
+    if read_cluster_name(datadir) == name {
         return Ok(());
     }
-    blockraft_storage::write_file(&path, name.as_bytes())
+    blockraft_storage::write_file_durably(&path, name.as_bytes())
         .context("cannot record the name of the cluster")
 }
 
 /// Returns the listen address for a member's public address. A host name is replaced with
 /// `0.0.0.0`.
-pub(crate) fn listening(address: &str) -> String {
+pub(crate) fn listen_address_for(address: &str) -> String {
     match (address.parse::<SocketAddr>(), address.rsplit_once(':')) {
         (Err(_), Some((_, port))) => format!("0.0.0.0:{port}"),
         _ => address.to_owned(),
@@ -440,14 +470,14 @@ pub(crate) fn listening(address: &str) -> String {
 
 /// Computes the cluster id: a hash of block 0, the cluster's name, and the chain id and hardforks,
 /// which block 0 does not contain. Options of `config.blockraft` are left out.
-pub(crate) fn cluster_id(genesis: &ClusterGenesis, cluster_name: &str) -> B256 {
-    let [block, rules] = identifying_hashes(genesis);
+pub(crate) fn derive_cluster_id(genesis: &ClusterGenesis, cluster_name: &str) -> B256 {
+    let [block, rules] = genesis_identity_hashes(genesis);
     keccak256([block.as_slice(), rules.as_slice(), cluster_name.as_bytes()].concat())
 }
 
 /// Returns the genesis block hash and the hash of the chain configuration. A fork that was reset to
 /// another block keeps those of its first genesis.
-pub(crate) fn identifying_hashes(genesis: &ClusterGenesis) -> [B256; 2] {
+pub(crate) fn genesis_identity_hashes(genesis: &ClusterGenesis) -> [B256; 2] {
     if let Some(first) = genesis.options.fork.as_ref().and_then(|forked| forked.first_hashes) {
         return first;
     }
@@ -462,14 +492,15 @@ mod tests {
 
     #[test]
     fn member_with_a_hostname_listens_on_all_interfaces() {
-        assert_eq!(listening("db4:8645"), "0.0.0.0:8645");
-        assert_eq!(listening("10.0.0.4:8645"), "10.0.0.4:8645");
-        assert_eq!(listening("[::1]:8645"), "[::1]:8645");
+        assert_eq!(listen_address_for("db4:8645"), "0.0.0.0:8645");
+        assert_eq!(listen_address_for("10.0.0.4:8645"), "10.0.0.4:8645");
+        assert_eq!(listen_address_for("[::1]:8645"), "[::1]:8645");
     }
 
     #[test]
     fn cluster_id_depends_on_cluster_name_and_chain_config() {
-        let id = |text: &str, name| cluster_id(&ClusterGenesis::from_json(text).unwrap(), name);
+        let id =
+            |text: &str, name| derive_cluster_id(&ClusterGenesis::from_json(text).unwrap(), name);
         let other_chain = DEV_GENESIS.replace("1337", "1338");
         let other_timing = DEV_GENESIS.replace("\"blockTimeMs\": 0", "\"blockTimeMs\": 700");
         assert!(other_chain != DEV_GENESIS && other_timing != DEV_GENESIS);

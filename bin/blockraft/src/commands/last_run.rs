@@ -10,13 +10,13 @@ use blockraft_storage::PendingFile;
 use serde::{Deserialize, Serialize};
 use std::{io, path::Path};
 
-const FILE: &str = "last-run.json";
+const LAST_RUN_FILE: &str = "last-run.json";
 
 /// The settings that the last `dev` or `devnet` run recorded in its directory. A chain can start
 /// without them, so a file that cannot be read or written causes only a warning.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct LastRun {
+pub(crate) struct LastRunSettings {
     /// The private keys of the chain's accounts. The mnemonic is never stored.
     pub(crate) keys: Vec<B256>,
     /// The number of accounts that the run unlocked.
@@ -28,34 +28,35 @@ pub(crate) struct LastRun {
     pub(crate) cluster_port: Option<u16>,
 }
 
-impl LastRun {
+impl LastRunSettings {
     pub(crate) fn read(root: &Path) -> Self {
-        let path = root.join(FILE);
+        let path = root.join(LAST_RUN_FILE);
         Self::parse(&path).unwrap_or_else(|error| {
             if path.exists() {
-                output::warning(&format!("{} is ignored: {error}; repair it, or delete it and repeat the first run's flags", path.display()));
+                output::print_warning(&format!("{} is ignored: {error}; repair it, or delete it and repeat the first run's flags", path.display()));
             }
             Self::default()
         })
     }
 
     pub(crate) fn exists(root: &Path) -> bool {
-        root.join(FILE).exists()
+        root.join(LAST_RUN_FILE).exists()
     }
 
     /// Returns whether the last run had a test key, or its settings file is unreadable.
     pub(crate) fn may_have_had_test_key(root: &Path) -> bool {
-        Self::parse(&root.join(FILE)).map_or_else(|_| Self::exists(root), |run| run.had_test_key)
+        Self::parse(&root.join(LAST_RUN_FILE))
+            .map_or_else(|_| Self::exists(root), |run| run.had_test_key)
     }
 
     fn parse(path: &Path) -> io::Result<Self> {
-        Ok(serde_json::from_str(&text_file::read(path)?)?)
+        Ok(serde_json::from_str(&text_file::read_text_file(path)?)?)
     }
 
     /// Replaces the file atomically. Only its owner can read it. An unreadable file is kept,
     /// because it may hold the only copy of the keys.
     pub(crate) fn write(&self, root: &Path) {
-        let path = root.join(FILE);
+        let path = root.join(LAST_RUN_FILE);
         let write = || -> anyhow::Result<()> {
             let stored = path.exists().then(|| Self::parse(&path)).transpose()?;
             if stored.as_ref() == Some(self) {
@@ -63,8 +64,10 @@ impl LastRun {
             }
             let content = serde_json::to_vec_pretty(self)?;
             PendingFile::create_with_mode(&path, 0o600)?.with_content(&content)?.publish()?;
-            if stored.is_none_or(|stored| stored.keys != self.keys) && self.has_secret_keys() {
-                output::progress(&format!(
+            if stored.is_none_or(|stored| stored.keys != self.keys)
+                && self.has_custom_mnemonic_keys()
+            {
+                output::print_progress(&format!(
                     "the private keys of --mnemonic are stored in {}; leave it out of copies that you share",
                     path.display()
                 ));
@@ -72,7 +75,7 @@ impl LastRun {
             Ok(())
         };
         if let Err(error) = write() {
-            output::warning(&format!(
+            output::print_warning(&format!(
                 "cannot update {}: {error}; repeat this run's flags at the next start",
                 path.display()
             ));
@@ -81,9 +84,9 @@ impl LastRun {
 
     /// Returns the recorded accounts. Accounts of a custom mnemonic that were guarded by a test key
     /// are withheld from a run without a test key.
-    pub(crate) fn accounts(&self, has_test_key: bool) -> Vec<DevAccount> {
-        if self.had_test_key && !has_test_key && self.has_secret_keys() {
-            output::warning(
+    pub(crate) fn accessible_accounts(&self, has_test_key: bool) -> Vec<DevAccount> {
+        if self.had_test_key && !has_test_key && self.has_custom_mnemonic_keys() {
+            output::print_warning(
                 "the accounts of this chain's --mnemonic stay locked without --test-key",
             );
             return Vec::new();
@@ -96,7 +99,9 @@ impl LastRun {
     }
 
     /// Returns whether the keys come from a user's mnemonic, and not from the public test mnemonic.
-    fn has_secret_keys(&self) -> bool {
-        self.all_accounts().next().is_some_and(|first| !accounts::are_public(&[first]))
+    fn has_custom_mnemonic_keys(&self) -> bool {
+        self.all_accounts()
+            .next()
+            .is_some_and(|first| !accounts::are_public_test_accounts(&[first]))
     }
 }

@@ -8,36 +8,36 @@
 mod members;
 mod session;
 
-pub(crate) use members::Members;
+pub(crate) use members::RoundRobinClient;
 
 use crate::{
     accounts::DevAccount,
-    cli::transactions::LoadArgs,
-    commands::node::runtime,
+    cli::transactions::LoadGeneratorArgs,
+    commands::node::create_runtime,
     system::{
-        output::{self, OutputFormat, printable},
+        output::{self, OutputFormat, escape_for_terminal},
         signals,
     },
 };
 use alloy_primitives::{B256, U64, U256, address, b256};
 use jsonrpsee::rpc_params;
 use serde::Deserialize;
-use session::Session;
+use session::LoadSession;
 use std::{process::ExitCode, time::Duration};
 use tokio::time::{Instant, MissedTickBehavior};
 
 /// Interval between two batches of transactions.
-const TICK: Duration = Duration::from_millis(100);
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between checks for a pool backlog and for lost transactions.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The generator pauses while the pool holds more executable transactions than this.
-const BACKLOG_MAX: u64 = 5_000;
+const POOL_BACKLOG_TX_COUNT_MAX: u64 = 5_000;
 /// Consecutive failures to start a session after which the generator gives up.
-const START_ATTEMPT_COUNT_MAX: u32 = 3;
+const SESSION_START_ATTEMPTS_MAX: u32 = 3;
 
 /// Returns the account that a new devnet with `--load` funds in its genesis, and that then funds
 /// the senders.
-pub(crate) const fn faucet() -> DevAccount {
+pub(crate) const fn load_faucet_account() -> DevAccount {
     DevAccount {
         address: address!("0x1794e559F748d3cC64D232b3D3049Aab1f19ad9E"),
         // keccak256("blockraft load")
@@ -46,80 +46,93 @@ pub(crate) const fn faucet() -> DevAccount {
     }
 }
 
-pub(crate) fn run(args: &LoadArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: &LoadGeneratorArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     // clap's own error would repeat the key.
-    let funder = args.private_key.as_deref().map(str::parse).transpose();
-    let funder =
-        funder.map_err(|_| anyhow::anyhow!("--private-key needs 64 hexadecimal digits"))?;
-    let sent = runtime()?.block_on(async {
-        let client = Members::new(&args.rpc, args.cacert.as_deref())?;
-        let total = args.seconds.map(|seconds| u64::from(seconds) * u64::from(args.tps));
-        let mut load = Load { funder, total, ..Load::new(client, args.tps) };
+    let funder_key = args.private_key.as_deref().map(str::parse).transpose();
+    let funder_key =
+        funder_key.map_err(|_| anyhow::anyhow!("--private-key needs 64 hexadecimal digits"))?;
+    let sent = create_runtime()?.block_on(async {
+        let client = RoundRobinClient::new(&args.rpc, args.cacert.as_deref())?;
+        let tx_count_limit = args.seconds.map(|seconds| u64::from(seconds) * u64::from(args.tps));
+        let mut load =
+            LoadGenerator { funder_key, tx_count_limit, ..LoadGenerator::new(client, args.tps) };
         tokio::select! {
-            stop = signals::stop_requested(false) => stop?,
+            stop = signals::wait_for_stop_signal(false) => stop?,
             result = load.run() => result?,
         }
-        anyhow::Ok(load.sent)
+        anyhow::Ok(load.acknowledged_count)
     })?;
     match format {
-        OutputFormat::Text => output::print(&format!("{sent} transactions were acknowledged")),
+        OutputFormat::Text => {
+            output::print_result(&format!("{sent} transactions were acknowledged"))
+        }
         OutputFormat::Json => output::print_json(&serde_json::json!({ "acknowledged": sent })),
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Sends generated transactions to a cluster at a steady rate.
-pub(crate) struct Load {
-    members: Members,
+pub(crate) struct LoadGenerator {
+    client: RoundRobinClient,
     tps: u32,
     /// The key of the account that funds the senders, if the user has named one.
-    funder: Option<B256>,
+    funder_key: Option<B256>,
     /// The number of transactions after which the generator stops; `None` for no limit.
-    total: Option<u64>,
+    tx_count_limit: Option<u64>,
     /// The number of acknowledged workload transactions, excluding those for funding and
     /// deployment.
-    sent: u64,
+    acknowledged_count: u64,
 }
 
-impl Load {
+impl LoadGenerator {
     /// Creates a generator that sends `tps` transactions per second indefinitely.
-    pub(crate) const fn new(client: Members, tps: u32) -> Self {
-        Self { members: client, tps, funder: None, total: None, sent: 0 }
+    pub(crate) const fn new(client: RoundRobinClient, tps: u32) -> Self {
+        Self { client, tps, funder_key: None, tx_count_limit: None, acknowledged_count: 0 }
     }
 
     /// Sends transactions until the transaction limit is reached. Fails if no session can be
     /// started.
     pub(crate) async fn run(&mut self) -> anyhow::Result<()> {
-        super::workload::check_hardfork(session::detect_hardfork(&mut self.members).await)?;
+        super::workload::check_hardfork_supports_workload(
+            session::detect_hardfork(&mut self.client).await,
+        )?;
         let mut attempts = 0;
         loop {
-            output::progress("load: funding accounts and deploying contracts ...");
+            output::print_progress("load: funding accounts and deploying contracts ...");
             attempts += 1;
-            let error = match Session::start(&mut self.members, self.funder).await {
+            let error = match LoadSession::start(&mut self.client, self.funder_key).await {
                 Ok(session) => {
                     attempts = 0;
-                    output::progress(&format!("load: sending {} transactions a second", self.tps));
-                    let Err(error) = self.send(session).await else { return Ok(()) };
+                    output::print_progress(&format!(
+                        "load: sending {} transactions a second",
+                        self.tps
+                    ));
+                    let Err(error) = self.send_at_target_rate(session).await else { return Ok(()) };
                     error
                 }
-                Err(error) if attempts >= START_ATTEMPT_COUNT_MAX => return Err(error),
+                Err(error) if attempts >= SESSION_START_ATTEMPTS_MAX => return Err(error),
                 Err(error) => error,
             };
-            output::progress(&format!("load: {}; starting again", printable(&error.to_string())));
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            output::print_progress(&format!(
+                "load: {}; starting again",
+                escape_for_terminal(&error.to_string())
+            ));
+            tokio::time::sleep(SESSION_CHECK_INTERVAL).await;
         }
     }
 
     /// Sends a session's transactions at the target rate. After a delay it catches up by at most
     /// one second's transactions.
-    async fn send(&mut self, mut session: Session) -> anyhow::Result<()> {
+    async fn send_at_target_rate(&mut self, mut session: LoadSession) -> anyhow::Result<()> {
         let start = Instant::now();
         let tps = u64::from(self.tps);
         let mut scheduled = 0;
         let mut checked_at = start;
-        let mut ticks = tokio::time::interval(TICK);
+        let mut ticks = tokio::time::interval(BATCH_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while let remaining @ 1.. = self.total.map_or(u64::MAX, |total| total - self.sent) {
+        while let remaining @ 1.. =
+            self.tx_count_limit.map_or(u64::MAX, |total| total - self.acknowledged_count)
+        {
             ticks.tick().await;
             let due = start.elapsed().as_millis() as u64 * tps / 1000;
             let count = (due - scheduled).min(tps).min(remaining);
@@ -127,12 +140,12 @@ impl Load {
             if count == 0 {
                 continue;
             }
-            self.members.rotate();
-            session.send(&mut self.members, count).await?;
-            self.sent += count;
-            if checked_at.elapsed() >= CHECK_INTERVAL {
-                session.check(&mut self.members).await?;
-                self.wait_for_room().await;
+            self.client.rotate_to_next_member();
+            session.send_next_transactions(&mut self.client, count).await?;
+            self.acknowledged_count += count;
+            if checked_at.elapsed() >= SESSION_CHECK_INTERVAL {
+                session.check_no_transactions_lost(&mut self.client).await?;
+                self.wait_while_pool_backlogged().await;
                 checked_at = Instant::now();
             }
         }
@@ -140,7 +153,7 @@ impl Load {
     }
 
     /// Waits while the pool has a backlog, so that the load does not crowd out other transactions.
-    async fn wait_for_room(&mut self) {
+    async fn wait_while_pool_backlogged(&mut self) {
         #[derive(Deserialize)]
         struct PoolStatus {
             pending: U64,
@@ -148,15 +161,15 @@ impl Load {
         let mut is_reported = false;
         // A node whose --http.api leaves the method out is not checked.
         while let Ok(PoolStatus { pending }) =
-            self.members.call("txpool_status", rpc_params![]).await
-            && pending.to::<u64>() > BACKLOG_MAX
+            self.client.call("txpool_status", rpc_params![]).await
+            && pending.to::<u64>() > POOL_BACKLOG_TX_COUNT_MAX
         {
             if !std::mem::replace(&mut is_reported, true) {
-                output::progress(&format!(
+                output::print_progress(&format!(
                     "load: paused while {pending} transactions wait for a block"
                 ));
             }
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(BATCH_INTERVAL).await;
         }
     }
 }
@@ -167,6 +180,9 @@ mod tests {
 
     #[test]
     fn faucet_address_matches_its_private_key() {
-        assert_eq!(faucet().signer().unwrap().address(), faucet().address);
+        assert_eq!(
+            load_faucet_account().signer().unwrap().address(),
+            load_faucet_account().address
+        );
     }
 }

@@ -2,7 +2,7 @@
 //! command line definition.
 
 use crate::{
-    cli::{Cli, CompletionsArgs, ManArgs},
+    cli::{Cli, ManPageArgs, ShellCompletionsArgs},
     system::{output, output_file},
 };
 use anyhow::Context;
@@ -10,10 +10,10 @@ use clap::CommandFactory;
 use clap_mangen::Man;
 use std::{path::Path, process::ExitCode};
 
-pub(crate) fn completions(args: &CompletionsArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn run_completions(args: &ShellCompletionsArgs) -> anyhow::Result<ExitCode> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "blockraft", &mut script);
-    output::print(
+    output::print_result(
         String::from_utf8(script)
             .context("the generated shell completions are not valid UTF-8")?
             .trim_end(),
@@ -21,28 +21,30 @@ pub(crate) fn completions(args: &CompletionsArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn man(args: &ManArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn run_man(args: &ManPageArgs) -> anyhow::Result<ExitCode> {
     if let Some(folder) = &args.folder {
         let mut command = Cli::command().disable_help_subcommand(true);
         command.build();
-        write_pages(&command, folder)
+        write_man_pages(&command, folder)
             .with_context(|| format!("cannot write to {}", folder.display()))?;
         return Ok(ExitCode::SUCCESS);
     }
     let mut page = Vec::new();
     Man::new(Cli::command()).render(&mut page)?;
-    output::print(
+    output::print_result(
         String::from_utf8(page).context("the generated manual page is not valid UTF-8")?.trim_end(),
     );
     Ok(ExitCode::SUCCESS)
 }
 
 /// Writes the pages of a command and of its visible subcommands.
-fn write_pages(command: &clap::Command, folder: &Path) -> anyhow::Result<()> {
-    blockraft_storage::create_dirs(folder)?;
+fn write_man_pages(command: &clap::Command, folder: &Path) -> anyhow::Result<()> {
+    blockraft_storage::create_dirs_durably(folder)?;
     for subcommand in command.get_subcommands().filter(|it| !it.is_hide_set()) {
-        write_pages(subcommand, folder)?;
+        write_man_pages(subcommand, folder)?;
     }
     let page = Man::new(command.clone());
-    output_file::write_with(&folder.join(page.get_filename()), |out| Ok(page.render(out)?))
+    output_file::write_output_file_with(&folder.join(page.get_filename()), |out| {
+        Ok(page.render(out)?)
+    })
 }

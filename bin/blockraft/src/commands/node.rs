@@ -1,24 +1,24 @@
 //! `blockraft node`: runs one member of a cluster.
 
 use crate::{
-    cli::{History, MemberArg, NodeArgs, config_file},
+    cli::{BlockRetention, ClusterMemberArg, NodeArgs, config_file},
     commands::{devnet_member, engine_api, genesis_stamp, init, node_development, script_host},
     system::{
-        datadir, files, https, logging::start_logging, memory, output, ownership::OwnerGuard,
-        ports, processors, signals,
+        datadir, files, https, logging::start_logging, memory, output,
+        ownership::DatadirOwnerGuard, ports, processors, signals,
     },
     version,
 };
 use anyhow::Context;
-use blockraft_launch::{Node, NodeConfig, RpcOptions, RpcRuntime};
+use blockraft_launch::{LaunchedNode, NodeConfig, RpcOptions, RpcRuntime};
 use blockraft_node::{
-    BlocksOptions, ForkOptions, Member, NodeError, RaftOptions, StorageOptions, has_no_peers,
-    is_read_only, offline,
+    BlockProductionOptions, MemberAddresses, NodeError, PersistentForkOptions, RaftOptions,
+    StorageOptions, has_no_peers, is_read_only_chain, offline,
 };
 use blockraft_primitives::{ClusterGenesis, node_number};
-use blockraft_rpc::Drain;
+use blockraft_rpc::DrainPolicy;
 use blockraft_storage::StoreOptions;
-use blockraft_upstream::Upstream;
+use blockraft_upstream::UpstreamClient;
 use std::{
     net::SocketAddr, num::NonZeroU64, path::Path, process::ExitCode, sync::Arc, time::Duration,
 };
@@ -28,44 +28,48 @@ use tokio::{
 };
 
 /// A node exits if its chain diverges from the cluster's again within this time after rejoining.
-const REJOIN_PAUSE_MIN: Duration = Duration::from_secs(60);
+const REJOIN_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 /// Runs the member. `continue_fork` checks the upstream of a forked chain, and returns the options
 /// that continue it.
 pub(crate) fn run(
     args: NodeArgs,
-    continue_fork: impl AsyncFnOnce(&ClusterGenesis, Arc<Upstream>) -> anyhow::Result<ForkOptions>,
+    continue_fork: impl AsyncFnOnce(
+        &ClusterGenesis,
+        Arc<UpstreamClient>,
+    ) -> anyhow::Result<PersistentForkOptions>,
 ) -> anyhow::Result<ExitCode> {
     args.config.as_deref().map(devnet_member::check_config_exists).transpose()?;
-    let mut args = config_file::merged(args)?;
-    let mut devnet = devnet_member::join(&mut args)?;
+    let mut args = config_file::merge_config_file(args)?;
+    let mut devnet = devnet_member::attach_to_devnet(&mut args)?;
     // `main` guards only a directory given by `--datadir`, not one from the configuration file.
-    let _owner = args.datadir.as_deref().and_then(OwnerGuard::of);
+    let _owner = args.datadir.as_deref().and_then(DatadirOwnerGuard::for_datadir);
     start_logging(args.log_json.unwrap_or(false));
-    memory::use_small_pages();
+    memory::disable_transparent_huge_pages();
     let exit_with_parent = args.exit_with_parent;
-    let mut config = node_config(args)?;
-    config.rpc.activity = devnet.activity.take();
-    warn_of_open_port(&config);
-    let rpc_runtime = start_runtime(Builder::new_multi_thread(), "blockraft-rpc")?;
-    let runtime = runtime()?;
+    let mut config = build_node_config(args)?;
+    config.rpc.activity_log = devnet.activity_sender.take();
+    warn_of_unauthenticated_raft_port(&config);
+    let rpc_runtime = build_named_runtime(Builder::new_multi_thread(), "blockraft-rpc")?;
+    let runtime = create_runtime()?;
     config.rpc.runtime = RpcRuntime::Dedicated(rpc_runtime.handle().clone());
     if let Some(upstream) = config.fork.upstream.clone()
-        && let Some(genesis) = blockraft_storage::read_genesis(&config.datadir)?
+        && let Some(genesis) = blockraft_storage::read_stored_genesis(&config.datadir)?
     {
         config.fork = runtime.block_on(continue_fork(&genesis, upstream))?;
     }
-    runtime.block_on(serve(config, exit_with_parent))
+    runtime.block_on(serve_with_auto_repair(config, exit_with_parent))
 }
 
 /// Warns if peers can connect without a certificate. `--members` names only the bootstrap members,
 /// so a single entry there does not make a node standalone.
-fn warn_of_open_port(config: &NodeConfig) {
-    let is_standalone = config.raft.members.len() == 1 && config.raft.listen.ip().is_loopback();
-    if is_standalone || config.raft.security.is_required() {
+fn warn_of_unauthenticated_raft_port(config: &NodeConfig) {
+    let is_standalone =
+        config.raft.members.len() == 1 && config.raft.listen_addr.ip().is_loopback();
+    if is_standalone || config.raft.security.is_tls_required() {
         return;
     }
-    if config.raft.security.is_on() {
+    if config.raft.security.is_tls_enabled() {
         tracing::warn!(
             "--raft-tls-optional lets any machine connect without a certificate and ask to join: restart \
              without it once all members have certificates"
@@ -80,14 +84,14 @@ fn warn_of_open_port(config: &NodeConfig) {
 
 /// Warns if a fork has its upstream's chain id and listens beyond loopback: other machines could
 /// then obtain signed transactions that are also valid on the upstream chain.
-pub(crate) fn warn_of_replays(genesis: &ClusterGenesis, address: SocketAddr) {
+pub(crate) fn warn_of_shared_chain_id(genesis: &ClusterGenesis, address: SocketAddr) {
     let has_upstream_chain_id = genesis
         .options
         .fork
         .as_ref()
         .is_some_and(|forked| forked.chain_id == genesis.spec.chain_id);
     if has_upstream_chain_id && !address.ip().is_loopback() {
-        output::progress(
+        output::print_progress(
             "warning: a transaction that is signed for this fork is valid on the forked chain, too: give it another --chain-id",
         );
     }
@@ -97,7 +101,7 @@ pub(crate) fn warn_of_replays(genesis: &ClusterGenesis, address: SocketAddr) {
 ///
 /// A node with an inconsistent state is repaired and restarted, once. A node whose chain has
 /// diverged from its cluster's resets to genesis and rejoins.
-pub(crate) async fn serve(
+pub(crate) async fn serve_with_auto_repair(
     mut config: NodeConfig,
     exit_with_parent: bool,
 ) -> anyhow::Result<ExitCode> {
@@ -108,10 +112,10 @@ pub(crate) async fn serve(
             Err(error) => error,
         };
         let unused_at = match error.downcast_ref() {
-            Some(NodeError::FoundedApart { unused_at }) => Some(*unused_at),
-            Some(NodeError::OtherChain { .. }) => {
+            Some(NodeError::SplitBrain { unused_at }) => Some(*unused_at),
+            Some(NodeError::MinorityChain { .. }) => {
                 let last_diverged_at = diverged_at.replace(Instant::now());
-                if last_diverged_at.is_some_and(|at| at.elapsed() < REJOIN_PAUSE_MIN) {
+                if last_diverged_at.is_some_and(|at| at.elapsed() < REJOIN_INTERVAL_MIN) {
                     return Err(error.context(
                         "this node's chain diverged from the cluster's again soon after it rejoined: check that all \
                          members use the same release and genesis file",
@@ -127,7 +131,7 @@ pub(crate) async fn serve(
             "this node is rejoining its cluster with an empty state and will download the chain from the other members"
         );
     };
-    if !error.downcast_ref::<NodeError>().is_some_and(NodeError::is_wrong_state) {
+    if !error.downcast_ref::<NodeError>().is_some_and(NodeError::is_state_divergence) {
         return Err(error);
     }
     tracing::error!(
@@ -135,8 +139,8 @@ pub(crate) async fn serve(
         "the local state is inconsistent; checking and repairing it before this node resumes service"
     );
     let repaired = tokio::select! {
-        stop = signals::stop_requested(exit_with_parent) => { stop?; return Ok(ExitCode::SUCCESS); }
-        repaired = offline::heal(config.services()) => repaired.context(
+        stop = signals::wait_for_stop_signal(exit_with_parent) => { stop?; return Ok(ExitCode::SUCCESS); }
+        repaired = offline::auto_repair_state(config.services()) => repaired.context(
             "automatic repair of the state failed (see `blockraft db repair --help`). If the other members continue the chain, \
              save and then remove this data directory, and start the node again"
         )?,
@@ -146,23 +150,23 @@ pub(crate) async fn serve(
 }
 
 async fn start_and_serve(config: NodeConfig, exit_with_parent: bool) -> anyhow::Result<ExitCode> {
-    signals::exit_during_start();
-    let node = Node::start(config).await?;
-    serve_started(node, signals::stop_requested(exit_with_parent)).await
+    signals::exit_on_signal_during_startup();
+    let node = LaunchedNode::start(config).await?;
+    serve_until_stopped(node, signals::wait_for_stop_signal(exit_with_parent)).await
 }
 
 /// Runs a started node until `stop` completes or the node fails.
-pub(crate) async fn serve_started(
-    mut node: Node,
+pub(crate) async fn serve_until_stopped(
+    mut node: LaunchedNode,
     stop: impl Future<Output = std::io::Result<()>>,
 ) -> anyhow::Result<ExitCode> {
     let failed = tokio::select! {
         stop = stop => { stop?; None }
-        error = node.failed() => Some(error),
+        error = node.wait_for_failure() => Some(error),
     };
     tokio::select! {
         () = node.shutdown() => {}
-        interrupt = signals::interrupted_again() => {
+        interrupt = signals::wait_for_second_interrupt() => {
             interrupt?;
             return Ok(ExitCode::from(130));
         }
@@ -175,81 +179,85 @@ pub(crate) async fn serve_started(
 
 /// Stack size of a thread that serves RPC calls. Decoding a blob from JSON puts many copies of its
 /// 128 KiB there.
-const STACK_BYTES: usize = 8 << 20;
+const RUNTIME_THREAD_STACK_BYTES: usize = 8 << 20;
 /// How long an idle blocking thread stays alive. Idle threads take turns, so with tokio's default
 /// of 10 seconds a few jobs a second keep all threads of the largest burst alive, and the allocator
 /// retains several MiB for each.
-const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(300);
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(300);
 
 /// Starts a runtime with a worker thread for each core.
-pub(crate) fn runtime() -> anyhow::Result<Runtime> {
-    start_runtime(Builder::new_multi_thread(), "blockraft")
+pub(crate) fn create_runtime() -> anyhow::Result<Runtime> {
+    build_named_runtime(Builder::new_multi_thread(), "blockraft")
 }
 
 /// Starts the async runtime of a single-member cluster. It has one worker thread, so that a
 /// request passes from task to task without a context switch. Members of a larger cluster need
 /// more, or a slow disk would delay their heartbeats (decision 0025).
-pub(crate) fn standalone_runtime() -> anyhow::Result<Runtime> {
+pub(crate) fn create_standalone_runtime() -> anyhow::Result<Runtime> {
     // `block_in_place` panics on a current-thread runtime.
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(1);
-    start_runtime(builder, "blockraft")
+    build_named_runtime(builder, "blockraft")
 }
 
-fn start_runtime(mut builder: Builder, thread_name: &str) -> anyhow::Result<Runtime> {
-    files::open_as_many_as_allowed();
-    builder.enable_all().thread_name(thread_name).thread_stack_size(STACK_BYTES);
-    builder.thread_keep_alive(THREAD_KEEP_ALIVE);
+fn build_named_runtime(mut builder: Builder, thread_name: &str) -> anyhow::Result<Runtime> {
+    files::raise_open_file_limit();
+    builder.enable_all().thread_name(thread_name).thread_stack_size(RUNTIME_THREAD_STACK_BYTES);
+    builder.thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE);
     builder.build().context("cannot start the async runtime")
 }
 
-fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
+fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     // Contradicting flags are refused before a directory is made.
-    history(&args)?;
-    args.submission()?;
+    resolve_history_retention(&args)?;
+    args.submission_rules()?;
     let datadir =
         args.datadir.take().context("no data directory is configured: specify --datadir")?;
     let rpc_addr = args.rpc_addr();
     let is_development = args.development.unwrap_or(false);
-    let mut follow = args.follow.options(rpc_addr)?;
+    let mut follow = args.follow.to_options(rpc_addr)?;
     anyhow::ensure!(
-        !(is_development && args.follow.is_on()),
+        !(is_development && args.follow.is_enabled()),
         "--development cannot be combined with --follow, because a following node has no test methods: remove --development"
     );
     // A replica needs no peers.
     let is_standalone = args.raft_addr.is_none() && args.members.is_none();
-    if is_standalone && args.follow.is_on() && !blockraft_storage::has_chain(&datadir) {
+    if is_standalone && args.follow.is_enabled() && !blockraft_storage::datadir_has_chain(&datadir)
+    {
         args.node_id.get_or_insert(1);
     } else if is_standalone && args.node_id.is_none() {
-        args.node_id = sole_member(&datadir, args.follow.is_on())?;
+        args.node_id = standalone_node_id(&datadir, args.follow.is_enabled())?;
     }
     if let Some(genesis) = &args.genesis {
         let node_id = args.node_id.context("--genesis requires --node-id")?;
-        let name = args.cluster_name.clone().unwrap_or_else(|| init::cluster_name(&datadir));
-        let adapt = if is_development { node_development::genesis } else { Ok };
-        let prepare = || match init::prepare_from(&datadir, genesis, adapt, node_id, &name) {
+        let name = args.cluster_name.clone().unwrap_or_else(|| init::read_cluster_name(&datadir));
+        let adapt = if is_development { node_development::into_development_genesis } else { Ok };
+        let prepare = || match init::prepare_datadir_from_genesis_file(
+            &datadir, genesis, adapt, node_id, &name,
+        ) {
             Err(error) if args.cluster_name.is_none() => {
-                init::accept_lost_name(&datadir, genesis, adapt, error)
+                init::accept_unrecorded_cluster_name(&datadir, genesis, adapt, error)
             }
             prepared => prepared.map(drop),
         };
-        if let Err(error) = genesis_stamp::prepare_once(&datadir, genesis, node_id, &name, prepare)
-        {
+        if let Err(error) = genesis_stamp::prepare_unless_genesis_unchanged(
+            &datadir, genesis, node_id, &name, prepare,
+        ) {
             follow.transitions =
                 init::accept_added_transitions(&datadir, genesis, node_id, &name, error)?;
         }
     }
     if is_development {
-        node_development::apply_defaults(&mut args, &datadir)?;
+        node_development::apply_development_defaults(&mut args, &datadir)?;
     }
-    let history = history(&args)?;
-    let submission = args.submission()?;
+    let history = resolve_history_retention(&args)?;
+    let submission_rules = args.submission_rules()?;
     let upstream =
         args.upstream.has_url().then(|| args.upstream.connect(Some(rpc_addr))).transpose()?;
     if let Some((_, requested_block)) = &upstream
-        && let Some(genesis) = blockraft_storage::read_genesis(&datadir)?
+        && let Some(genesis) = blockraft_storage::read_stored_genesis(&datadir)?
     {
-        warn_of_replays(&genesis, rpc_addr);
+        warn_of_shared_chain_id(&genesis, rpc_addr);
         let number = genesis.header.number;
         let first = genesis.options.fork.as_ref().and_then(|forked| forked.first_number);
         anyhow::ensure!(
@@ -260,22 +268,23 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         );
     }
     let standalone_id =
-        if is_standalone { sole_member(&datadir, args.follow.is_on())? } else { None };
-    let engine_api = engine_api::config(&args.authrpc, &datadir)?;
+        if is_standalone { standalone_node_id(&datadir, args.follow.is_enabled())? } else { None };
+    let engine_api = engine_api::load_engine_api_config(&args.authrpc, &datadir)?;
     let (raft_addr, members) = match standalone_id {
         Some(id) => {
             let engine_addr = engine_api.as_ref().map_or(rpc_addr, |engine| engine.listen);
-            let raft_addr = ports::any_free(&[rpc_addr.port(), engine_addr.port()])?;
+            let raft_addr =
+                ports::find_free_loopback_address(&[rpc_addr.port(), engine_addr.port()])?;
             let raft = raft_addr.to_string();
             let rpc = rpc_addr.to_string();
-            (Some(raft_addr), vec![MemberArg { id, raft_addr: raft, rpc_addr: rpc }])
+            (Some(raft_addr), vec![ClusterMemberArg { id, raft_addr: raft, rpc_addr: rpc }])
         }
-        None => (args.raft_addr.map(ports::supported), args.members.unwrap_or_default()),
+        None => (args.raft_addr.map(ports::with_ipv4_fallback), args.members.unwrap_or_default()),
     };
     let raft_addr = raft_addr
         .context("no listen address for peer connections is configured: specify --raft-addr")?;
     if members.is_empty() {
-        output::progress(
+        output::print_progress(
             "no members configured: this node will resume its existing cluster membership, or wait to be added to a cluster",
         );
     }
@@ -287,91 +296,97 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             member.id
         );
     }
-    let to_member_entry =
-        |m: MemberArg| (m.id, Member { raft_addr: m.raft_addr, rpc_addr: m.rpc_addr });
+    let to_member_entry = |m: ClusterMemberArg| {
+        (m.id, MemberAddresses { raft_addr: m.raft_addr, rpc_addr: m.rpc_addr })
+    };
     let defaults = RaftOptions::new(raft_addr, members.into_iter().map(to_member_entry).collect());
     Ok(NodeConfig {
         node_id: args.node_id,
         raft: RaftOptions {
-            security: args.raft_tls.security()?,
+            security: args.raft_tls.load_tls_config()?,
             peers: args.peers.into_iter().flatten().map(to_member_entry).collect(),
             bootstrap: args.bootstrap.unwrap_or(true),
             // A devnet's nodes are known only to each other.
             is_standalone: args.exit_with_parent || standalone_id.is_some(),
             heartbeat_ms: args.raft_heartbeat_ms.unwrap_or(defaults.heartbeat_ms),
-            election_ms: args.raft_election_ms.unwrap_or(defaults.election_ms),
+            election_timeout_ms: args.raft_election_ms.unwrap_or(defaults.election_timeout_ms),
             snapshot_entry_interval: args
                 .raft_snapshot_entries
                 .map_or(defaults.snapshot_entry_interval, NonZeroU64::get),
-            log_entries_kept: args.raft_log_entries_kept.unwrap_or(defaults.log_entries_kept),
+            retained_log_entries: args
+                .raft_log_entries_kept
+                .unwrap_or(defaults.retained_log_entries),
             ..defaults
         },
         rpc: RpcOptions {
             listen: rpc_addr,
             client_version: version::client_version(args.client_name.as_deref()),
-            commit: version::COMMIT.to_owned(),
-            ui: args.ui.unwrap_or(false),
+            commit: version::GIT_COMMIT.to_owned(),
+            serves_ui: args.ui.unwrap_or(false),
             cors_domains: args.http_corsdomain.unwrap_or_default(),
             virtual_hosts: args.http_vhosts.unwrap_or_default(),
             namespaces: args.http_api.unwrap_or_default(),
             signers: args.devnet_keys.unwrap_or_default(),
-            test_key: args.key.parse()?,
+            test_key: args.key.parse_test_key()?,
             admin_key: args.key.parse_admin_key()?,
-            certificate: https::certificate(args.http_tls_cert, args.http_tls_key)?,
-            script_host: script_host::program(),
+            certificate: https::certificate_source_from_files(
+                args.http_tls_cert,
+                args.http_tls_key,
+            )?,
+            script_host: script_host::script_host_executable(),
             trace_timeout: args.rpc_trace_timeout.map(|seconds| Duration::from_secs(seconds.get())),
-            drain: args.drain.map_or(Drain::Noticed, Drain::For),
-            activity: None,
+            drain: args.drain.map_or(DrainPolicy::Adaptive, DrainPolicy::Fixed),
+            activity_log: None,
             runtime: RpcRuntime::Shared,
         },
         storage: StorageOptions {
-            history_blocks: Some(history.blocks()),
-            blocks_kept: args.blocks.map(History::blocks),
+            history_blocks: Some(history.block_count()),
+            retained_blocks: args.blocks.map(BlockRetention::block_count),
             trie_memory_bytes: args.trie_memory.map(|mib| mib as usize * (1 << 20)),
             trie_checkpoint: args.trie_checkpoint.unwrap_or(false),
             is_temporary: false,
         },
-        blocks: BlocksOptions {
+        blocks: BlockProductionOptions {
             block_time_ms: args.block_time.map(|block_time| block_time.0),
             fee_recipient: args.fee_recipient,
-            threads: Some(processors::threads(args.threads.map(usize::from))),
+            threads: Some(processors::worker_thread_count(args.threads.map(usize::from))),
             distribution: args.distribution.unwrap_or_default().into(),
             root_sharing: args.root_sharing.is_some(),
-            recover_at: args.recover_at.unwrap_or_default().into(),
-            submission,
+            sender_recovery_policy: args.recover_at.unwrap_or_default().into(),
+            submission_rules,
         },
         engine_api,
         development: None,
-        fork: ForkOptions {
+        fork: PersistentForkOptions {
             upstream: upstream.map(|(upstream, _)| upstream),
-            ..ForkOptions::default()
+            ..PersistentForkOptions::default()
         },
         follow,
         datadir,
     })
 }
 
-fn history(args: &NodeArgs) -> anyhow::Result<History> {
-    let default = History::Blocks(blockraft_primitives::limits::HISTORY_BLOCK_COUNT_DEFAULT);
-    History::within(args.history, args.blocks, default)
+fn resolve_history_retention(args: &NodeArgs) -> anyhow::Result<BlockRetention> {
+    let default = BlockRetention::Blocks(blockraft_primitives::limits::HISTORY_BLOCK_COUNT_DEFAULT);
+    BlockRetention::resolve_state_history(args.history, args.blocks, default)
 }
 
 /// Returns the node id of a data directory whose imported or followed chain can be served without
 /// peers, and `None` for any other directory.
-fn sole_member(datadir: &Path, has_upstream: bool) -> anyhow::Result<Option<u64>> {
-    if !blockraft_storage::has_chain(datadir) {
+fn standalone_node_id(datadir: &Path, has_upstream: bool) -> anyhow::Result<Option<u64>> {
+    if !blockraft_storage::datadir_has_chain(datadir) {
         return Ok(None);
     }
-    let store = datadir::open(datadir, StoreOptions::default())?;
+    let store = datadir::open_store_when_unlocked(datadir, StoreOptions::default())?;
     let is_foreign = has_upstream || !store.settings().record().source.is_unrecorded();
-    let is_standalone = is_read_only(&store) || (is_foreign && has_no_peers(&store)?);
+    let is_standalone = is_read_only_chain(&store) || (is_foreign && has_no_peers(&store)?);
     Ok(is_standalone.then(|| node_number(store.identity().node_id)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_test_support::until;
+    use blockraft_test_support::wait_until;
     use std::sync::{
         Arc, Barrier,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -385,12 +400,12 @@ mod tests {
         builder.on_thread_stop(|| {
             EXITED.fetch_add(1, Relaxed);
         });
-        let runtime = start_runtime(builder, "burst").unwrap();
+        let runtime = build_named_runtime(builder, "burst").unwrap();
         let all_started = Arc::new(Barrier::new(BURST_LEN));
         for barrier in std::iter::repeat_n(all_started, BURST_LEN) {
             runtime.spawn_blocking(move || barrier.wait());
         }
-        until("the exit of half of the threads", || {
+        wait_until("the exit of half of the threads", || {
             runtime.spawn_blocking(|| ());
             (EXITED.load(Relaxed) >= BURST_LEN / 2).then_some(())
         });

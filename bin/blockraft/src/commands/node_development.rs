@@ -2,14 +2,14 @@
 //! methods as a `devnet` member.
 
 use crate::{
-    accounts::{self, DERIVATION_PATH, DEV_ACCOUNT_COUNT, DEV_MNEMONIC, DevAccount},
-    cli::{History, NodeArgs},
+    accounts::{self, DEV_ACCOUNT_COUNT, DEV_DERIVATION_PATH, DEV_MNEMONIC, DevAccount},
+    cli::{BlockRetention, NodeArgs},
 };
 use blockraft_primitives::{ClusterGenesis, ClusterOptions};
 use std::path::Path;
 
 /// Marks a genesis as that of a development chain. Block 0 and the cluster id do not change.
-pub(super) fn genesis(given: ClusterGenesis) -> anyhow::Result<ClusterGenesis> {
+pub(super) fn into_development_genesis(given: ClusterGenesis) -> anyhow::Result<ClusterGenesis> {
     let mut genesis = given.to_genesis();
     let options = ClusterOptions { development: true, ..given.options };
     genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
@@ -18,8 +18,11 @@ pub(super) fn genesis(given: ClusterGenesis) -> anyhow::Result<ClusterGenesis> {
 
 /// Fills the absent options with those of a devnet, if the data directory holds a development
 /// chain.
-pub(super) fn apply_defaults(args: &mut NodeArgs, datadir: &Path) -> anyhow::Result<()> {
-    let Some(genesis) = blockraft_storage::read_genesis(datadir)? else { return Ok(()) };
+pub(super) fn apply_development_defaults(
+    args: &mut NodeArgs,
+    datadir: &Path,
+) -> anyhow::Result<()> {
+    let Some(genesis) = blockraft_storage::read_stored_genesis(datadir)? else { return Ok(()) };
     if !genesis.options.development {
         tracing::warn!(
             "--development has no effect: this chain was created without test methods and keeps its rules. To replace it with a \
@@ -28,10 +31,15 @@ pub(super) fn apply_defaults(args: &mut NodeArgs, datadir: &Path) -> anyhow::Res
         return Ok(());
     }
     if args.devnet_keys.is_none() {
-        let accounts = accounts::derive(DEV_MNEMONIC, DERIVATION_PATH, DEV_ACCOUNT_COUNT)?;
+        let accounts =
+            accounts::derive_accounts(DEV_MNEMONIC, DEV_DERIVATION_PATH, DEV_ACCOUNT_COUNT)?;
         args.devnet_keys = Some(accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?);
     }
-    args.history = Some(History::within(args.history, args.blocks, History::Full)?);
+    args.history = Some(BlockRetention::resolve_state_history(
+        args.history,
+        args.blocks,
+        BlockRetention::Full,
+    )?);
     args.http_corsdomain.get_or_insert_with(|| vec!["*".to_owned()]);
     args.rpc_txfeecap.get_or_insert_with(|| "0".to_owned());
     args.rpc_allow_unprotected_txs.get_or_insert(true);

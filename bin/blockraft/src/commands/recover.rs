@@ -2,29 +2,29 @@
 //! voter has lost its log.
 
 use crate::{
-    cli::RecoverArgs,
-    commands::init::{cluster_id, record_cluster_name},
+    cli::ClusterRecoveryArgs,
+    commands::init::{derive_cluster_id, record_cluster_name},
     system::output::{self, OutputFormat},
 };
-use blockraft_node::offline::{self, Maintenance, Recovery, StoreOptions};
+use blockraft_node::offline::{self, ClusterRecovery, MaintenanceStore, StoreOptions};
 use blockraft_primitives::node_number;
 use std::{collections::BTreeSet, process::ExitCode};
 
-pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let RecoverArgs { datadir, force_new_cluster, accept_log_loss, cluster_name } = args;
-    let mut maintenance = Maintenance::open(datadir, StoreOptions::default())?;
-    let survivor = offline::survey(&maintenance)?;
+pub(crate) fn run(args: &ClusterRecoveryArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let ClusterRecoveryArgs { datadir, force_new_cluster, accept_log_loss, cluster_name } = args;
+    let mut maintenance = MaintenanceStore::open(datadir, StoreOptions::default())?;
+    let survivor = offline::read_log_summary(&maintenance)?;
     let id = node_number(maintenance.identity().node_id);
     let is_only_voter = survivor.voters.iter().copied().map(node_number).eq([id]);
     let has_lost_log = offline::has_lost_log(&maintenance, &survivor)?;
     let name = cluster_name.as_ref().filter(|_| *force_new_cluster);
     let requested = name
-        .map(|name| Recovery::NewCluster(cluster_id(maintenance.genesis(), name)))
-        .or_else(|| accept_log_loss.then_some(Recovery::AcceptLogLoss));
+        .map(|name| ClusterRecovery::NewCluster(derive_cluster_id(maintenance.genesis(), name)))
+        .or_else(|| accept_log_loss.then_some(ClusterRecovery::AcceptLogLoss));
     let is_complete = !has_lost_log
         && requested.is_some_and(|recovery| recovery.is_complete(datadir, &maintenance, &survivor));
     if *accept_log_loss && !is_complete {
-        let recovery = Recovery::AcceptLogLoss;
+        let recovery = ClusterRecovery::AcceptLogLoss;
         anyhow::ensure!(
             has_lost_log || recovery.is_interrupted(datadir, &maintenance, &survivor),
             "the raft log has lost no entries, so no recovery is needed: start the node"
@@ -35,11 +35,11 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
              majority is permanently lost, use --force-new-cluster"
         );
         recovery.run(datadir, &mut maintenance, &survivor)?;
-        recovery.complete(datadir, &maintenance)?;
+        recovery.mark_complete(datadir, &maintenance)?;
     }
     if let Some(name) = name.filter(|_| !is_complete) {
-        let cluster_id = cluster_id(maintenance.genesis(), name);
-        let recovery = Recovery::NewCluster(cluster_id);
+        let cluster_id = derive_cluster_id(maintenance.genesis(), name);
+        let recovery = ClusterRecovery::NewCluster(cluster_id);
         anyhow::ensure!(
             cluster_id != maintenance.identity().cluster_id
                 || recovery.is_interrupted(datadir, &maintenance, &survivor),
@@ -48,9 +48,9 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
         );
         recovery.run(datadir, &mut maintenance, &survivor)?;
         record_cluster_name(datadir, name)?;
-        recovery.complete(datadir, &maintenance)?;
+        recovery.mark_complete(datadir, &maintenance)?;
     }
-    let last_entry = survivor.last;
+    let last_entry = survivor.last_position;
     let block = maintenance.head().number;
     let members: BTreeSet<u64> = survivor.members.into_keys().map(node_number).collect();
     match format {
@@ -63,7 +63,7 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
             "hasLostEntries": has_lost_log,
             "wasComplete": is_complete,
         })),
-        OutputFormat::Text => output::print(&format!(
+        OutputFormat::Text => output::print_result(&format!(
             "Node            {id}, of the members {members:?}\n\
              Last log entry  term {}, index {}\n\
              Block on disk   {block}\n\n{}{}",
@@ -74,15 +74,15 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
             } else {
                 ""
             },
-            next(args, has_lost_log && is_only_voter),
+            format_next_steps(args, has_lost_log && is_only_voter),
         )),
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Formats the next steps for the operator after `blockraft recover`.
-fn next(args: &RecoverArgs, is_only_log_lost: bool) -> String {
-    let datadir = output::shell_word(&args.datadir);
+fn format_next_steps(args: &ClusterRecoveryArgs, is_only_log_lost: bool) -> String {
+    let datadir = output::shell_quote(&args.datadir);
     match args.cluster_name.as_ref().filter(|_| args.force_new_cluster) {
         Some(name) => format!(
             "This node is now the only member of cluster {name}. Start it without --members and --cluster-name.\n\

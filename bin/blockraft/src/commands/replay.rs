@@ -22,7 +22,7 @@ mod table;
 
 use crate::{
     cli::{ReplayArgs, connect_upstream},
-    commands::node::runtime,
+    commands::node::create_runtime,
     system::{
         output::{self, OutputFormat},
         output_file, processors,
@@ -33,11 +33,13 @@ use alloy_primitives::U64;
 use anyhow::{Context, ensure};
 use blockraft_execution::CodeCache;
 use blockraft_primitives::Hardfork;
-use blockraft_upstream::{Anchor, Origin, OriginBlock, UpstreamOptions};
-use cluster::Cluster;
-use mix::Mix;
-use report::{BlockReport, Status, Total};
-use run::Set;
+use blockraft_upstream::{
+    ForkBlockSelector, ForkOriginBlock, UpstreamChainIdentity, UpstreamOptions,
+};
+use cluster::ReplayClusterClient;
+use mix::GeneratedChain;
+use report::{BlockReplayReport, BlockReplayStatus, ReplayTotals};
+use run::BlockReplayer;
 use serde_json::json;
 use std::{
     path::{Path, PathBuf},
@@ -47,13 +49,13 @@ use std::{
 use tempfile::TempDir;
 
 /// Stack size of a thread that executes transactions.
-const STACK_BYTES: usize = 64 << 20;
+const EXECUTION_THREAD_STACK_BYTES: usize = 64 << 20;
 
 /// The folder for fetched blocks when `--pack` is absent.
-const DEFAULT_PACK: &str = "replay-pack";
+const DEFAULT_PACK_DIR: &str = "replay-pack";
 
 /// The caveat that is printed with all measurements.
-const WARM: &str =
+const WARM_STATE_CAVEAT: &str =
     "The state is warm, in memory: these figures are not comparable with runs on a full database.";
 
 pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
@@ -61,110 +63,123 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
         ensure!(
             folder.as_os_str().is_empty() || folder.is_dir(),
             "--page: directory {} does not exist",
-            output::shell_word(folder)
+            output::shell_quote(folder)
         );
     }
-    let given = args.genesis.as_deref().map(read_config).transpose()?;
+    let given = args.genesis.as_deref().map(read_chain_config).transpose()?;
     // The folders of unpacked archives are deleted when this list is dropped.
     let mut unpacked = Vec::new();
     let (folders, config) = match args.generate {
-        Some(_) => (Vec::new(), mix::config(args.hardfork.unwrap_or(Hardfork::DEFAULT))?),
-        None if !args.rpc_url.is_empty() => runtime()?.block_on(fetch_pack(args, given))?,
+        Some(_) => {
+            (Vec::new(), mix::generated_chain_config(args.hardfork.unwrap_or(Hardfork::DEFAULT))?)
+        }
+        None if !args.rpc_url.is_empty() => create_runtime()?.block_on(fetch_pack(args, given))?,
         None => {
-            let folders = blocks::find(&open_packs(&args.dirs, &mut unpacked)?)?;
-            let config = match (given, blocks::chain_file(&folders[0])?) {
+            let folders =
+                blocks::find_block_folders(&resolve_pack_folders(&args.dirs, &mut unpacked)?)?;
+            let config = match (given, blocks::find_chain_config_file(&folders[0])?) {
                 (Some(config), _) => config,
-                (None, Some(file)) => read_config(&file)?,
-                (None, None) => chain::known(chain::MAINNET).expect("mainnet is known"),
+                (None, Some(file)) => read_chain_config(&file)?,
+                (None, None) => {
+                    chain::public_chain_config(chain::MAINNET_CHAIN_ID).expect("mainnet is known")
+                }
             };
-            (folders, chain::with_forks(&config, &args.forks)?)
+            (folders, chain::with_hardfork_overrides(&config, &args.forks)?)
         }
     };
-    let replayer = set_of(args, config)?;
+    let replayer = create_replayer(args, config)?;
     let mut reports = Vec::new();
-    let mut add = |report: BlockReport| {
+    let mut add = |report: BlockReplayReport| {
         if format == OutputFormat::Text {
             if reports.is_empty() {
-                output::print(&table::headings());
+                output::print_result(&table::format_table_headings());
             }
-            output::print(&table::row(&report));
+            output::print_result(&table::format_block_row(&report));
         }
         reports.push(report);
     };
-    let mut pack_reader = blocks::Library::default();
+    let mut pack_reader = blocks::PackReader::default();
     for folder in &folders {
-        add(match pack_reader.load(folder, &replayer.spec) {
-            Ok(block) => replayer.replay(folder, &block)?,
-            Err(error) => BlockReport::unreadable(folder, &error),
+        add(match pack_reader.read_block(folder, &replayer.spec) {
+            Ok(block) => replayer.replay_block(folder, &block)?,
+            Err(error) => BlockReplayReport::unreadable(folder, &error),
         });
     }
     if let Some(count) = args.generate {
-        let mut generated = Mix::new(&replayer.spec, args.pack.as_deref())?;
+        let mut generated = GeneratedChain::new(&replayer.spec, args.pack.as_deref())?;
         for _ in 0..count {
-            add(replayer.replay(Path::new("generated"), &generated.next_block()?)?);
+            add(replayer.replay_block(Path::new("generated"), &generated.next_block()?)?);
         }
         if let Some(pack) = &args.pack {
             print_pack_hint(pack);
         }
     }
-    let failed = finish(&replayer, &reports, args, format)?;
+    let failed = report_replay_totals(&replayer, &reports, args, format)?;
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn set_of(args: &ReplayArgs, config: ChainConfig) -> anyhow::Result<Set> {
-    let threads = processors::threads(args.threads);
-    let pool = rayon::ThreadPoolBuilder::new().num_threads(threads).stack_size(STACK_BYTES);
+fn create_replayer(args: &ReplayArgs, config: ChainConfig) -> anyhow::Result<BlockReplayer> {
+    let thread_count = processors::worker_thread_count(args.threads);
+    let pool = rayon::ThreadPoolBuilder::new()
+        .num_threads(thread_count)
+        .stack_size(EXECUTION_THREAD_STACK_BYTES);
     let cluster = match (&args.cluster, args.nodes) {
-        (Some(url), _) => Some(Cluster::at(url, &config)?),
-        (None, Some(nodes)) => Some(Cluster::start(nodes, &config)?),
+        (Some(url), _) => Some(ReplayClusterClient::connect(url, &config)?),
+        (None, Some(nodes)) => Some(ReplayClusterClient::start_devnet(nodes, &config)?),
         (None, None) => None,
     };
-    Ok(Set {
-        spec: chain::spec(config)?,
-        pool: pool.build().context("cannot start the worker threads for the replay")?,
+    Ok(BlockReplayer {
+        spec: chain::chain_spec_from_config(config)?,
+        thread_pool: pool.build().context("cannot start the worker threads for the replay")?,
         cluster,
-        executors: args.executors,
-        threads,
-        repeats: args.repeats as usize,
-        codes: CodeCache::default(),
+        executor_count: args.executors,
+        thread_count,
+        repetition_count: args.repeats as usize,
+        code_cache: CodeCache::default(),
         planner: Default::default(),
     })
 }
 
 /// Prints the totals and, if requested, writes the HTML report. Returns the number of blocks that
 /// have not passed.
-fn finish(
-    replayer: &Set,
-    reports: &[BlockReport],
+fn report_replay_totals(
+    replayer: &BlockReplayer,
+    reports: &[BlockReplayReport],
     args: &ReplayArgs,
     format: OutputFormat,
 ) -> anyhow::Result<usize> {
-    let total = Total::of(reports, replayer.executors, replayer.repeats);
-    let passed = reports.iter().filter(|report| report.status == Status::Passed).count();
+    let total =
+        ReplayTotals::from_reports(reports, replayer.executor_count, replayer.repetition_count);
+    let passed = reports.iter().filter(|report| report.status == BlockReplayStatus::Passed).count();
     let failed = reports.len() - passed;
     match format {
         OutputFormat::Text => {
-            let footer = table::footer(&total, reports);
-            output::print(&format!("{footer}\n{WARM}\n{passed} passed, {failed} failed"))
+            let footer = table::format_table_footer(&total, reports);
+            output::print_result(&format!(
+                "{footer}\n{WARM_STATE_CAVEAT}\n{passed} passed, {failed} failed"
+            ))
         }
         OutputFormat::Json => {
             let result = json!({
                 "executors": total.share_per_executor.len(),
-                "threads": replayer.cluster.is_none().then_some(replayer.threads),
+                "threads": replayer.cluster.is_none().then_some(replayer.thread_count),
                 "state": "warm",
                 "blocks": reports,
                 "total": total,
                 "passed": passed,
                 "failed": failed,
             });
-            output::print(&result.to_string());
+            output::print_result(&result.to_string());
         }
     }
     if let Some(file) = &args.page {
-        let environment = page::Origin::now(replayer, args.generate.is_some());
-        output_file::write(file, page::html(&environment, reports, &total))
-            .with_context(|| format!("cannot write {}", file.display()))?;
-        output::progress(&format!("wrote the report page to {}", file.display()));
+        let environment = page::ReplayEnvironment::capture(replayer, args.generate.is_some());
+        output_file::write_output_file(
+            file,
+            page::render_html_report(&environment, reports, &total),
+        )
+        .with_context(|| format!("cannot write {}", file.display()))?;
+        output::print_progress(&format!("wrote the report page to {}", file.display()));
     }
     Ok(failed)
 }
@@ -177,8 +192,8 @@ async fn fetch_pack(
 ) -> anyhow::Result<(Vec<PathBuf>, ChainConfig)> {
     let options = UpstreamOptions {
         headers: args.rpc_header.clone(),
-        state_by_number: args.fork_state_by_number,
-        ..args.retry.options()
+        reads_state_by_number: args.fork_state_by_number,
+        ..args.retry.to_options()
     };
     let (upstream, suffix) = connect_upstream(&args.rpc_url, options, None)?;
     ensure!(
@@ -189,52 +204,64 @@ async fn fetch_pack(
     // With several URLs, all must serve the chain id of the one that responded.
     let upstream = match args.rpc_url.len() {
         1 => upstream,
-        _ => Arc::new(upstream.pinned(Anchor { chain_id, block: None })),
+        _ => Arc::new(upstream.pinned_to(UpstreamChainIdentity { chain_id, block: None })),
     };
-    upstream.check_endpoints().await?;
+    upstream.verify_endpoints().await?;
     let number = async |block| match block {
-        OriginBlock::Number(number) => Ok(number),
-        head => Origin::resolve(&upstream, head, Some(chain_id)).await.map(|head| head.number),
+        ForkBlockSelector::Number(number) => Ok(number),
+        head => {
+            ForkOriginBlock::resolve(&upstream, head, Some(chain_id)).await.map(|head| head.number)
+        }
     };
     let from =
         number(args.from.context("--rpc-url needs --from: specify the first block to replay")?)
             .await?;
-    let to = number(args.to.unwrap_or(OriginBlock::Number(from))).await?;
+    let to = number(args.to.unwrap_or(ForkBlockSelector::Number(from))).await?;
     ensure!(
         from > 0,
         "nothing to replay: the chain at {} has no block after its genesis",
         upstream.host()
     );
     ensure!(from <= to, "--from {from} must not be greater than --to {to}");
-    let pack = args.pack.as_deref().unwrap_or_else(|| Path::new(DEFAULT_PACK));
-    let config = fetch::chain_config(&upstream, chain_id, pack, given, from..=to).await?;
-    let config = chain::with_forks(&config, &args.forks)?;
-    let fetcher =
-        fetch::Fetcher::new(upstream, pack.to_owned(), chain::spec(config.clone())?, args.source);
-    let folders = fetcher.fetch(from..=to).await?;
+    let pack = args.pack.as_deref().unwrap_or_else(|| Path::new(DEFAULT_PACK_DIR));
+    let config =
+        fetch::resolve_and_save_chain_config(&upstream, chain_id, pack, given, from..=to).await?;
+    let config = chain::with_hardfork_overrides(&config, &args.forks)?;
+    let fetcher = fetch::PackFetcher::new(
+        upstream,
+        pack.to_owned(),
+        chain::chain_spec_from_config(config.clone())?,
+        args.source,
+    );
+    let folders = fetcher.fetch_missing_blocks(from..=to).await?;
     print_pack_hint(pack);
     Ok((folders, config))
 }
 
 fn print_pack_hint(pack: &Path) {
-    output::progress(&format!(
+    output::print_progress(&format!(
         "run `blockraft replay {}` to replay the downloaded blocks offline",
-        output::shell_word(pack)
+        output::shell_quote(pack)
     ));
 }
 
 /// Returns the folder of each pack of recorded blocks. Archives are unpacked into temporary
 /// folders, which are added to `unpacked`.
-fn open_packs(packs: &[PathBuf], unpacked: &mut Vec<TempDir>) -> anyhow::Result<Vec<PathBuf>> {
+fn resolve_pack_folders(
+    packs: &[PathBuf],
+    unpacked: &mut Vec<TempDir>,
+) -> anyhow::Result<Vec<PathBuf>> {
     let mut folders = packs.to_vec();
     for folder in folders.iter_mut().filter(|pack| !pack.is_dir()) {
-        let temporary = archive::unpack(folder).with_context(|| folder.display().to_string())?;
+        let temporary =
+            archive::unpack_archive(folder).with_context(|| folder.display().to_string())?;
         *folder = temporary.path().to_owned();
         unpacked.push(temporary);
     }
     Ok(folders)
 }
 
-fn read_config(file: &Path) -> anyhow::Result<ChainConfig> {
-    chain::parse(blocks::read(file)?).with_context(|| file.display().to_string())
+fn read_chain_config(file: &Path) -> anyhow::Result<ChainConfig> {
+    chain::parse_chain_config(blocks::read_json_file(file)?)
+        .with_context(|| file.display().to_string())
 }

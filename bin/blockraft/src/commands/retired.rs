@@ -2,19 +2,20 @@
 //! not deleted.
 
 use crate::{
-    cli::{DbRetiredArgs, RetiredCommand},
-    commands::node::runtime,
+    cli::{RetiredChainsArgs, RetiredChainsCommand},
+    commands::node::create_runtime,
     system::{
         interrupt,
-        output::{self, OutputFormat, printable, shell_word},
-        progress::copy_progress,
+        output::{self, OutputFormat, escape_for_terminal, shell_quote},
+        progress::copy_progress_printer,
     },
 };
 use anyhow::Context;
-use blockraft_node::{NodeError, offline::save_retired};
+use blockraft_node::{NodeError, offline::back_up_retired_generation};
 use blockraft_storage::{
-    PendingFile, Retired, RetiredChain, RetiredKind, StorageError, list_retired, remove_retired,
-    transfer::{TransferError, backup::BackupReader},
+    PendingFile, RetiredChainInfo, RetiredDataEntry, RetiredDataKind, StorageError,
+    list_retired_generations, remove_retired_generation,
+    transfer::{StateTransferError, backup::BackupReader},
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -22,31 +23,31 @@ use std::{fs::File, io, path::Path};
 
 /// One row in the output of `blockraft db retired list`.
 #[derive(Serialize)]
-struct Row<'a> {
+struct RetiredChainRow<'a> {
     #[serde(flatten)]
-    entry: &'a Retired,
+    entry: &'a RetiredDataEntry,
     #[serde(flatten)]
-    chain: Option<RetiredChain>,
+    chain: Option<RetiredChainInfo>,
     bytes: u64,
 }
 
-pub(super) fn run(args: DbRetiredArgs, format: OutputFormat) -> anyhow::Result<()> {
+pub(super) fn run(args: RetiredChainsArgs, format: OutputFormat) -> anyhow::Result<()> {
     let datadir = args.datadir.context("specify the data directory with --datadir")?;
-    let all = list_retired(&datadir)?;
+    let all = list_retired_generations(&datadir)?;
     let unknown = |name: &str| {
-        let datadir = shell_word(&datadir);
+        let datadir = shell_quote(&datadir);
         format!(
             "no retired generation is named {name:?}: `blockraft db retired --datadir {datadir}` lists the names"
         )
     };
     let find =
         |name: &str| all.iter().find(|entry| entry.name == name).with_context(|| unknown(name));
-    let (result, text) = match args.command.unwrap_or(RetiredCommand::List) {
-        RetiredCommand::List => list(&all, &datadir),
-        RetiredCommand::Save { name, file } => save(find(&name)?, &file)
+    let (result, text) = match args.command.unwrap_or(RetiredChainsCommand::List) {
+        RetiredChainsCommand::List => format_retired_list(&all, &datadir),
+        RetiredChainsCommand::Save { name, file } => save_retired_as_backup(find(&name)?, &file)
             .with_context(|| format!("cannot back up the retired chain {name}"))?,
-        RetiredCommand::Remove { name } => {
-            let is_removed = remove_retired(&datadir, &name)
+        RetiredChainsCommand::Remove { name } => {
+            let is_removed = remove_retired_generation(&datadir, &name)
                 .with_context(|| format!("cannot remove the retired chain {name}"))?;
             anyhow::ensure!(is_removed, unknown(&name));
             (json!({ "removed": name }), format!("removed {name}"))
@@ -54,33 +55,42 @@ pub(super) fn run(args: DbRetiredArgs, format: OutputFormat) -> anyhow::Result<(
     };
     match format {
         OutputFormat::Json => output::print_json(&result),
-        OutputFormat::Text => output::print(&text),
+        OutputFormat::Text => output::print_result(&text),
     }
     Ok(())
 }
 
-fn list(all: &[Retired], datadir: &Path) -> (Value, String) {
+fn format_retired_list(all: &[RetiredDataEntry], datadir: &Path) -> (Value, String) {
     let rows: Vec<_> = all
         .iter()
-        .map(|entry| Row { entry, chain: entry.chain(), bytes: entry.disk_bytes() })
+        .map(|entry| RetiredChainRow {
+            entry,
+            chain: entry.chain_info(),
+            bytes: entry.disk_bytes(),
+        })
         .collect();
     let result = json!({ "retired": rows });
-    let datadir = shell_word(datadir);
+    let datadir = shell_quote(datadir);
     let Some(width) = all.iter().map(|entry| entry.name.len()).max() else {
         return (result, format!("{datadir} has no retired generations"));
     };
     let mut text = format!("{:<width$}  {:>14}  content\n", "name", "bytes");
-    for Row { entry, chain, bytes } in rows {
+    for RetiredChainRow { entry, chain, bytes } in rows {
         let content = match (chain, entry.kind) {
             (Some(chain), _) => {
                 format!("up to block {} ({}): {}", chain.block, chain.block_hash, chain.reason)
             }
-            (None, RetiredKind::Backup) => "a backup of replaced blocks or states".to_owned(),
-            (None, RetiredKind::Blocks) => "replaced blocks, for `blockraft import`".to_owned(),
-            (None, RetiredKind::Generation) => "unknown: its description is unreadable".to_owned(),
+            (None, RetiredDataKind::Backup) => "a backup of replaced blocks or states".to_owned(),
+            (None, RetiredDataKind::Blocks) => "replaced blocks, for `blockraft import`".to_owned(),
+            (None, RetiredDataKind::Generation) => {
+                "unknown: its description is unreadable".to_owned()
+            }
         };
-        text +=
-            &format!("{:<width$}  {bytes:>14}  {}\n", printable(&entry.name), printable(&content));
+        text += &format!(
+            "{:<width$}  {bytes:>14}  {}\n",
+            escape_for_terminal(&entry.name),
+            escape_for_terminal(&content)
+        );
     }
     text += &format!(
         "\nto back one up: blockraft db retired save NAME FILE --datadir {datadir}\n\
@@ -89,30 +99,33 @@ fn list(all: &[Retired], datadir: &Path) -> (Value, String) {
     (result, text)
 }
 
-fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
+fn save_retired_as_backup(
+    entry: &RetiredDataEntry,
+    file: &Path,
+) -> anyhow::Result<(Value, String)> {
     anyhow::ensure!(
         file != Path::new("-"),
         "the backup of a retired chain cannot be written to standard output: specify a file"
     );
     interrupt::discard_pending_files_on_signal()?;
-    let mut progress = copy_progress("saved");
+    let mut progress = copy_progress_printer("saved");
     let mut last_entry = None;
     let (block, bytes, log_error) = match entry.kind {
-        RetiredKind::Generation => {
-            let runtime = runtime()?;
+        RetiredDataKind::Generation => {
+            let runtime = create_runtime()?;
             let _context = runtime.enter();
-            let saved = save_retired(&entry.path, file, &mut progress)
-                .map_err(|error| explain(error, &entry.path))?;
+            let saved = back_up_retired_generation(&entry.path, file, &mut progress)
+                .map_err(|error| explain_state_root_mismatch(error, &entry.path))?;
             last_entry = Some(saved.last_entry);
             let log_error = saved.log_error.map(|error| error.to_string());
-            (saved.backup.block, saved.backup.bytes, log_error)
+            (saved.backup.last_block, saved.backup.written_bytes, log_error)
         }
-        RetiredKind::Blocks => anyhow::bail!(
+        RetiredDataKind::Blocks => anyhow::bail!(
             "this retired chain has blocks but no state, so it cannot be saved as a backup. Copy {}, and pass it to \
              `blockraft import` after an export of the preceding blocks",
-            shell_word(&entry.path)
+            shell_quote(&entry.path)
         ),
-        RetiredKind::Backup => {
+        RetiredDataKind::Backup => {
             let mut copy = PendingFile::create_new(file)?;
             let bytes = io::copy(&mut File::open(&entry.path)?, &mut copy)?;
             let verified =
@@ -122,7 +135,7 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
         }
     };
     if let Some(error) = &log_error {
-        output::progress(&format!(
+        output::print_progress(&format!(
             "warning: the backup lacks the last entries of the log: {error}"
         ));
     }
@@ -134,7 +147,7 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
          to start a new cluster from it:\n  \
          blockraft snapshot restore {file} --datadir NEW-DATADIR \\\n    \
          --cluster-name NEW-NAME --member 1=RAFT-HOST:PORT/RPC-HOST:PORT",
-        file = shell_word(file),
+        file = shell_quote(file),
     );
     let result = json!({
         "file": file,
@@ -148,13 +161,15 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
 
 /// Rewords a state root mismatch for a retired chain, because the usual advice assumes that other
 /// members have the same chain.
-fn explain(error: NodeError, generation: &Path) -> anyhow::Error {
+fn explain_state_root_mismatch(error: NodeError, generation: &Path) -> anyhow::Error {
     match error {
-        NodeError::Transfer(TransferError::Storage(StorageError::BackupRoot { block, .. })) => {
+        NodeError::StateTransfer(StateTransferError::Storage(
+            StorageError::BackupStateRootMismatch { block, .. },
+        )) => {
             anyhow::anyhow!(
                 "the retired generation's state does not match the root of block {block}, so a backup could not be \
                  restored. `blockraft export --datadir {} --out FILE` saves its blocks",
-                shell_word(generation)
+                shell_quote(generation)
             )
         }
         error => error.into(),

@@ -2,12 +2,12 @@
 
 use crate::{
     cli::SettingsCommand,
-    commands::node::runtime,
+    commands::node::create_runtime,
     system::output::{self, OutputFormat},
 };
 use blockraft_node::{
-    operator::{self, AskError},
-    settings::{ClusterSettings, Command, Release},
+    operator::{self, OperatorRequestError},
+    settings::{ClusterSettings, ClusterSettingsCommand, ReleaseCompatibility},
 };
 use blockraft_primitives::{Allowlist, Allowlists, BlobLimits, SettingsChange};
 use std::{fmt::Write as _, process::ExitCode};
@@ -15,16 +15,22 @@ use x509_parser::time::ASN1Time;
 
 pub(crate) fn run(command: SettingsCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let (command, datadir) = match command {
-        SettingsCommand::Show { node } => (Command::Show, node.datadir),
-        SettingsCommand::Set(args) => (Command::Set(Box::new(args.change()?)), args.node.datadir),
+        SettingsCommand::Show { node } => (ClusterSettingsCommand::Show, node.datadir),
+        SettingsCommand::Set(args) => {
+            (ClusterSettingsCommand::Set(Box::new(args.to_settings_change()?)), args.node.datadir)
+        }
     };
-    let settings = match runtime()?.block_on(operator::settings(&datadir, command.clone())) {
-        Err(AskError::Refused(reason)) if matches!(command, Command::Set(_)) => {
+    let settings = match create_runtime()?
+        .block_on(operator::send_settings_command(&datadir, command.clone()))
+    {
+        Err(OperatorRequestError::Refused(reason))
+            if matches!(command, ClusterSettingsCommand::Set(_)) =>
+        {
             anyhow::bail!("{reason} (`blockraft settings show` lists the current settings)")
         }
         settings => settings?,
     };
-    if let Command::Set(change) = command {
+    if let ClusterSettingsCommand::Set(change) = command {
         let Allowlists { senders, deployers } = settings.allowlists.clone();
         warn_of_allowlists(&Allowlists {
             senders: change.senders.and(senders),
@@ -33,7 +39,7 @@ pub(crate) fn run(command: SettingsCommand, format: OutputFormat) -> anyhow::Res
     }
     match format {
         OutputFormat::Json => output::print_json(&settings),
-        OutputFormat::Text => output::print(text(&settings).trim_end()),
+        OutputFormat::Text => output::print_result(format_settings(&settings).trim_end()),
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -43,13 +49,13 @@ pub(crate) fn run(command: SettingsCommand, format: OutputFormat) -> anyhow::Res
 pub(super) fn warn_of_allowlists(Allowlists { senders, deployers }: &Allowlists) {
     for (name, list, action) in [("senders", senders, "send"), ("deployers", deployers, "deploy")] {
         if list.as_ref().is_some_and(Allowlist::is_empty) {
-            output::progress(&format!(
+            output::print_progress(&format!(
                 "warning: the list of {name} is empty, so no account may {action}; `--{name} any` allows all"
             ));
         }
     }
     if deployers.is_some() {
-        output::progress(
+        output::print_progress(
             "warning: the list of deployers does not cover factories. `blockraft genesis` installs Multicall3 and the CREATE2 \
              deployer, through which every sender can deploy any code: restrict --senders too, or begin the chain without \
              0x4e59b44847b379578588920ca78fbf26c0b4956c in `alloc`",
@@ -57,7 +63,7 @@ pub(super) fn warn_of_allowlists(Allowlists { senders, deployers }: &Allowlists)
     }
 }
 
-fn text(settings: &ClusterSettings) -> String {
+fn format_settings(settings: &ClusterSettings) -> String {
     let mut out = String::new();
     write_settings(&mut out, settings).expect("writing to a string does not fail");
     out
@@ -89,13 +95,13 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         ("gas limit", settings.gas_limit.to_string(), gas_limit.is_some(), genesis.to_owned()),
         (
             "block time",
-            block_time(settings.block_time_ms),
+            format_block_time(settings.block_time_ms),
             block_time_ms.is_some(),
             flag("--block-time"),
         ),
         (
             "empty block time",
-            empty_block_time(settings.empty_block_time_ms),
+            format_empty_block_time(settings.empty_block_time_ms),
             empty_block_time_ms.is_some(),
             genesis.to_owned(),
         ),
@@ -156,7 +162,7 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
     }
     for change in &settings.waiting {
         let from = change.from_block.unwrap_or_default();
-        writeln!(out, "From block {from} on: {}", values(change))?;
+        writeln!(out, "From block {from} on: {}", format_changed_values(change))?;
     }
     let is_installing = settings.waiting.iter().chain([set]).any(|change| change.install_contracts);
     for address in &settings.missing_contracts {
@@ -173,11 +179,11 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
     for member in &settings.members {
         let id = member.id;
         match member.release {
-            Release::Current => {}
-            Release::Older => {
+            ReleaseCompatibility::Current => {}
+            ReleaseCompatibility::Older => {
                 writeln!(out, "Node {id} runs a release before 0.2.0 and is refused: upgrade it")?
             }
-            Release::Unknown => {
+            ReleaseCompatibility::Unknown => {
                 writeln!(out, "Node {id} does not respond: check that it is running this release")?
             }
         }
@@ -197,20 +203,20 @@ fn write_allowlist(out: &mut String, name: &str, list: Option<&Allowlist>) -> st
         Some(list) if list.len() > SHOWN_COUNT_MAX => {
             vec![format!("{} accounts; `-o json` lists them", list.len())]
         }
-        Some(list) => list.sorted().iter().map(ToString::to_string).collect(),
+        Some(list) => list.to_sorted_vec().iter().map(ToString::to_string).collect(),
     };
     let mut names = [name].into_iter();
     lines.iter().try_for_each(|line| writeln!(out, "  {:<20}  {line}", names.next().unwrap_or("")))
 }
 
-fn block_time(ms: u64) -> String {
+fn format_block_time(ms: u64) -> String {
     match ms {
         0 => "as soon as there is a transaction".to_owned(),
         ms => format!("{ms} ms"),
     }
 }
 
-fn empty_block_time(ms: u64) -> String {
+fn format_empty_block_time(ms: u64) -> String {
     match ms {
         0 => "the same".to_owned(),
         ms => format!("{ms} ms"),
@@ -218,7 +224,7 @@ fn empty_block_time(ms: u64) -> String {
 }
 
 /// Formats the names and new values of the settings that a change sets.
-fn values(change: &SettingsChange) -> String {
+fn format_changed_values(change: &SettingsChange) -> String {
     let change = SettingsChange { from_block: None, ..change.clone() };
     let values = serde_json::to_value(change).expect("settings are plain data");
     let values = values.as_object().into_iter().flatten();

@@ -2,19 +2,19 @@
 //! new cluster from one.
 
 use crate::{
-    cli::{MemberArg, SnapshotCommand, SnapshotRestoreArgs},
+    cli::{ClusterMemberArg, SnapshotCommand, SnapshotRestoreArgs},
     commands::init,
     system::{
         interrupt,
-        output::{self, OutputFormat, shell_word},
+        output::{self, OutputFormat, shell_quote},
         output_file,
-        progress::copy_progress,
+        progress::copy_progress_printer,
     },
 };
 use anyhow::Context;
-use blockraft_node::{Member, backup::NodeSource, offline};
+use blockraft_node::{MemberAddresses, backup::LiveBackupSource, offline};
 use blockraft_primitives::{ClusterGenesis, node_number};
-use blockraft_storage::transfer::backup::{self, BackupReader, Saved, Verified};
+use blockraft_storage::transfer::backup::{self, BackupReader, SavedBackup, VerifiedBackup};
 use serde_json::{Value, json};
 use std::{
     io::{self, BufWriter, IsTerminal},
@@ -26,16 +26,16 @@ const STANDARD_INPUT: &str = "standard input";
 const STANDARD_OUTPUT: &str = "standard output";
 
 pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let mut print: fn(&str) = output::print;
+    let mut print: fn(&str) = output::print_result;
     let (result, text) = match command {
         SnapshotCommand::Save { file, incremental, node } => {
             if is_standard_output(&file) {
-                print = output::progress;
+                print = output::print_progress;
             }
-            save(&file, incremental, &node.datadir)?
+            run_save(&file, incremental, &node.datadir)?
         }
-        SnapshotCommand::Verify { file, genesis } => verify(&file, genesis.as_deref())?,
-        SnapshotCommand::Restore(args) => restore(args)?,
+        SnapshotCommand::Verify { file, genesis } => run_verify(&file, genesis.as_deref())?,
+        SnapshotCommand::Restore(args) => run_restore(args)?,
     };
     match format {
         OutputFormat::Json => print(&serde_json::to_string_pretty(&result)?),
@@ -48,7 +48,7 @@ fn is_standard_output(file: &Path) -> bool {
     file == Path::new("-") || file == Path::new("/dev/stdout")
 }
 
-fn save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Value, String)> {
+fn run_save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Value, String)> {
     let is_stream = is_standard_output(file);
     let is_folder = is_incremental || (!is_stream && file.is_dir());
     anyhow::ensure!(
@@ -62,42 +62,46 @@ fn save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Va
     );
     interrupt::discard_pending_files_on_signal()?;
     let name = if is_stream { Path::new(STANDARD_OUTPUT) } else { file };
-    let mut progress = copy_progress("saved");
-    let mut node = NodeSource::connect(datadir)?;
+    let mut progress = copy_progress_printer("saved");
+    let mut node = LiveBackupSource::connect(datadir)?;
     let saved = if is_stream {
         let mut stdout = BufWriter::new(io::stdout().lock());
-        backup::save_to_stream(&mut node, &mut stdout, name, &mut progress)
+        backup::save_backup_to_stream(&mut node, &mut stdout, name, &mut progress)
     } else if is_folder {
-        backup::save_to_folder(&mut node, file, &mut progress)
+        backup::save_backup_to_folder(&mut node, file, &mut progress)
     } else {
-        backup::save_to_file(&mut node, file, &mut progress)
+        backup::save_backup_to_file(&mut node, file, &mut progress)
     };
-    let Saved { first_block, has_all_blocks, block, bytes } =
+    let SavedBackup { first_block, has_all_blocks, last_block, written_bytes } =
         saved.with_context(|| format!("cannot write {}", name.display()))?;
     if is_stream {
         output_file::sync_stdout().with_context(|| format!("cannot write {STANDARD_OUTPUT}"))?;
     }
-    let result = json!({ "file": file, "block": block, "firstBlock": first_block, "bytes": bytes });
-    let number = node_number(blockraft_storage::read_identity(datadir)?.node_id);
+    let result = json!({ "file": file, "block": last_block, "firstBlock": first_block, "bytes": written_bytes });
+    let number = node_number(blockraft_storage::read_datadir_identity(datadir)?.node_id);
     let text = format!(
-        "{} has {}, {bytes} bytes were written\n\n\
+        "{} has {}, {written_bytes} bytes were written\n\n\
          to start a new cluster from it, on ONE machine, with the addresses at which others reach that machine:\n  \
          blockraft snapshot restore {} --datadir NEW-DATADIR \\\n    \
          --cluster-name NEW-NAME --member {number}=RAFT-HOST:PORT/RPC-HOST:PORT",
         name.display(),
-        describe_blocks((!has_all_blocks).then_some(first_block), block),
-        if is_stream { "FILE".to_owned() } else { shell_word(file) },
+        describe_block_range((!has_all_blocks).then_some(first_block), last_block),
+        if is_stream { "FILE".to_owned() } else { shell_quote(file) },
     );
     Ok((result, text))
 }
 
-fn verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)> {
-    let (backup, name) = open(file)?;
+fn run_verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)> {
+    let (backup, name) = open_backup(file)?;
     let has_genesis = backup.genesis().is_some();
     let genesis = choose_genesis(&backup, genesis)?;
-    let verified = backup.verify(genesis.as_ref(), &mut copy_progress("verified"));
-    let Verified {
-        genesis: genesis_hash, first_block, head: (block, hash), state_root_block, ..
+    let verified = backup.verify(genesis.as_ref(), &mut copy_progress_printer("verified"));
+    let VerifiedBackup {
+        genesis_hash,
+        first_block,
+        head: (block, hash),
+        last_verified_root_block,
+        ..
     } = verified.with_context(|| format!("the verification of {} failed", name.display()))?;
     let result = json!({
         "file": file,
@@ -107,11 +111,11 @@ fn verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)
         "genesisHash": genesis_hash,
         "chainId": genesis.as_ref().map(|genesis| genesis.spec.chain_id),
         "hasGenesis": has_genesis,
-        "stateRootBlock": state_root_block,
+        "stateRootBlock": last_verified_root_block,
     });
     let lacks_blocks = first_block > genesis.map_or(0, |genesis| genesis.header.number) + 1;
-    let content = describe_blocks(lacks_blocks.then_some(first_block), block);
-    let root = match state_root_block {
+    let content = describe_block_range(lacks_blocks.then_some(first_block), block);
+    let root = match last_verified_root_block {
         Some(checked) if checked == block => {
             "its checksums and its state root are valid".to_owned()
         }
@@ -129,9 +133,9 @@ fn verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)
     Ok((result, text))
 }
 
-fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
+fn run_restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
     let SnapshotRestoreArgs { file, genesis, datadir, member, cluster_name } = args;
-    let (backup, name) = open(&file)?;
+    let (backup, name) = open_backup(&file)?;
     let genesis = choose_genesis(&backup, genesis.as_deref())?.with_context(|| {
         let name = name.display();
         format!(
@@ -139,38 +143,38 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
              one; specify the chain's genesis file with --genesis"
         )
     })?;
-    let identity = init::identity(&genesis, member.id, &cluster_name)?;
-    let MemberArg { raft_addr, rpc_addr, .. } = member;
+    let identity = init::member_identity(&genesis, member.id, &cluster_name)?;
+    let ClusterMemberArg { raft_addr, rpc_addr, .. } = member;
     let addresses = format!(
         "--raft-addr {} --rpc-addr {}",
-        init::listening(&raft_addr),
-        init::listening(&rpc_addr)
+        init::listen_address_for(&raft_addr),
+        init::listen_address_for(&rpc_addr)
     );
-    let member = Member { raft_addr, rpc_addr };
-    let mut progress = copy_progress("restored");
-    let offline::RestoreReport { blocks, was_complete } =
-        offline::restore(&datadir, &genesis, &identity, backup, member, &mut progress)
+    let member = MemberAddresses { raft_addr, rpc_addr };
+    let mut progress = copy_progress_printer("restored");
+    let offline::BackupRestoreReport { blocks, was_already_restored } =
+        offline::restore_from_backup(&datadir, &genesis, &identity, backup, member, &mut progress)
             .with_context(|| format!("cannot restore {}", name.display()))?;
     let (first_block, block) = blocks.into_inner();
     init::record_cluster_name(&datadir, &cluster_name)?;
     let lacks_blocks = first_block > genesis.header.number;
     let first_block = first_block.max(genesis.header.number + 1);
-    let result = json!({ "datadir": datadir, "block": block, "firstBlock": first_block, "wasComplete": was_complete });
+    let result = json!({ "datadir": datadir, "block": block, "firstBlock": first_block, "wasComplete": was_already_restored });
     let text = format!(
         "{} {} {}\n\n\
          next: blockraft node --datadir {} {addresses}\n\
          with certificates, add: --raft-tls-ca, --raft-tls-cert and --raft-tls-key\n\
          add the other machines as new members instead of restoring on them: blockraft member add --help",
         datadir.display(),
-        if was_complete { "was already restored from this backup, and has" } else { "has" },
-        describe_blocks(lacks_blocks.then_some(first_block), block),
-        shell_word(&datadir),
+        if was_already_restored { "was already restored from this backup, and has" } else { "has" },
+        describe_block_range(lacks_blocks.then_some(first_block), block),
+        shell_quote(&datadir),
     );
     Ok((result, text))
 }
 
 /// Opens a backup, and returns it with its name for messages.
-fn open(file: &Path) -> anyhow::Result<(BackupReader, &Path)> {
+fn open_backup(file: &Path) -> anyhow::Result<(BackupReader, &Path)> {
     if file != Path::new("-") && file != Path::new("/dev/stdin") {
         return Ok((BackupReader::open(file)?, file));
     }
@@ -191,13 +195,15 @@ fn choose_genesis(
     let Some(file) = file else { return Ok(backup.genesis().cloned()) };
     let given = init::read_genesis(file)?;
     let Some(embedded) = backup.genesis() else { return Ok(Some(given)) };
-    let given =
-        given.of_first_release().filter(|first| first.hash() == embedded.hash()).unwrap_or(given);
+    let given = given
+        .as_built_by_first_release()
+        .filter(|first| first.hash() == embedded.hash())
+        .unwrap_or(given);
     let mismatch = format!(
         "{} is not the genesis of this backup (without --genesis, the backup's own is used)",
         file.display()
     );
-    backup::check_rules(embedded, &given).context(mismatch.clone())?;
+    backup::ensure_same_chain_rules(embedded, &given).context(mismatch.clone())?;
     let got = embedded.hash();
     let expected = given.hash();
     anyhow::ensure!(
@@ -205,15 +211,18 @@ fn choose_genesis(
         "{mismatch}: the backup has genesis hash {got}, not {expected}"
     );
     for difference in embedded.differences(&given) {
-        output::progress(&format!("warning: the backup has {difference} as in {}", file.display()));
+        output::print_progress(&format!(
+            "warning: the backup has {difference} as in {}",
+            file.display()
+        ));
     }
     // New members derive the cluster id from the given file.
-    let has_same_id = init::cluster_id(embedded, "") == init::cluster_id(&given, "");
+    let has_same_id = init::derive_cluster_id(embedded, "") == init::derive_cluster_id(&given, "");
     Ok(Some(if has_same_id { embedded.clone() } else { given }))
 }
 
 /// Describes a chain that ends at `last`, and begins at `first` if older blocks are missing.
-fn describe_blocks(first: Option<u64>, last: u64) -> String {
+fn describe_block_range(first: Option<u64>, last: u64) -> String {
     match first {
         None => format!("everything up to block {last}"),
         Some(first) => format!("the state and blocks {first} to {last} (earlier ones were pruned)"),

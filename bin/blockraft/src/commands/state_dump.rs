@@ -1,7 +1,7 @@
 //! Reads the state dump and block header from which `blockraft init` starts a chain at a later
 //! block.
 
-use crate::system::{compression::decompressed, output};
+use crate::system::{compression::decompressing_reader, output};
 use alloy_consensus::Header;
 use alloy_primitives::{B256, hex};
 use anyhow::{Context, ensure};
@@ -11,28 +11,29 @@ use serde_json::Value;
 use std::{fs, io, path::Path};
 
 /// Number of bytes of a state dump read between two progress lines.
-const PROGRESS_BYTES: u64 = 256 << 20;
+const BYTES_PER_PROGRESS_LINE: u64 = 256 << 20;
 
 /// Returns a genesis with the configuration of `rules`, which starts at the block in the file
 /// `header` with the state in the file `dump`.
-pub(super) fn read(
+pub(super) fn read_genesis_from_state_dump(
     rules: ClusterGenesis,
     dump: &Path,
     header: &Path,
 ) -> anyhow::Result<ClusterGenesis> {
     let header = fs::read(header)
         .map_err(anyhow::Error::from)
-        .and_then(|bytes| parse_header(&rules.spec, &bytes))
+        .and_then(|inner| parse_header(&rules.spec, &inner))
         .with_context(|| format!("cannot read the header in {}", header.display()))?;
-    let bytes: Box<dyn io::Read> = if dump == Path::new("-") {
+    let inner: Box<dyn io::Read> = if dump == Path::new("-") {
         Box::new(io::stdin().lock())
     } else {
         Box::new(fs::File::open(dump).with_context(|| format!("cannot read {}", dump.display()))?)
     };
-    let bytes = decompressed(bytes).with_context(|| format!("cannot read {}", dump.display()))?;
-    output::progress(&format!("reading and hashing the state after block {}", header.number));
+    let inner =
+        decompressing_reader(inner).with_context(|| format!("cannot read {}", dump.display()))?;
+    output::print_progress(&format!("reading and hashing the state after block {}", header.number));
     rules
-        .with_dump(&header, Counted { bytes, count: 0 })
+        .with_state_dump(&header, ProgressReportingReader { inner, bytes_read: 0 })
         .with_context(|| dump.display().to_string())
 }
 
@@ -66,18 +67,18 @@ fn parse_header(spec: &ChainSpec, bytes: &[u8]) -> anyhow::Result<Header> {
 }
 
 /// A reader that periodically prints how many bytes it has read.
-struct Counted {
-    bytes: Box<dyn io::Read>,
-    count: u64,
+struct ProgressReportingReader {
+    inner: Box<dyn io::Read>,
+    bytes_read: u64,
 }
 
-impl io::Read for Counted {
+impl io::Read for ProgressReportingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let len = self.bytes.read(buffer)?;
-        let lines = self.count / PROGRESS_BYTES;
-        self.count += len as u64;
-        if self.count / PROGRESS_BYTES > lines {
-            output::progress(&format!("read {} MiB", self.count >> 20));
+        let len = self.inner.read(buffer)?;
+        let lines = self.bytes_read / BYTES_PER_PROGRESS_LINE;
+        self.bytes_read += len as u64;
+        if self.bytes_read / BYTES_PER_PROGRESS_LINE > lines {
+            output::print_progress(&format!("read {} MiB", self.bytes_read >> 20));
         }
         Ok(len)
     }

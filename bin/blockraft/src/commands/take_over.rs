@@ -4,31 +4,31 @@
 mod stopped;
 
 use crate::{
-    cli::TakeOverArgs,
-    commands::node::runtime,
+    cli::ChainTakeOverArgs,
+    commands::node::create_runtime,
     system::output::{self, OutputFormat},
 };
 use blockraft_node::operator::{self, TakeOverReport};
 use std::process::ExitCode;
 
-pub(crate) fn run(args: &TakeOverArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let report = match stopped::run(args)? {
+pub(crate) fn run(args: &ChainTakeOverArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let report = match stopped::take_over_stopped_datadir(args)? {
         Some(report) => report,
         None => {
-            output::progress(
+            output::print_progress(
                 "checking that the old chain has stopped; this can take up to three minutes",
             );
-            runtime()?.block_on(operator::take_over(&args.datadir, args.at))?
+            create_runtime()?.block_on(operator::request_take_over(&args.datadir, args.at))?
         }
     };
     match format {
         OutputFormat::Json => output::print_json(&report),
-        OutputFormat::Text => output::print(&text(&report)),
+        OutputFormat::Text => output::print_result(&format_take_over_report(&report)),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn text(report: &TakeOverReport) -> String {
+fn format_take_over_report(report: &TakeOverReport) -> String {
     let TakeOverReport { number, hash, copied_transactions, warnings, not_carried } = report;
     let mut lines = vec![format!("Took over after block {number} ({hash}).")];
     if *copied_transactions > 0 {

@@ -5,10 +5,10 @@ mod summary;
 mod view;
 
 use crate::{
-    cli::TopArgs,
-    commands::node::runtime,
+    cli::TopDashboardArgs,
+    commands::node::create_runtime,
     system::{
-        client::{Endpoint, redacted, request_error},
+        client::{RpcEndpoint, explain_request_error, redact_url},
         output::{self, OutputFormat},
     },
 };
@@ -29,70 +29,71 @@ use std::{
 use tokio::time::timeout;
 
 /// The interval between polls of the cluster.
-const INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node may take to respond to a poll.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of recent blocks that the dashboard retains.
-const BLOCK_COUNT_MAX: usize = 8 * TIMELINE_BLOCK_COUNT_MAX;
+const RETAINED_BLOCK_COUNT_MAX: usize = 8 * TIMELINE_BLOCK_COUNT_MAX;
 /// Columns and rows of the frame that is printed if standard output is not a terminal.
-const PIPE_SIZE: (u16, u16) = (110, 36);
+const PIPED_FRAME_SIZE: (u16, u16) = (110, 36);
 
-pub(crate) fn run(args: &TopArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let runtime = runtime()?;
-    let mut state = WatchState { cacert: args.cacert.clone(), ..WatchState::new(&args.rpc) };
+pub(crate) fn run(args: &TopDashboardArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let runtime = create_runtime()?;
+    let mut state =
+        DashboardState { cacert: args.cacert.clone(), ..DashboardState::new(&args.rpc) };
     // An invalid address or --cacert is not a failure of the node.
     state.endpoint()?;
-    runtime.block_on(state.ask()).map_err(|error| request_error(error, &args.rpc))?;
+    runtime.block_on(state.poll()).map_err(|error| explain_request_error(error, &args.rpc))?;
     if format == OutputFormat::Json {
         output::print_json(&state.report);
     } else if io::stdout().is_terminal() {
         let mut terminal = ratatui::try_init().context("cannot initialise the terminal")?;
-        let result = watch(&mut terminal, &mut state, &runtime);
+        let result = run_dashboard_loop(&mut terminal, &mut state, &runtime);
         ratatui::restore();
         result?;
     } else {
-        let (width, height) = PIPE_SIZE;
-        output::print(&picture(&state, width, height)?);
+        let (width, height) = PIPED_FRAME_SIZE;
+        output::print_result(&render_frame_as_text(&state, width, height)?);
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// The last known state of the cluster, and the node that reports it.
 #[derive(Debug)]
-struct WatchState {
+struct DashboardState {
     /// The address that the user gave with `--rpc`.
-    home: String,
+    initial_url: String,
     /// The RPC address that is currently polled.
-    rpc: String,
+    current_url: String,
     cacert: Option<PathBuf>,
     report: ClusterReport,
     /// Blocks of this and earlier reports, oldest first.
     blocks: Vec<BlockReport>,
     /// The error of the last poll, if it failed.
-    lost: Option<String>,
+    poll_error: Option<String>,
 }
 
-impl WatchState {
+impl DashboardState {
     fn new(rpc: &str) -> Self {
         let report = ClusterReport::default();
         Self {
-            home: rpc.to_owned(),
-            rpc: rpc.to_owned(),
+            initial_url: rpc.to_owned(),
+            current_url: rpc.to_owned(),
             cacert: None,
             report,
             blocks: Vec::new(),
-            lost: None,
+            poll_error: None,
         }
     }
 
-    fn endpoint(&self) -> anyhow::Result<Endpoint> {
-        Endpoint::new(&self.rpc, self.cacert.as_deref())
+    fn endpoint(&self) -> anyhow::Result<RpcEndpoint> {
+        RpcEndpoint::new(&self.current_url, self.cacert.as_deref())
     }
 
-    async fn ask(&mut self) -> anyhow::Result<()> {
+    async fn poll(&mut self) -> anyhow::Result<()> {
         let mut node = self.endpoint()?;
-        timeout(ANSWER_TIMEOUT, node.detect_tls()).await?;
-        let client = node.client(ANSWER_TIMEOUT)?;
+        timeout(POLL_TIMEOUT, node.detect_tls()).await?;
+        let client = node.rpc_client(POLL_TIMEOUT)?;
         let last_sequence = self.report.blocks.last().map_or(0, |block| block.sequence);
         let mut report = client.cluster_report(Some(Quantity(last_sequence))).await?;
         if last_sequence > 0 && report.node_id != self.report.node_id {
@@ -100,11 +101,11 @@ impl WatchState {
             self.report.blocks.clear();
             report = client.cluster_report(None).await?;
         }
-        self.update(report);
+        self.apply_report(report);
         Ok(())
     }
 
-    fn update(&mut self, mut report: ClusterReport) {
+    fn apply_report(&mut self, mut report: ClusterReport) {
         for block in &report.blocks {
             // A block replaces those that were unwound at and above its number.
             self.blocks.truncate(self.blocks.partition_point(|old| old.number < block.number));
@@ -113,21 +114,22 @@ impl WatchState {
         if let Some(head) = report.head_number() {
             self.blocks.truncate(self.blocks.partition_point(|old| old.number <= head));
         }
-        let surplus = self.blocks.len().saturating_sub(BLOCK_COUNT_MAX);
+        let surplus = self.blocks.len().saturating_sub(RETAINED_BLOCK_COUNT_MAX);
         self.blocks.drain(..surplus);
         if report.blocks.is_empty() {
             // The next poll requests only the blocks after these.
             report.blocks = std::mem::take(&mut self.report.blocks);
         }
         self.report = report;
-        self.lost = None;
+        self.poll_error = None;
     }
 
     /// Polls the node again. If it does not respond, the next poll goes to another member.
-    async fn follow(&mut self) {
-        let Err(error) = self.ask().await else { return };
-        self.lost = Some(format!("{} does not respond: {error:#}", redacted(&self.rpc)));
-        self.rpc = self.next_address();
+    async fn poll_or_fail_over(&mut self) {
+        let Err(error) = self.poll().await else { return };
+        self.poll_error =
+            Some(format!("{} does not respond: {error:#}", redact_url(&self.current_url)));
+        self.current_url = self.next_address();
         // Block sequence numbers are local to each node.
         self.report.blocks.clear();
     }
@@ -135,31 +137,31 @@ impl WatchState {
     /// Returns the next address to poll, cycling through `--rpc` and the members. Members use the
     /// scheme of `--rpc`.
     fn next_address(&self) -> String {
-        let scheme = self.home.split_once("://").map_or("http", |(scheme, _)| scheme);
-        let mut addresses = vec![self.home.clone()];
+        let scheme = self.initial_url.split_once("://").map_or("http", |(scheme, _)| scheme);
+        let mut addresses = vec![self.initial_url.clone()];
         for member in &self.report.members {
             let address = format!("{scheme}://{}", member.rpc_addr);
             if !addresses.contains(&address) {
                 addresses.push(address);
             }
         }
-        let last = addresses.iter().position(|address| *address == self.rpc);
+        let last = addresses.iter().position(|address| *address == self.current_url);
         addresses.swap_remove(last.map_or(0, |last| (last + 1) % addresses.len()))
     }
 }
 
 /// Redraws the screen until the user presses a key to quit.
-fn watch(
+fn run_dashboard_loop(
     terminal: &mut ratatui::DefaultTerminal,
-    state: &mut WatchState,
+    state: &mut DashboardState,
     runtime: &tokio::runtime::Runtime,
 ) -> anyhow::Result<()> {
     let mut polled_at = now();
     loop {
         terminal
-            .draw(|frame| view::draw(frame, state))
+            .draw(|frame| view::draw_dashboard(frame, state))
             .context("cannot draw the dashboard in the terminal")?;
-        let until_next_poll = INTERVAL.saturating_sub(polled_at.elapsed());
+        let until_next_poll = POLL_INTERVAL.saturating_sub(polled_at.elapsed());
         if event::poll(until_next_poll).context("cannot read keyboard input")? {
             if let Event::Key(key) = event::read()?
                 && key.kind == KeyEventKind::Press
@@ -171,7 +173,7 @@ fn watch(
             continue;
         }
         polled_at = now();
-        runtime.block_on(state.follow());
+        runtime.block_on(state.poll_or_fail_over());
     }
 }
 
@@ -181,9 +183,9 @@ fn now() -> Instant {
 }
 
 /// Renders one frame of the dashboard as plain text.
-fn picture(state: &WatchState, width: u16, height: u16) -> anyhow::Result<String> {
+fn render_frame_as_text(state: &DashboardState, width: u16, height: u16) -> anyhow::Result<String> {
     let mut terminal = Terminal::new(TestBackend::new(width, height))?;
-    terminal.draw(|frame| view::draw(frame, state))?;
+    terminal.draw(|frame| view::draw_dashboard(frame, state))?;
     let buffer = terminal.backend().buffer();
     let rows = buffer.content().chunks(usize::from(width));
     let lines = rows.map(|row| row.iter().map(|cell| cell.symbol()).collect::<String>());
@@ -195,15 +197,17 @@ fn picture(state: &WatchState, width: u16, height: u16) -> anyhow::Result<String
 mod tests {
     use super::*;
     use blockraft_api::{
-        BuildReport, ElectionReport, MemberReport, NodeReport, PartReport, StageReport,
+        BlockBuildReport, ElectionReport, MemberExecutionReport, MemberReport, NodeReport,
+        StageLatencyReport,
     };
 
-    fn watched(unreachable_ids: &[u64], leader: Option<u64>) -> WatchState {
+    fn sample_dashboard(unreachable_ids: &[u64], leader: Option<u64>) -> DashboardState {
         let member = |id: u64| {
             let mut node = NodeReport { memory_bytes: 200 << 20, ..NodeReport::default() };
             node.status.cluster.node_id = id;
             let stage = "execute".to_owned();
-            node.stages = vec![StageReport { stage, count: 4, p50_us: 1500, p99_us: 22_000 }];
+            node.stages =
+                vec![StageLatencyReport { stage, count: 4, p50_us: 1500, p99_us: 22_000 }];
             let lag = (Some(id) != leader).then_some(2);
             let node = (!unreachable_ids.contains(&id)).then_some(node);
             MemberReport { id, voter: true, lag, node, ..MemberReport::default() }
@@ -234,16 +238,16 @@ mod tests {
             elections: vec![election],
             ..ClusterReport::default()
         };
-        WatchState {
+        DashboardState {
             report,
             blocks: (1..=8).map(block).collect(),
-            ..WatchState::new("http://node")
+            ..DashboardState::new("http://node")
         }
     }
 
     #[test]
     fn top_command_shows_members_pipeline_stages_blocks_and_failover_time() {
-        let text = picture(&watched(&[1], Some(2)), 100, 30).unwrap();
+        let text = render_frame_as_text(&sample_dashboard(&[1], Some(2)), 100, 30).unwrap();
         for part in
             ["Node 1 is unreachable.", "leader", "node 1  unreachable", "1.5 ms", "22 ms", "803 ms"]
         {
@@ -253,11 +257,15 @@ mod tests {
 
     #[test]
     fn top_output_fits_in_80_columns() {
-        let mut watched = watched(&[], Some(2));
-        let part = |node_id| PartReport { node_id, transaction_count: 1234, ..Default::default() };
-        let build = BuildReport { parts: (1..=5).map(part).collect(), ..Default::default() };
+        let mut watched = sample_dashboard(&[], Some(2));
+        let part = |node_id| MemberExecutionReport {
+            node_id,
+            transaction_count: 1234,
+            ..Default::default()
+        };
+        let build = BlockBuildReport { parts: (1..=5).map(part).collect(), ..Default::default() };
         watched.blocks.last_mut().unwrap().build = Some(build);
-        let text = picture(&watched, 80, 24).unwrap();
+        let text = render_frame_as_text(&watched, 80, 24).unwrap();
         assert!(text.contains("node 1 → node 2, term 2: 803 ms without blocks"), "{text}");
         assert!((1..=5).all(|id| text.contains(&format!("{id}:1234"))), "{text}");
         assert!(text.contains("q quits") && text.contains("helped: transactions"), "{text}");
@@ -265,12 +273,12 @@ mod tests {
 
     #[test]
     fn top_drops_unwound_blocks_before_a_new_one_arrives() {
-        let mut watched = watched(&[], Some(2));
+        let mut watched = sample_dashboard(&[], Some(2));
         let mut report = watched.report.clone();
         report.members[1].node.as_mut().unwrap().status.block_number = 3;
-        watched.update(report);
+        watched.apply_report(report);
         assert_eq!(watched.blocks.iter().map(|block| block.number).collect::<Vec<_>>(), [1, 2, 3]);
-        assert!(picture(&watched, 80, 24).unwrap().contains("block 3 "));
+        assert!(render_frame_as_text(&watched, 80, 24).unwrap().contains("block 3 "));
     }
 
     #[test]
@@ -279,19 +287,19 @@ mod tests {
             ("https://proxy", &["https://a:1", "https://b:1", "https://proxy"][..]),
             ("http://b:1", &["http://a:1", "http://b:1", "http://a:1"]),
         ] {
-            let mut watched = WatchState::new(initial_url);
+            let mut watched = DashboardState::new(initial_url);
             let member = |at: &str| MemberReport { rpc_addr: at.to_owned(), ..Default::default() };
             watched.report.members = vec![member("a:1"), member("b:1")];
             for address in expected {
-                watched.rpc = watched.next_address();
-                assert_eq!(watched.rpc, *address);
+                watched.current_url = watched.next_address();
+                assert_eq!(watched.current_url, *address);
             }
         }
     }
 
     #[test]
     fn top_summary_describes_cluster_health() {
-        use summary::Health::{Degraded, Failing, Healthy};
+        use summary::HealthLevel::{Degraded, Failing, Healthy};
         for (unreachable_ids, leader, health, expected) in [
             (
                 &[][..],
@@ -324,7 +332,9 @@ mod tests {
                 "Only 1 of 3 voters is reachable. Reads continue; writes wait until 2 are.",
             ),
         ] {
-            let summary = summary::Summary::of(&watched(unreachable_ids, leader).report);
+            let summary = summary::HealthSummary::from_report(
+                &sample_dashboard(unreachable_ids, leader).report,
+            );
             let text = format!("{} {}", summary.headline, summary.detail);
             assert_eq!((summary.health, text.as_str()), (health, expected));
         }

@@ -2,16 +2,16 @@
 //! all members.
 
 use crate::{
-    cli::transactions::{TxArgs, TxTarget},
-    commands::node::runtime,
+    cli::transactions::{TxLookupArgs, TxLookupTarget},
+    commands::node::create_runtime,
     system::{
-        client::{Endpoint, redacted, request_error},
+        client::{RpcEndpoint, explain_request_error, redact_url},
         output::{self, OutputFormat},
     },
 };
 use alloy_primitives::{Address, B256, U64};
 use anyhow::{Context, bail};
-use blockraft_api::{BlockraftApiClient, LocalReason, TxStatus, TxTimeline};
+use blockraft_api::{BlockraftApiClient, BuilderExecutionReason, TxStatus, TxTimeline};
 use blockraft_primitives::{NodeId, limits::TIMELINE_BLOCK_COUNT_MAX};
 use jsonrpsee::{core::client::ClientT, http_client::HttpClient};
 use serde::Serialize;
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 /// How long a node may take to respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the command waits for a pending transaction's block, and for all members to apply it.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
+const INCLUSION_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The members and log entries that handled one transaction, as `blockraft tx` prints them. A field
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// release.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct TxPath {
+struct TxLifecycleReport {
     transaction_hash: B256,
     #[serde(flatten)]
     status: TxStatus,
@@ -45,7 +45,7 @@ struct TxPath {
     block_kept_count: Option<u64>,
     builder_id: Option<NodeId>,
     executor_id: Option<NodeId>,
-    local_reason: Option<LocalReason>,
+    local_reason: Option<BuilderExecutionReason>,
     state_root: Option<B256>,
     block_log_index: Option<u64>,
     /// The members that report having applied the block, which includes checking its state root.
@@ -53,27 +53,27 @@ struct TxPath {
     member_count: usize,
 }
 
-pub(crate) fn run(args: &TxArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let path = runtime()?.block_on(fetch(args))?;
+pub(crate) fn run(args: &TxLookupArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let path = create_runtime()?.block_on(fetch_tx_lifecycle(args))?;
     match format {
-        OutputFormat::Text => output::print(&path.text()),
+        OutputFormat::Text => output::print_result(&path.format_text()),
         OutputFormat::Json => output::print_json(&path),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn fetch(args: &TxArgs) -> anyhow::Result<TxPath> {
-    let mut node = Endpoint::new(&args.rpc, args.cacert.as_deref())?;
+async fn fetch_tx_lifecycle(args: &TxLookupArgs) -> anyhow::Result<TxLifecycleReport> {
+    let mut node = RpcEndpoint::new(&args.rpc, args.cacert.as_deref())?;
     let detected = tokio::time::timeout(REQUEST_TIMEOUT, node.detect_tls()).await;
-    detected.map_err(|error| request_error(error, &args.rpc))?;
-    let client = node.client(REQUEST_TIMEOUT)?;
-    let status = client.status().await.map_err(|error| request_error(error, &args.rpc))?;
+    detected.map_err(|error| explain_request_error(error, &args.rpc))?;
+    let client = node.rpc_client(REQUEST_TIMEOUT)?;
+    let status = client.status().await.map_err(|error| explain_request_error(error, &args.rpc))?;
     let member_count = status.cluster.members.len();
     let hash = match args.target {
-        TxTarget::Hash(hash) => hash,
-        TxTarget::Sender(sender) => latest_of(&client, sender).await?,
+        TxLookupTarget::Hash(hash) => hash,
+        TxLookupTarget::Sender(sender) => latest_tx_hash_of_sender(&client, sender).await?,
     };
-    let deadline = Instant::now() + SETTLE_TIME;
+    let deadline = Instant::now() + INCLUSION_TIMEOUT;
     loop {
         let timelines = client.tx_timelines(hash).await?;
         let status = client.tx_status(hash).await?;
@@ -81,17 +81,17 @@ async fn fetch(args: &TxArgs) -> anyhow::Result<TxPath> {
             if status == TxStatus::Unknown && timelines.is_empty() {
                 bail!(
                     "{} does not know the transaction {hash}: check the hash and --rpc",
-                    redacted(&args.rpc)
+                    redact_url(&args.rpc)
                 );
             }
-            return Ok(TxPath::new(hash, status, &timelines, member_count));
+            return Ok(TxLifecycleReport::new(hash, status, &timelines, member_count));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the hash of a sender's latest transaction in a block.
-async fn latest_of(client: &HttpClient, sender: Address) -> anyhow::Result<B256> {
+async fn latest_tx_hash_of_sender(client: &HttpClient, sender: Address) -> anyhow::Result<B256> {
     let count: U64 = client.request("eth_getTransactionCount", (sender, "latest")).await?;
     let hash: Option<B256> = match count.to::<u64>().checked_sub(1) {
         Some(nonce) => {
@@ -104,7 +104,7 @@ async fn latest_of(client: &HttpClient, sender: Address) -> anyhow::Result<B256>
     })
 }
 
-impl TxPath {
+impl TxLifecycleReport {
     fn new(hash: B256, status: TxStatus, timelines: &[TxTimeline], member_count: usize) -> Self {
         let first = |field: fn(&TxTimeline) -> Option<u64>| timelines.iter().find_map(field);
         // A transaction may have been sent to several members; the earliest one admitted it.
@@ -138,7 +138,7 @@ impl TxPath {
         }
     }
 
-    fn text(&self) -> String {
+    fn format_text(&self) -> String {
         let state = match self.status {
             TxStatus::Included { block_number } if self.checked_by.is_empty() => format!(
                 "is in block {block_number}\n\
@@ -146,8 +146,15 @@ impl TxPath {
                  {TIMELINE_BLOCK_COUNT_MAX} blocks with transactions, until they restart."
             ),
             TxStatus::Included { block_number } => {
-                let block = join([Some(format!("is in block {block_number}")), self.kept_share()]);
-                format!("{block}\n{}\n{}", self.admission(), self.execution())
+                let block = join_steps([
+                    Some(format!("is in block {block_number}")),
+                    self.format_reused_outcomes(),
+                ]);
+                format!(
+                    "{block}\n{}\n{}",
+                    self.format_admission_line(),
+                    self.format_execution_line()
+                )
             }
             TxStatus::Pending => "is in the pool and waits for a block".to_owned(),
             TxStatus::Queued { reason } => format!("is in the pool and cannot run yet: {reason:?}"),
@@ -160,7 +167,7 @@ impl TxPath {
 
     /// Describes how many of the followers' execution outcomes the leader reused in the block, if
     /// there were several.
-    fn kept_share(&self) -> Option<String> {
+    fn format_reused_outcomes(&self) -> Option<String> {
         let (reused, executed) = self.block_kept_count.zip(self.block_remote_count)?;
         (executed > 1).then(|| {
             let percent = reused.saturating_mul(100) / executed;
@@ -168,7 +175,7 @@ impl TxPath {
         })
     }
 
-    fn group(&self) -> Option<String> {
+    fn format_conflict_group(&self) -> Option<String> {
         let Some(size) = self.group_size.filter(|size| *size > 1) else {
             let anchor = self.anchor_partition.filter(|anchor| Some(*anchor) != self.partition)?;
             return Some(format!("anchored at partition {anchor:#04x}"));
@@ -177,9 +184,9 @@ impl TxPath {
         Some(format!("in a group of {size}{}", anchor.unwrap_or_default()))
     }
 
-    fn admission(&self) -> String {
+    fn format_admission_line(&self) -> String {
         let gateway = self.gateway_id.map(|id| format!("gateway node {id}"));
-        join([
+        join_steps([
             Some(gateway.unwrap_or_else(|| "gateway unknown".to_owned())),
             self.recovered_by.map(|id| format!("sender recovered by node {id}")),
             self.admitted_by.map(|id| format!("nonce checked by node {id} (leader)")),
@@ -187,7 +194,7 @@ impl TxPath {
         ])
     }
 
-    fn execution(&self) -> String {
+    fn format_execution_line(&self) -> String {
         let role = if self.executor_id == self.builder_id { "leader: " } else { "" };
         let executor = match (self.executor_id, self.local_reason) {
             (Some(id), Some(reason)) => format!("executed by node {id} ({role}{reason})"),
@@ -199,23 +206,23 @@ impl TxPath {
             format!("root 0x{:02x}…{:02x} in log entry {index}, {checked}", root[0], root[31])
         });
         let place = self.partition.zip(self.shard);
-        join([
+        join_steps([
             place.map(|(partition, shard)| format!("partition {partition:#04x}, shard {shard}")),
-            self.group(),
+            self.format_conflict_group(),
             Some(executor),
             Some(root.unwrap_or_else(|| format!("root {checked}"))),
         ])
     }
 }
 
-fn join<const N: usize>(steps: [Option<String>; N]) -> String {
+fn join_steps<const N: usize>(steps: [Option<String>; N]) -> String {
     steps.into_iter().flatten().collect::<Vec<_>>().join(" · ")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_api::StageTimes;
+    use blockraft_api::TxStageTimes;
 
     fn timelines() -> [TxTimeline; 3] {
         let common = |node_id| TxTimeline {
@@ -229,7 +236,7 @@ mod tests {
             state_root: Some(B256::repeat_byte(0x5c)),
             ..TxTimeline::default()
         };
-        let stages = StageTimes { received: Some(0), ..StageTimes::default() };
+        let stages = TxStageTimes { received: Some(0), ..TxStageTimes::default() };
         [
             TxTimeline { admitted_by: Some(1), executor_id: Some(3), ..common(1) },
             common(2),
@@ -239,7 +246,7 @@ mod tests {
 
     fn lines(timelines: &[TxTimeline]) -> Vec<String> {
         let status = TxStatus::Included { block_number: U64::from(7) };
-        let text = TxPath::new(B256::ZERO, status, timelines, 3).text();
+        let text = TxLifecycleReport::new(B256::ZERO, status, timelines, 3).format_text();
         text.lines().skip(1).map(str::to_owned).collect()
     }
 
@@ -257,7 +264,7 @@ mod tests {
         let mut all = timelines();
         (all[0].group_size, all[0].anchor_partition) = (Some(40), Some(0x31));
         (all[0].block_kept_count, all[0].block_remote_count) = (Some(310), Some(312));
-        let text = TxPath::new(B256::ZERO, TxStatus::Unknown, &all, 3).text();
+        let text = TxLifecycleReport::new(B256::ZERO, TxStatus::Unknown, &all, 3).format_text();
         assert!(text.contains("block 7 · 310 of 312 outcomes from followers kept (99 %)\n"));
         assert!(text.contains("shard 3 · in a group of 40 at partition 0x31 · executed by node 3"));
         all[0].group_size = Some(1);
@@ -269,7 +276,7 @@ mod tests {
     #[test]
     fn tx_command_explains_why_the_leader_executed_a_transaction_itself() {
         let mut all = timelines();
-        (all[0].executor_id, all[0].local_reason) = (Some(1), Some(LocalReason::Light));
+        (all[0].executor_id, all[0].local_reason) = (Some(1), Some(BuilderExecutionReason::Light));
         assert!(
             lines(&all)[1].contains("executed by node 1 (leader: too little work to dispatch)")
         );

@@ -1,40 +1,49 @@
 //! `blockraft blocktest`: runs the blockchain tests of Ethereum's public test suites.
 
 use crate::{
-    cli::FixtureArgs,
-    conformance::fixtures::{self, Alloc, BlockTest, Job, Number, TestBlock, Verdict},
+    cli::ConformanceTestArgs,
+    conformance::fixtures::{
+        self, BlockchainTestFixture, FixtureAlloc, FixtureBlock, FixtureNumber, FixtureTestJob,
+        FixtureTestResult,
+    },
 };
 use alloy_genesis::Genesis;
 use alloy_primitives::{B256, KECCAK256_EMPTY, U256, keccak256};
 use anyhow::{Context, bail, ensure};
-use blockraft_node::import::{ImportError, MemoryChain, Workers};
+use blockraft_node::import::{BlockImportError, ImportParallelism, InMemoryChainImporter};
 use blockraft_primitives::{Account, ClusterGenesis, MemoryState};
 use std::{collections::BTreeMap, fs, path::Path, process::ExitCode};
 
-pub(crate) fn run(args: FixtureArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: ConformanceTestArgs) -> anyhow::Result<ExitCode> {
     let executors = args.executors;
-    fixtures::run(&args.paths, args.threads, executors, |file| jobs(file, executors))
+    fixtures::run_fixture_tests(&args.paths, args.threads, executors, |file| {
+        load_block_tests(file, executors)
+    })
 }
 
-fn jobs(file: &Path, executors: usize) -> anyhow::Result<Vec<Job>> {
+fn load_block_tests(file: &Path, executors: usize) -> anyhow::Result<Vec<FixtureTestJob>> {
     let text = fs::read(file)?;
-    let tests: BTreeMap<String, BlockTest> =
+    let tests: BTreeMap<String, BlockchainTestFixture> =
         serde_json::from_slice(&text).context("not a file of blockchain tests")?;
-    let job = |(name, test): (String, BlockTest)| -> Job {
-        Box::new(move || Verdict::of(&name, &test.network, || check(&test, executors)))
+    let job = |(name, test): (String, BlockchainTestFixture)| -> FixtureTestJob {
+        Box::new(move || {
+            FixtureTestResult::from_test_run(&name, &test.network, || {
+                run_block_test(&test, executors)
+            })
+        })
     };
     Ok(tests.into_iter().map(job).collect())
 }
 
-fn check(test: &BlockTest, executors: usize) -> anyhow::Result<()> {
-    let genesis = ClusterGenesis::new(genesis_of(test)?)?;
+fn run_block_test(test: &BlockchainTestFixture, executors: usize) -> anyhow::Result<()> {
+    let genesis = ClusterGenesis::new(test_genesis(test)?)?;
     let expected = test.genesis_block_header.hash;
     ensure!(genesis.hash() == expected, "genesis is {}, expected {expected}", genesis.hash());
     // Validating and merging the executors' outcomes uses as many threads as there are executors.
-    let workers = Workers { executors, threads: executors };
-    let mut chain = MemoryChain::new(&genesis, workers).context("genesis")?;
+    let workers = ImportParallelism { executors, threads: executors };
+    let mut chain = InMemoryChainImporter::new(&genesis, workers).context("genesis")?;
     for (index, block) in test.blocks.iter().enumerate() {
-        check_import(block, index, chain.import_with(&block.rlp, block.access_list()))?;
+        check_import(block, index, chain.import_with_access_list(&block.rlp, block.access_list()))?;
     }
     let head = chain.head();
     let expected = test.lastblockhash;
@@ -43,16 +52,16 @@ fn check(test: &BlockTest, executors: usize) -> anyhow::Result<()> {
         ensure!(head.state_root == expected, "state root is {}, not {expected}", head.state_root);
     }
     match &test.post_state {
-        Some(expected) => check_state(chain.state(), expected),
+        Some(expected) => check_post_state(chain.state(), expected),
         None => Ok(()),
     }
 }
 
 /// Checks that the block was accepted or rejected as the test expects.
 fn check_import(
-    block: &TestBlock,
+    block: &FixtureBlock,
     index: usize,
-    result: Result<B256, ImportError>,
+    result: Result<B256, BlockImportError>,
 ) -> anyhow::Result<()> {
     let exception =
         block.expect_exception.as_ref().or(block.expect_exception_in_all_forks.as_ref());
@@ -64,9 +73,11 @@ fn check_import(
             bail!("block {index} is taken, expected it to be invalid")
         }
         (Ok(_), None) => Ok(()),
-        (Err(error), Some(exception)) if fixtures::is_expected(exception, &error) => Ok(()),
+        (Err(error), Some(exception)) if fixtures::is_expected_exception(exception, &error) => {
+            Ok(())
+        }
         (Err(error), Some(exception)) => {
-            let label = fixtures::label(&error);
+            let label = fixtures::exception_label(&error);
             bail!("block {index} is refused with {label} ({error}), expected {exception}")
         }
         (Err(_), None) if block.block_header.is_none() => Ok(()),
@@ -74,10 +85,10 @@ fn check_import(
     }
 }
 
-fn genesis_of(test: &BlockTest) -> anyhow::Result<Genesis> {
+fn test_genesis(test: &BlockchainTestFixture) -> anyhow::Result<Genesis> {
     let header = &test.genesis_block_header;
     Ok(Genesis {
-        config: fixtures::network(&test.network, &test.config)?,
+        config: fixtures::fixture_chain_config(&test.network, &test.config)?,
         nonce: header.nonce.into(),
         timestamp: header.timestamp.to_u64(),
         extra_data: header.extra_data.clone(),
@@ -85,18 +96,18 @@ fn genesis_of(test: &BlockTest) -> anyhow::Result<Genesis> {
         difficulty: header.difficulty.0,
         mix_hash: header.mix_hash,
         coinbase: header.coinbase,
-        alloc: test.pre.iter().map(|(address, a)| (*address, a.to_genesis())).collect(),
+        alloc: test.pre.iter().map(|(address, a)| (*address, a.to_genesis_account())).collect(),
         base_fee_per_gas: header.base_fee_per_gas.map(|fee| fee.0.saturating_to()),
-        excess_blob_gas: header.excess_blob_gas.map(Number::to_u64),
-        blob_gas_used: header.blob_gas_used.map(Number::to_u64),
+        excess_blob_gas: header.excess_blob_gas.map(FixtureNumber::to_u64),
+        blob_gas_used: header.blob_gas_used.map(FixtureNumber::to_u64),
         number: Some(0),
         parent_hash: Some(header.parent_hash),
-        slot_number: header.slot_number.map(Number::to_u64),
+        slot_number: header.slot_number.map(FixtureNumber::to_u64),
     })
 }
 
 /// Checks that the whole state equals the expected one.
-fn check_state(state: &MemoryState, expected: &Alloc) -> anyhow::Result<()> {
+fn check_post_state(state: &MemoryState, expected: &FixtureAlloc) -> anyhow::Result<()> {
     for (address, account) in expected {
         let code_hash =
             if account.code.is_empty() { KECCAK256_EMPTY } else { keccak256(&account.code) };

@@ -5,7 +5,10 @@ mod exceptions;
 mod runner;
 mod transaction;
 
-pub(crate) use blockraft_fixtures::{Alloc, BlockTest, Number, TestBlock, TestConfig, network};
-pub(crate) use exceptions::{is_expected, label};
-pub(crate) use runner::{Job, Verdict, run};
-pub(crate) use transaction::{Indexes, TestTransaction};
+pub(crate) use blockraft_fixtures::{
+    BlockchainTestFixture, FixtureAlloc, FixtureBlock, FixtureChainConfig, FixtureNumber,
+    fixture_chain_config,
+};
+pub(crate) use exceptions::{exception_label, is_expected_exception};
+pub(crate) use runner::{FixtureTestJob, FixtureTestResult, run_fixture_tests};
+pub(crate) use transaction::{StateTestTransaction, TxVariantIndexes};

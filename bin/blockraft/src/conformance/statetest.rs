@@ -1,9 +1,10 @@
 //! `blockraft statetest`: runs the state tests of Ethereum's public test suites.
 
 use crate::{
-    cli::FixtureArgs,
+    cli::ConformanceTestArgs,
     conformance::fixtures::{
-        self, Alloc, Indexes, Job, Number, TestConfig, TestTransaction, Verdict,
+        self, FixtureAlloc, FixtureChainConfig, FixtureNumber, FixtureTestJob, FixtureTestResult,
+        StateTestTransaction, TxVariantIndexes,
     },
 };
 use alloy_consensus::Header;
@@ -11,10 +12,10 @@ use alloy_genesis::Genesis;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use anyhow::{Context, bail, ensure};
-use blockraft_node::import::execute_alone;
+use blockraft_node::import::execute_single_transaction;
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, ChainSpec, ClusterGenesis, GenesisError, MemoryState,
-    StateDiff, StateError, StateReader,
+    StateDiff, StateReadError, StateReader,
 };
 use blockraft_trie::StateTrie;
 use serde::Deserialize;
@@ -23,87 +24,95 @@ use std::{collections::BTreeMap, fs, path::Path, process::ExitCode, sync::Arc};
 /// A state test, which runs variants of one transaction under several hardforks.
 #[derive(Debug, Deserialize)]
 struct StateTest {
-    env: TestEnv,
-    pre: Alloc,
-    transaction: TestTransaction,
-    post: BTreeMap<String, Vec<Case>>,
+    env: StateTestBlockEnv,
+    pre: FixtureAlloc,
+    transaction: StateTestTransaction,
+    post: BTreeMap<String, Vec<StateTestCase>>,
     #[serde(default)]
-    config: TestConfig,
+    config: FixtureChainConfig,
 }
 
 /// The environment of the block in which a state test's transaction runs.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct TestEnv {
+struct StateTestBlockEnv {
     current_coinbase: Address,
-    current_gas_limit: Number,
-    current_number: Number,
-    current_timestamp: Number,
-    current_difficulty: Option<Number>,
-    current_base_fee: Option<Number>,
+    current_gas_limit: FixtureNumber,
+    current_number: FixtureNumber,
+    current_timestamp: FixtureNumber,
+    current_difficulty: Option<FixtureNumber>,
+    current_base_fee: Option<FixtureNumber>,
     current_random: Option<B256>,
-    current_excess_blob_gas: Option<Number>,
+    current_excess_blob_gas: Option<FixtureNumber>,
 }
 
 /// One variant of a state test under one hardfork, with the expected result.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Case {
+struct StateTestCase {
     hash: B256,
     logs: B256,
     /// The signed transaction. Older suites omit it and leave signing to the runner.
     txbytes: Option<Bytes>,
-    indexes: Indexes,
+    indexes: TxVariantIndexes,
     expect_exception: Option<String>,
 }
 
 /// The state before a test. Ancestor block hashes are synthetic: each is the hash of the block's
 /// decimal number.
 #[derive(Debug)]
-struct PreState(MemoryState);
+struct StateTestPreState(MemoryState);
 
-pub(crate) fn run(args: FixtureArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: ConformanceTestArgs) -> anyhow::Result<ExitCode> {
     let executors = args.executors;
     // Each test has a single transaction, so it needs only one thread.
-    fixtures::run(&args.paths, args.threads, 1, |file| jobs(file, executors))
+    fixtures::run_fixture_tests(&args.paths, args.threads, 1, |file| {
+        load_state_tests(file, executors)
+    })
 }
 
-fn jobs(file: &Path, executors: usize) -> anyhow::Result<Vec<Job>> {
+fn load_state_tests(file: &Path, executors: usize) -> anyhow::Result<Vec<FixtureTestJob>> {
     let text = fs::read(file)?;
     let tests: BTreeMap<String, StateTest> =
         serde_json::from_slice(&text).context("not a file of state tests")?;
     let mut jobs = Vec::new();
     for (name, test) in tests {
-        jobs.extend(test.jobs(&name, executors)?);
+        jobs.extend(test.into_jobs(&name, executors)?);
     }
     Ok(jobs)
 }
 
 /// The state and environment that all cases of a test share.
 #[derive(Debug)]
-struct Start {
-    env: TestEnv,
-    transaction: TestTransaction,
-    config: TestConfig,
-    state: PreState,
+struct StateTestSetup {
+    env: StateTestBlockEnv,
+    transaction: StateTestTransaction,
+    config: FixtureChainConfig,
+    state: StateTestPreState,
     trie: StateTrie,
 }
 
 impl StateTest {
     /// Returns one runnable job for each case of this test.
-    fn jobs(self, name: &str, executors: usize) -> anyhow::Result<Vec<Job>> {
+    fn into_jobs(self, name: &str, executors: usize) -> anyhow::Result<Vec<FixtureTestJob>> {
         let Self { env, pre, transaction, post, config } = self;
-        let allocation = allocation(&pre)?;
+        let allocation = pre_state_diff(&pre)?;
         let mut state = MemoryState::default();
         let mut trie = StateTrie::new();
         state.apply(&allocation);
         trie.update(&allocation);
-        let setup = Arc::new(Start { env, transaction, config, state: PreState(state), trie });
-        let mut jobs: Vec<Job> = Vec::new();
+        let setup = Arc::new(StateTestSetup {
+            env,
+            transaction,
+            config,
+            state: StateTestPreState(state),
+            trie,
+        });
+        let mut jobs: Vec<FixtureTestJob> = Vec::new();
         for (hardfork, cases) in post {
             let count = cases.len();
             for case in cases {
-                let Indexes { data, gas, value } = case.indexes;
+                let TxVariantIndexes { data, gas, value } = case.indexes;
                 let name = match count {
                     1 => name.to_owned(),
                     _ => format!("{name}[d{data}g{gas}v{value}]"),
@@ -111,7 +120,9 @@ impl StateTest {
                 let setup = setup.clone();
                 let hardfork = hardfork.clone();
                 jobs.push(Box::new(move || {
-                    Verdict::of(&name, &hardfork, || setup.check(&hardfork, &case, executors))
+                    FixtureTestResult::from_test_run(&name, &hardfork, || {
+                        setup.run_case(&hardfork, &case, executors)
+                    })
                 }));
             }
         }
@@ -119,30 +130,39 @@ impl StateTest {
     }
 }
 
-impl Start {
-    fn check(&self, hardfork: &str, case: &Case, executors: usize) -> anyhow::Result<()> {
-        let spec = ChainSpec::new(&fixtures::network(hardfork, &self.config)?)?;
-        let header = self.env.header(&spec);
+impl StateTestSetup {
+    fn run_case(
+        &self,
+        hardfork: &str,
+        case: &StateTestCase,
+        executors: usize,
+    ) -> anyhow::Result<()> {
+        let spec = ChainSpec::new(&fixtures::fixture_chain_config(hardfork, &self.config)?)?;
+        let header = self.env.to_header(&spec);
         let tx = match &case.txbytes {
             Some(bytes) => bytes.clone(),
-            None => self.transaction.encode(case.indexes, spec.chain_id)?,
+            None => self.transaction.sign_and_encode(case.indexes, spec.chain_id)?,
         };
         let mut trie = self.trie.clone();
-        let result = execute_alone(&spec, &header, &tx, &self.state, &mut trie, executors);
+        let result =
+            execute_single_transaction(&spec, &header, &tx, &self.state, &mut trie, executors);
         let (logs, root) = match (result, &case.expect_exception) {
             (Ok((receipt, root)), None) => (receipt.logs, root),
             (Ok(_), Some(exception)) => {
                 bail!("the transaction ran, expected {exception}")
             }
-            (Err(error), Some(exception)) if fixtures::is_expected(exception, &error) => {
+            (Err(error), Some(exception)) if fixtures::is_expected_exception(exception, &error) => {
                 let root = trie.root();
                 if root != case.hash && !spec.is_spurious_dragon_active_at_block(header.number) {
-                    touch(header.beneficiary, &mut trie);
+                    touch_account(header.beneficiary, &mut trie);
                 }
                 (Vec::new(), trie.root())
             }
             (Err(error), Some(exception)) => {
-                bail!("refused with {} ({error}), expected {exception}", fixtures::label(&error))
+                bail!(
+                    "refused with {} ({error}), expected {exception}",
+                    fixtures::exception_label(&error)
+                )
             }
             (Err(error), None) => bail!("refused: {error}"),
         };
@@ -153,8 +173,8 @@ impl Start {
     }
 }
 
-impl TestEnv {
-    fn header(&self, spec: &ChainSpec) -> Header {
+impl StateTestBlockEnv {
+    fn to_header(&self, spec: &ChainSpec) -> Header {
         let number = self.current_number.to_u64();
         let timestamp = self.current_timestamp.to_u64();
         let merged = spec.is_paris_active_at_block(number);
@@ -162,31 +182,32 @@ impl TestEnv {
         let cancun = spec.is_cancun_active_at_timestamp(timestamp);
         let difficulty = self.current_difficulty.filter(|_| !merged);
         let base_fee = self.current_base_fee.filter(|_| london);
-        let excess_blob_gas = self.current_excess_blob_gas.map_or(0, Number::to_u64);
+        let excess_blob_gas = self.current_excess_blob_gas.map_or(0, FixtureNumber::to_u64);
         Header {
-            parent_hash: made_up_hash(u64::saturating_sub(number, 1)),
+            parent_hash: synthetic_block_hash(u64::saturating_sub(number, 1)),
             beneficiary: self.current_coinbase,
             difficulty: difficulty.map_or(U256::ZERO, |difficulty| difficulty.0),
             number,
             gas_limit: self.current_gas_limit.to_u64(),
             timestamp,
             mix_hash: self.current_random.unwrap_or_default(),
-            base_fee_per_gas: base_fee.map(Number::to_u64),
+            base_fee_per_gas: base_fee.map(FixtureNumber::to_u64),
             excess_blob_gas: cancun.then_some(excess_blob_gas),
             ..Default::default()
         }
     }
 }
 
-fn allocation(pre: &Alloc) -> Result<StateDiff, GenesisError> {
-    let alloc = pre.iter().map(|(address, account)| (*address, account.to_genesis())).collect();
+fn pre_state_diff(pre: &FixtureAlloc) -> Result<StateDiff, GenesisError> {
+    let alloc =
+        pre.iter().map(|(address, account)| (*address, account.to_genesis_account())).collect();
     let genesis = Genesis { alloc, ..Default::default() };
-    ClusterGenesis::new(genesis).map(|genesis| genesis.state())
+    ClusterGenesis::new(genesis).map(|genesis| genesis.to_state_diff())
 }
 
 /// Creates the account if it is missing. Older suites credit a zero mining reward, which creates
 /// the account before EIP-158.
-fn touch(address: Address, trie: &mut StateTrie) {
+fn touch_account(address: Address, trie: &mut StateTrie) {
     if trie.account(address).is_none() {
         let change = AccountChange::Set(Account::default());
         let account = AccountDiff { address, change, storage_wiped: false, storage: Vec::new() };
@@ -194,24 +215,24 @@ fn touch(address: Address, trie: &mut StateTrie) {
     }
 }
 
-fn made_up_hash(number: u64) -> B256 {
+fn synthetic_block_hash(number: u64) -> B256 {
     keccak256(number.to_string())
 }
 
-impl StateReader for PreState {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl StateReader for StateTestPreState {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         self.0.account(address)
     }
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.0.storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.0.has_storage(address)
     }
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.0.code(code_hash)
     }
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
-        Ok(made_up_hash(number))
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
+        Ok(synthetic_block_hash(number))
     }
 }

@@ -3,7 +3,7 @@
 //! Printers have their own threads, so that a blocked output cannot stall the node.
 
 use crate::system::output;
-use blockraft_api::{ActivityKind, ActivityLine};
+use blockraft_api::{ActivityLogKind, ActivityLogLine};
 use std::time::Duration;
 use tokio::{
     sync::mpsc,
@@ -11,24 +11,26 @@ use tokio::{
 };
 
 /// The maximum number of lines queued for printing. Further lines are dropped.
-const QUEUE_LEN_MAX: usize = 4_096;
+const PRINT_QUEUE_LEN_MAX: usize = 4_096;
 /// The period to which the rate limit of a terminal applies.
-const RATE_PERIOD: Duration = Duration::from_secs(1);
+const RATE_LIMIT_PERIOD: Duration = Duration::from_secs(1);
 /// The maximum number of lines printed to a terminal per period. Diagnostic lines and other lines
 /// are counted separately.
-const PERIOD_LINE_COUNT_MAX: usize = 100;
+const LINES_PER_PERIOD_MAX: usize = 100;
 
 /// Starts a printer of every transaction and block, and of `console.log` if `with_console` is set.
-pub(crate) fn printer(with_console: bool) -> Option<mpsc::Sender<ActivityLine>> {
-    spawn(move |mut queue| {
+pub(crate) fn spawn_unthrottled_printer(
+    with_console: bool,
+) -> Option<mpsc::Sender<ActivityLogLine>> {
+    spawn_printer_thread(move |mut queue| {
         while let Some(line) = queue.blocking_recv() {
             let is_wanted = match line.kind {
-                ActivityKind::Summary | ActivityKind::FailedTransaction => true,
-                ActivityKind::Console => with_console,
+                ActivityLogKind::Summary | ActivityLogKind::FailedTransaction => true,
+                ActivityLogKind::Console => with_console,
                 // Scripts may parse this output, so its set of lines must stay stable.
-                ActivityKind::RevertedCall => false,
+                ActivityLogKind::RevertedCall => false,
             };
-            if is_wanted && !output::line(&line.text) {
+            if is_wanted && !output::try_print_line(&line.text) {
                 return;
             }
         }
@@ -36,33 +38,35 @@ pub(crate) fn printer(with_console: bool) -> Option<mpsc::Sender<ActivityLine>> 
 }
 
 /// Starts a rate-limited printer of activity lines, for a terminal.
-pub(crate) fn terminal_printer() -> Option<mpsc::Sender<ActivityLine>> {
+pub(crate) fn spawn_terminal_printer() -> Option<mpsc::Sender<ActivityLogLine>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().ok()?;
-    spawn(move |queue| runtime.block_on(print_limited(queue, output::line)))
+    spawn_printer_thread(move |queue| {
+        runtime.block_on(print_rate_limited(queue, output::try_print_line))
+    })
 }
 
-fn spawn(
-    print: impl FnOnce(mpsc::Receiver<ActivityLine>) + Send + 'static,
-) -> Option<mpsc::Sender<ActivityLine>> {
-    let (lines, queue) = mpsc::channel(QUEUE_LEN_MAX);
+fn spawn_printer_thread(
+    print: impl FnOnce(mpsc::Receiver<ActivityLogLine>) + Send + 'static,
+) -> Option<mpsc::Sender<ActivityLogLine>> {
+    let (lines, queue) = mpsc::channel(PRINT_QUEUE_LEN_MAX);
     let thread = std::thread::Builder::new().name("activity".to_owned());
     thread.spawn(move || print(queue)).ok().map(|_| lines)
 }
 
 /// Prints lines until the queue is closed or `print` fails. Diagnostic lines have their own
 /// allowance, so that a flood of transfers cannot hide a revert.
-async fn print_limited(
-    mut queue: mpsc::Receiver<ActivityLine>,
+async fn print_rate_limited(
+    mut queue: mpsc::Receiver<ActivityLogLine>,
     mut print: impl FnMut(&str) -> bool + Send,
 ) {
     while let Some(first) = queue.recv().await {
-        let period_end = Instant::now() + RATE_PERIOD;
+        let period_end = Instant::now() + RATE_LIMIT_PERIOD;
         let mut counts = [0_usize; 2];
         let mut next = Some(first);
         while let Some(line) = next {
             let count = &mut counts[usize::from(line.kind.is_diagnostic())];
             *count += 1;
-            if *count <= PERIOD_LINE_COUNT_MAX && !print(&output::printable(&line.text)) {
+            if *count <= LINES_PER_PERIOD_MAX && !print(&output::escape_for_terminal(&line.text)) {
                 return;
             }
             // A timeout never elapses while the queue has lines.
@@ -72,7 +76,7 @@ async fn print_limited(
             next = timeout_at(period_end, queue.recv()).await.ok().flatten();
         }
         let omitted: usize =
-            counts.iter().map(|count| count.saturating_sub(PERIOD_LINE_COUNT_MAX)).sum();
+            counts.iter().map(|count| count.saturating_sub(LINES_PER_PERIOD_MAX)).sum();
         if omitted > 0 {
             print(&format!("... lines omitted in the last second: {omitted}"));
         }
@@ -85,19 +89,19 @@ mod tests {
 
     #[tokio::test]
     async fn flood_of_lines_is_summarised_and_does_not_hide_an_escaped_diagnostic() {
-        let (lines, queue) = mpsc::channel(QUEUE_LEN_MAX);
-        for _ in 0..PERIOD_LINE_COUNT_MAX + 7 {
-            lines.try_send(ActivityKind::Summary.line("transfer".to_owned())).unwrap();
+        let (lines, queue) = mpsc::channel(PRINT_QUEUE_LEN_MAX);
+        for _ in 0..LINES_PER_PERIOD_MAX + 7 {
+            lines.try_send(ActivityLogKind::Summary.line_with_text("transfer".to_owned())).unwrap();
         }
-        lines.try_send(ActivityKind::Console.line("a\u{1b}[2J".to_owned())).unwrap();
+        lines.try_send(ActivityLogKind::Console.line_with_text("a\u{1b}[2J".to_owned())).unwrap();
         drop(lines);
         let mut printed = Vec::new();
-        print_limited(queue, |line| {
+        print_rate_limited(queue, |line| {
             printed.push(line.to_owned());
             true
         })
         .await;
         let expected = ["transfer", r"a\u{1b}[2J", "... lines omitted in the last second: 7"];
-        assert_eq!(printed[PERIOD_LINE_COUNT_MAX - 1..], expected);
+        assert_eq!(printed[LINES_PER_PERIOD_MAX - 1..], expected);
     }
 }

@@ -7,33 +7,33 @@ mod state_file;
 
 use crate::{
     accounts::{self, DevAccount},
-    cli::{AnvilArgs, History, TransactionOrder},
-    commands::node::{runtime, standalone_runtime},
+    cli::{AnvilArgs, BlockRetention, TransactionOrder},
+    commands::node::{create_runtime, create_standalone_runtime},
     development::{
         activity, banner,
-        dev::DevNode,
-        directory::fresh_datadir,
-        fork::{self, Fork},
+        dev::DevNodeConfig,
+        directory::create_temp_datadir,
+        fork::{self, ForkedChain},
     },
     system::{
         logging::start_quiet_logging,
         memory,
         output::{self, OutputFormat},
         output_file,
-        ports::{self, reachable},
+        ports::{self, locally_reachable_address},
         signals,
     },
     version,
 };
 use alloy_signer_local::coins_bip39::{English, Mnemonic};
 use anyhow::Context;
-use blockraft_launch::Node;
-use blockraft_primitives::{Control, DevelopmentCommand};
+use blockraft_launch::LaunchedNode;
+use blockraft_primitives::{DevelopmentCommand, DevelopmentControlChange};
 use futures::{StreamExt, stream::FuturesUnordered};
 use rand_08::{SeedableRng, rngs::StdRng};
-use relays::Relay;
+use relays::ExtraListenerFuture;
 use serde_json::{Value, json};
-use state_file::StateFile;
+use state_file::AnvilStateFile;
 use std::{
     fs::{self, File, TryLockError},
     net::SocketAddr,
@@ -43,56 +43,60 @@ use std::{
     time::Duration,
 };
 
-/// The label in the names of this command's temporary data directories; see [`fresh_datadir`].
-const KIND: &str = "anvil";
+/// The label in the names of this command's temporary data directories; see
+/// [`create_temp_datadir`].
+const TEMP_DATADIR_LABEL: &str = "anvil";
 
 pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_quiet_logging();
-    for note in args.other.check()? {
-        output::progress(&note);
+    for note in args.other.check_supported()? {
+        output::print_progress(&note);
     }
-    memory::use_small_pages();
-    let address = SocketAddr::new(
+    memory::disable_transparent_huge_pages();
+    let local_addr = SocketAddr::new(
         *args.host.first().context("--host does not specify an address")?,
         args.port,
     );
-    ports::check_free(address, "--port")?;
-    args.mnemonic = phrase(&args)?;
-    let mut dump_path = state_file::target(&args)?;
-    let state = StateFile::read(&args)?;
-    if let Some(number) = state.as_ref().and_then(StateFile::forked_block) {
-        args.fork.continue_at(number)?;
+    ports::check_port_is_free(local_addr, "--port")?;
+    args.mnemonic = resolve_mnemonic(&args)?;
+    let mut dump_path = state_file::writable_dump_path(&args)?;
+    let state = AnvilStateFile::read(&args)?;
+    if let Some(number) = state.as_ref().and_then(AnvilStateFile::forked_block_number) {
+        args.fork.default_to_saved_block(number)?;
     }
-    let datadir = TemporaryChain::new(&std::env::temp_dir())?;
-    let mut accounts = accounts::derive(&args.mnemonic, &args.derivation_path, args.accounts)?;
-    let saved = state.as_ref().map(StateFile::state);
-    let rpc_runtime = runtime()?;
-    let runtime = standalone_runtime()?;
-    let fork = runtime.block_on(Fork::from_flags(&args.fork, address))?;
-    let genesis = runtime.block_on(genesis::build_on(&args, &accounts, saved, fork.as_ref()))?;
-    let (backend, prefix) = fork.map(|fork| (fork.base, fork.prefix)).unzip();
+    let datadir = TemporaryDatadir::new(&std::env::temp_dir())?;
+    let mut accounts =
+        accounts::derive_accounts(&args.mnemonic, &args.derivation_path, args.accounts)?;
+    let saved = state.as_ref().map(AnvilStateFile::state);
+    let rpc_runtime = create_runtime()?;
+    let runtime = create_standalone_runtime()?;
+    let fork = runtime.block_on(ForkedChain::from_flags(&args.fork, local_addr))?;
+    let genesis =
+        runtime.block_on(genesis::build_anvil_genesis(&args, &accounts, saved, fork.as_ref()))?;
+    let (backend, prefix) = fork.map(|fork| (fork.backend, fork.partial_block)).unzip();
     let prefix = prefix
         .flatten()
         .zip(backend.as_ref())
         .map(|(prefix, backend)| prefix.execute(&genesis, backend))
         .transpose()?;
     let args = Arc::new(args);
-    let opener = refork::Opener { args: args.clone(), accounts: accounts.clone(), address };
-    accounts.extend(genesis::accounts_with_keys(&args, &accounts)?);
-    accounts::read_balances(&genesis.accounts, &mut accounts);
+    let opener =
+        refork::AnvilForkOpener { args: args.clone(), accounts: accounts.clone(), local_addr };
+    accounts.extend(genesis::read_init_file_signers(&args, &accounts)?);
+    accounts::read_genesis_balances(&genesis.accounts, &mut accounts);
     let activity_lines = if args.silent || format == OutputFormat::Json {
         None
     } else {
-        activity::printer(!args.disable_console_log)
+        activity::spawn_unthrottled_printer(!args.disable_console_log)
     };
-    let node = DevNode {
+    let node = DevNodeConfig {
         datadir: datadir.0.clone(),
-        rpc_addr: address,
+        rpc_addr: local_addr,
         block_time_ms: genesis.options.block_time_ms,
         genesis,
         accounts,
-        history_blocks: History::Full.blocks(),
-        blocks_kept: None,
+        history_blocks: BlockRetention::Full.block_count(),
+        retained_blocks: None,
         is_temporary: true,
         cors_domains: if args.no_cors { Vec::new() } else { vec![args.allow_origin.clone()] },
         // Containers address each other by arbitrary host names.
@@ -100,42 +104,47 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         engine_api: None,
         // Hardhat's helpers recognise the node by this prefix.
         client_version: version::client_version(Some("anvil")),
-        activity: activity_lines,
+        activity_sender: activity_lines,
         test_key: None,
         admin_key: None,
-        fork: Default::default(),
-        base: backend,
+        fork_options: Default::default(),
+        fork_backend: backend,
         fork_opener: Some(Arc::new(opener)),
         rpc_runtime: rpc_runtime.handle().clone(),
     };
     let result = runtime.block_on(async {
         let (mut running, _) = node.start().await?;
         for command in initial_commands(&args, &node) {
-            running.develop(command).await?;
+            running.execute_dev_command(command).await?;
         }
         if let Some(block) = prefix {
             let time = block.header.timestamp;
-            running.develop(DevelopmentCommand::Restore(vec![block])).await?;
-            running.develop(DevelopmentCommand::Set(Control::Time(time))).await?;
+            running.execute_dev_command(DevelopmentCommand::Restore(vec![block])).await?;
+            running
+                .execute_dev_command(DevelopmentCommand::Set(DevelopmentControlChange::Time(time)))
+                .await?;
         }
         if let Some(state) = state {
             state.load(&running.saved_states(), &mut dump_path).await?;
         }
-        let relays = start_relays(&args, reachable(running.rpc_addr())).await?;
+        let relays =
+            start_extra_listeners(&args, locally_reachable_address(running.rpc_addr())).await?;
         // A script may stop the node as soon as it has a response or the banner.
-        let stop = signals::stop_or_hangup();
-        running.admit_clients();
+        let stop = signals::wait_for_stop_or_hangup();
+        running.start_serving();
         if let Some(file) = &args.config_out {
-            let config = serde_json::to_vec_pretty(&config(&args, &node))?;
-            output_file::write(file, config)
+            let config = serde_json::to_vec_pretty(&config_json(&args, &node))?;
+            output_file::write_output_file(file, config)
                 .with_context(|| format!("cannot write {}", file.display()))?;
         }
         match format {
             _ if args.silent => {}
-            OutputFormat::Text => output::print(&text(&args, &node, running.rpc_addr())),
-            OutputFormat::Json => output::print_json(&config(&args, &node)),
+            OutputFormat::Text => {
+                output::print_result(&banner_text(&args, &node, running.rpc_addr()))
+            }
+            OutputFormat::Json => output::print_json(&config_json(&args, &node)),
         }
-        let result = serve(&mut running, relays, stop, &args, dump_path).await;
+        let result = serve_until_stopped(&mut running, relays, stop, &args, dump_path).await;
         if let Some(socket) = &args.ipc {
             // Another process may have removed it.
             let _ = fs::remove_file(socket);
@@ -153,7 +162,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
 }
 
 /// Returns the mnemonic that the accounts are derived from, generating one if the flags request it.
-fn phrase(args: &AnvilArgs) -> anyhow::Result<String> {
+fn resolve_mnemonic(args: &AnvilArgs) -> anyhow::Result<String> {
     let mnemonic = match (args.mnemonic_random, args.mnemonic_seed) {
         (Some(words), _) => Mnemonic::<English>::new_with_count(&mut rand_08::rngs::OsRng, words)
             .context("a mnemonic must have 12, 15, 18, 21 or 24 words")?,
@@ -165,13 +174,14 @@ fn phrase(args: &AnvilArgs) -> anyhow::Result<String> {
 
 /// Returns the commands that apply the flags, and make the result the state that a reset returns
 /// to.
-fn initial_commands(args: &AnvilArgs, node: &DevNode) -> Vec<DevelopmentCommand> {
-    let has_custom_time = args.timestamp.is_some() || args.init.is_some() || node.base.is_some();
+fn initial_commands(args: &AnvilArgs, node: &DevNodeConfig) -> Vec<DevelopmentCommand> {
+    let has_custom_time =
+        args.timestamp.is_some() || args.init.is_some() || node.fork_backend.is_some();
     let controls = [
-        args.no_mining.then_some(Control::Automine(false)),
-        args.auto_impersonate.then_some(Control::ImpersonateAll(true)),
-        Some(Control::OrderByTip(args.order == TransactionOrder::Fees)),
-        has_custom_time.then(|| Control::Time(node.genesis.header.timestamp)),
+        args.no_mining.then_some(DevelopmentControlChange::Automine(false)),
+        args.auto_impersonate.then_some(DevelopmentControlChange::ImpersonateAll(true)),
+        Some(DevelopmentControlChange::OrderByTip(args.order == TransactionOrder::Fees)),
+        has_custom_time.then(|| DevelopmentControlChange::Time(node.genesis.header.timestamp)),
     ];
     let mut commands: Vec<_> =
         controls.into_iter().flatten().map(DevelopmentCommand::Set).collect();
@@ -184,36 +194,39 @@ fn initial_commands(args: &AnvilArgs, node: &DevNode) -> Vec<DevelopmentCommand>
     commands
 }
 
-async fn start_relays(args: &AnvilArgs, rpc_addr: SocketAddr) -> anyhow::Result<Vec<Relay>> {
+async fn start_extra_listeners(
+    args: &AnvilArgs,
+    rpc_addr: SocketAddr,
+) -> anyhow::Result<Vec<ExtraListenerFuture>> {
     let mut started = Vec::new();
     for host in args.host.iter().skip(1) {
-        started.push(relays::tcp(*host, rpc_addr).await?);
+        started.push(relays::listen_tcp(*host, rpc_addr).await?);
     }
-    started.extend(args.ipc.as_deref().map(|path| relays::ipc(path, rpc_addr)).transpose()?);
+    started.extend(args.ipc.as_deref().map(|path| relays::listen_ipc(path, rpc_addr)).transpose()?);
     Ok(started)
 }
 
 /// Runs until the node receives a stop signal or fails. Saves its state to `dump_path` periodically
 /// and at shutdown.
-async fn serve(
-    node: &mut Node,
-    relays: Vec<Relay>,
+async fn serve_until_stopped(
+    node: &mut LaunchedNode,
+    relays: Vec<ExtraListenerFuture>,
     stop: impl Future<Output = std::io::Result<()>>,
     args: &AnvilArgs,
     dump_path: Option<PathBuf>,
 ) -> anyhow::Result<()> {
-    let mut relays: FuturesUnordered<Relay> = relays.into_iter().collect();
+    let mut relays: FuturesUnordered<ExtraListenerFuture> = relays.into_iter().collect();
     let (stop_sender, stop_receiver) = std::sync::mpsc::channel();
     let states = node.saved_states();
     let interval = Duration::from_secs(args.state_interval);
     let saver = dump_path.map(|file| {
         tokio::task::spawn_blocking(move || {
-            state_file::keep_saved(&states, &file, interval, &stop_receiver)
+            state_file::save_state_periodically(&states, &file, interval, &stop_receiver)
         })
     });
     tokio::select! {
         stop = stop => stop?,
-        error = node.failed() => return Err(error.into()),
+        error = node.wait_for_failure() => return Err(error.into()),
         Some(never) = relays.next() => match never {},
     }
     let Some(saver) = saver else { return Ok(()) };
@@ -221,54 +234,55 @@ async fn serve(
     let _ = stop_sender.send(());
     tokio::select! {
         saved = saver => saved?,
-        again = signals::interrupted_again() => { again?; anyhow::bail!("a second interrupt stopped the node before its state was saved") }
+        again = signals::wait_for_second_interrupt() => { again?; anyhow::bail!("a second interrupt stopped the node before its state was saved") }
     }
 }
 
 /// A temporary data directory that is removed on drop.
-struct TemporaryChain(PathBuf);
+struct TemporaryDatadir(PathBuf);
 
-impl TemporaryChain {
+impl TemporaryDatadir {
     /// Creates a temporary data directory in `folder`, and removes those that killed processes left
     /// behind.
     fn new(folder: &Path) -> anyhow::Result<Self> {
-        let prefix = format!("blockraft-{KIND}-");
+        let prefix = format!("blockraft-{TEMP_DATADIR_LABEL}-");
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             let name = entry.file_name();
             let pid = name.to_str().and_then(|name| name.strip_prefix(&prefix)?.split('-').next());
             let pid = pid.and_then(|pid| pid.parse::<i32>().ok());
             // Another container may share the folder: its processes are not visible here, but its
             // locks are.
-            if pid.is_some_and(|pid| !is_running(pid)) && !is_locked(&entry.path()) {
+            if pid.is_some_and(|pid| !is_process_running(pid)) && !is_datadir_locked(&entry.path())
+            {
                 // It may belong to another user.
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
-        Ok(Self(fresh_datadir(folder, KIND)?))
+        Ok(Self(create_temp_datadir(folder, TEMP_DATADIR_LABEL)?))
     }
 }
 
-impl Drop for TemporaryChain {
+impl Drop for TemporaryDatadir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            output::progress(&format!("cannot remove {}: {error}", self.0.display()));
+            output::print_progress(&format!("cannot remove {}: {error}", self.0.display()));
         }
     }
 }
 
 /// Returns whether a running node holds the lock of a data directory.
-fn is_locked(datadir: &Path) -> bool {
+fn is_datadir_locked(datadir: &Path) -> bool {
     let lock = File::open(datadir.join("LOCK"));
     lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
-fn is_running(pid: i32) -> bool {
+fn is_process_running(pid: i32) -> bool {
     let probe = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), None);
     probe != Err(nix::errno::Errno::ESRCH)
 }
 
 /// Returns the node's configuration as JSON, for `--config-out` and `-o json`.
-fn config(args: &AnvilArgs, node: &DevNode) -> Value {
+fn config_json(args: &AnvilArgs, node: &DevNodeConfig) -> Value {
     let header = &node.genesis.header;
     let keys = |show: fn(&DevAccount) -> String| -> Vec<String> {
         node.accounts.iter().map(show).collect()
@@ -283,14 +297,14 @@ fn config(args: &AnvilArgs, node: &DevNode) -> Value {
         "gas_limit": header.gas_limit.to_string(),
         "genesis_timestamp": header.timestamp.to_string(),
     });
-    for (key, value) in node.base.iter().flat_map(fork::describe) {
+    for (key, value) in node.fork_backend.iter().flat_map(fork::fork_json_fields) {
         config[key] = value;
     }
     config
 }
 
 /// Returns the node's configuration as human-readable text, in anvil's layout.
-fn text(args: &AnvilArgs, node: &DevNode, address: SocketAddr) -> String {
+fn banner_text(args: &AnvilArgs, node: &DevNodeConfig, address: SocketAddr) -> String {
     let list = |show: fn(&DevAccount) -> String| {
         let accounts = node.accounts.iter().enumerate();
         accounts
@@ -315,16 +329,16 @@ fn text(args: &AnvilArgs, node: &DevNode, address: SocketAddr) -> String {
         ("Private Keys", list(|account| account.private_key.to_string())),
         ("Wallet", wallet),
         ("Chain ID", node.genesis.spec.chain_id.to_string()),
-        ("Hardfork", banner::hardfork(&node.genesis)),
+        ("Hardfork", banner::genesis_hardfork_name(&node.genesis)),
         ("Base Fee", header.base_fee_per_gas.unwrap_or(0).to_string()),
         ("Gas Limit", header.gas_limit.to_string()),
         ("Genesis Timestamp", header.timestamp.to_string()),
     ];
     let mut text = format!("\nBlockRaFT {}, with anvil's flags\n", version::VERSION);
     let fork = node
-        .base
+        .fork_backend
         .as_ref()
-        .map(|base| ("Fork", fork::summary(base.origin(), Some(&base.upstream()))));
+        .map(|base| ("Fork", fork::format_fork_summary(base.origin(), Some(&base.upstream()))));
     for (title, content) in sections.into_iter().chain(fork) {
         text += &format!("\n{title}\n==================\n\n{content}\n");
     }
@@ -343,14 +357,15 @@ mod tests {
     fn stale_temporary_directories_are_removed_unless_in_use() {
         let folder = tempfile::tempdir().unwrap();
         // No process has this number.
-        let stale =
-            [0, 1].map(|n| folder.path().join(format!("blockraft-{KIND}-{}-{n}", i32::MAX)));
+        let stale = [0, 1].map(|n| {
+            folder.path().join(format!("blockraft-{TEMP_DATADIR_LABEL}-{}-{n}", i32::MAX))
+        });
         let locks = stale.each_ref().map(|datadir| {
             fs::create_dir(datadir).unwrap();
             File::create(datadir.join("LOCK")).unwrap()
         });
         locks[1].lock().unwrap();
-        let chain = TemporaryChain::new(folder.path()).unwrap();
+        let chain = TemporaryDatadir::new(folder.path()).unwrap();
         assert_eq!(stale.each_ref().map(|datadir| datadir.exists()), [false, true]);
         let created = chain.0.clone();
         assert!(created.exists());

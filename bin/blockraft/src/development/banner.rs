@@ -4,12 +4,12 @@
 mod compact;
 
 use crate::{
-    accounts::{DEV_MNEMONIC, DevAccount, are_public},
+    accounts::{DEV_MNEMONIC, DevAccount, are_public_test_accounts},
     cli::AuthRpcArgs,
     commands::engine_api,
 };
 use alloy_primitives::{U256, utils::format_ether};
-use blockraft_node::{Distribution, PartitionId, PartitionMap};
+use blockraft_node::{DistributionPolicy, PartitionId, PartitionMap};
 use blockraft_primitives::{ClusterGenesis, NodeId};
 use serde::{Serialize, Serializer};
 use std::{
@@ -20,7 +20,7 @@ use std::{
 /// The description of a development chain that is printed once it has started.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Banner {
+pub(crate) struct StartupBanner {
     pub(crate) chain_id: u64,
     /// The hardfork that is active at genesis.
     pub(crate) hardfork: String,
@@ -28,7 +28,7 @@ pub(crate) struct Banner {
     /// The accounts' mnemonic. It is empty if they come from keys recorded in the data directory.
     pub(crate) mnemonic: String,
     pub(crate) block_time_ms: u64,
-    pub(crate) nodes: Vec<RunningNode>,
+    pub(crate) nodes: Vec<BannerNodeEntry>,
     pub(crate) leader: Option<NodeId>,
     /// Whether the chain was imported and is served read-only.
     pub(crate) read_only: bool,
@@ -39,24 +39,27 @@ pub(crate) struct Banner {
 
 /// The banner of a devnet, which also says where transactions are executed.
 #[derive(Debug, Serialize)]
-pub(crate) struct ClusterBanner {
+pub(crate) struct DevnetStartupBanner {
     /// The URL of the cluster address.
     pub(crate) rpc: String,
     #[serde(flatten)]
-    pub(crate) banner: Banner,
+    pub(crate) banner: StartupBanner,
     #[serde(serialize_with = "serialize_distribution")]
-    pub(crate) distribution: Distribution,
+    pub(crate) distribution: DistributionPolicy,
     pub(crate) shards: u8,
     /// The hosts of the upstreams given with `--follow`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) follows: Vec<String>,
 }
 
-fn serialize_distribution<S: Serializer>(value: &Distribution, out: S) -> Result<S::Ok, S::Error> {
+fn serialize_distribution<S: Serializer>(
+    value: &DistributionPolicy,
+    out: S,
+) -> Result<S::Ok, S::Error> {
     out.serialize_str(value.name())
 }
 
-impl ClusterBanner {
+impl DevnetStartupBanner {
     /// Returns the full banner as text.
     pub(crate) fn text(&self) -> String {
         let mut out = String::new();
@@ -67,7 +70,7 @@ impl ClusterBanner {
 
     /// Returns the shortened banner for a terminal.
     pub(crate) fn compact_text(&self) -> String {
-        compact::text(&self.banner, Some(self))
+        compact::format_for_terminal(&self.banner, Some(self))
     }
 
     /// Returns the partition map by which the leader dispatches transactions while all nodes are
@@ -77,28 +80,28 @@ impl ClusterBanner {
         match self.distribution {
             _ if nodes.len() < 2 => Err("on the only node"),
             _ if self.banner.fork.is_some() => Err("on the leader, which fetches the forked state"),
-            Distribution::Off => {
+            DistributionPolicy::Off => {
                 Err("on the leader (--distribution always dispatches by partition)")
             }
             _ if nodes[0].engine_api.is_some() || !self.follows.is_empty() => {
                 Err("payloads are split by predicted conflicts")
             }
-            Distribution::Auto => {
+            DistributionPolicy::Auto => {
                 Err("shared where that is faster (--distribution always dispatches by partition)")
             }
-            Distribution::Always => {
+            DistributionPolicy::Always => {
                 let ids: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
                 Ok(PartitionMap::split_evenly(&ids))
             }
         }
     }
 
-    fn execution(&self) -> String {
+    fn describe_execution(&self) -> String {
         let map = match self.partition_map() {
             Ok(map) => map,
             Err(description) => return description.to_owned(),
         };
-        let range = |(index, node): (usize, &RunningNode)| {
+        let range = |(index, node): (usize, &BannerNodeEntry)| {
             let owned = map.partitions_of(node.id);
             let verb = if index == 0 { "has " } else { "" };
             Some(format!("node {} {verb}{:02x}-{:02x}", node.id, owned.first()?.0, owned.last()?.0))
@@ -113,53 +116,54 @@ impl ClusterBanner {
 
 /// A running node of a development chain, as the banner lists it.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct RunningNode {
+pub(crate) struct BannerNodeEntry {
     pub(crate) id: NodeId,
     pub(crate) rpc: String,
     pub(crate) raft: String,
     pub(crate) datadir: PathBuf,
     pub(crate) pid: u32,
     #[serde(rename = "engineApi", skip_serializing_if = "Option::is_none")]
-    pub(crate) engine_api: Option<EngineEndpoint>,
+    pub(crate) engine_api: Option<EngineApiEndpoint>,
 }
 
 /// The URL and the JWT secret file of a node's Engine API.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct EngineEndpoint {
+pub(crate) struct EngineApiEndpoint {
     url: String,
     jwt_secret: PathBuf,
 }
 
-impl EngineEndpoint {
+impl EngineApiEndpoint {
     /// Returns the Engine API endpoint, or `None` if the flags do not enable it.
-    pub(crate) fn of(args: &AuthRpcArgs, datadir: &Path) -> Option<Self> {
-        let url = format!("http://{}", engine_api::address(args));
-        args.is_on().then(|| Self { url, jwt_secret: engine_api::secret_file(args, datadir) })
+    pub(crate) fn from_args(args: &AuthRpcArgs, datadir: &Path) -> Option<Self> {
+        let url = format!("http://{}", engine_api::engine_api_address(args));
+        args.is_enabled()
+            .then(|| Self { url, jwt_secret: engine_api::jwt_secret_path(args, datadir) })
     }
 }
 
 /// Returns the name of the hardfork that is active at genesis.
-pub(crate) fn hardfork(genesis: &ClusterGenesis) -> String {
-    format!("{:?}", genesis.spec.fork_of(&genesis.header))
+pub(crate) fn genesis_hardfork_name(genesis: &ClusterGenesis) -> String {
+    format!("{:?}", genesis.spec.active_hardfork(&genesis.header))
 }
 
 /// Returns the banner of a single node as text.
-pub(crate) fn text(banner: &Banner) -> String {
+pub(crate) fn format_banner(banner: &StartupBanner) -> String {
     let mut out = String::new();
     write_banner(&mut out, banner, None).expect("writing to a string does not fail");
     out
 }
 
 /// Returns the banner of a single node for a terminal.
-pub(crate) fn compact_text(banner: &Banner) -> String {
-    compact::text(banner, None)
+pub(crate) fn format_compact_banner(banner: &StartupBanner) -> String {
+    compact::format_for_terminal(banner, None)
 }
 
 fn write_banner(
     out: &mut String,
-    banner: &Banner,
-    cluster: Option<&ClusterBanner>,
+    banner: &StartupBanner,
+    cluster: Option<&DevnetStartupBanner>,
 ) -> std::fmt::Result {
     writeln!(
         out,
@@ -189,9 +193,9 @@ fn write_banner(
         writeln!(out, "Fork of     {fork}")?;
     }
     let engine = banner.nodes.first().and_then(|node| node.engine_api.as_ref());
-    writeln!(out, "Blocks      {}", block_source(banner, cluster))?;
+    writeln!(out, "Blocks      {}", describe_block_source(banner, cluster))?;
     if let Some(cluster) = cluster {
-        writeln!(out, "Execution   {}", cluster.execution())?;
+        writeln!(out, "Execution   {}", cluster.describe_execution())?;
         let plural = if cluster.shards == 1 { "" } else { "s" };
         writeln!(out, "State       {} MDBX shard{plural} on every node", cluster.shards)?;
     }
@@ -236,12 +240,12 @@ fn write_banner(
 fn account_lines(accounts: &[DevAccount]) -> Vec<String> {
     let balance_text = |account: &DevAccount| match account.balance {
         balance if balance.is_zero() => "nothing from the genesis".to_owned(),
-        balance => format!("{} ETH", ether_text(balance)),
+        balance => format!("{} ETH", format_ether_grouped(balance)),
     };
     let first = balance_text(&accounts[0]);
     let are_balances_equal = accounts.iter().all(|account| balance_text(account) == first);
     let each = if are_balances_equal { format!("{first} each; ") } else { String::new() };
-    let keys = if are_public(accounts) {
+    let keys = if are_public_test_accounts(accounts) {
         "publicly known development keys"
     } else {
         "the keys of --mnemonic, keep them secret"
@@ -257,7 +261,7 @@ fn account_lines(accounts: &[DevAccount]) -> Vec<String> {
 }
 
 /// Describes when blocks are made, or where they come from.
-fn block_source(banner: &Banner, cluster: Option<&ClusterBanner>) -> String {
+fn describe_block_source(banner: &StartupBanner, cluster: Option<&DevnetStartupBanner>) -> String {
     let has_engine = banner.nodes.first().is_some_and(|node| node.engine_api.is_some());
     let follows = cluster.map_or(&[][..], |cluster| &cluster.follows);
     match banner.block_time_ms {
@@ -271,12 +275,12 @@ fn block_source(banner: &Banner, cluster: Option<&ClusterBanner>) -> String {
 
 /// Returns a funded sender, preferably one whose transactions a follower executes, and a recipient.
 fn suggested_transfer<'a>(
-    banner: &'a Banner,
-    cluster: Option<&ClusterBanner>,
+    banner: &'a StartupBanner,
+    cluster: Option<&DevnetStartupBanner>,
 ) -> Option<(&'a DevAccount, &'a DevAccount)> {
     let map = cluster.and_then(|cluster| cluster.partition_map().ok());
     let is_owned_by_follower = |account: &&DevAccount| {
-        let partition = PartitionId::of(account.address);
+        let partition = PartitionId::of_address(account.address);
         map.as_ref().is_some_and(|map| Some(map.owner(partition)) != banner.leader)
     };
     let mut funded = banner.accounts.iter().filter(|account| !account.balance.is_zero());
@@ -285,7 +289,7 @@ fn suggested_transfer<'a>(
 }
 
 /// Formats wei as ether, with thousands separators and without trailing zeros.
-fn ether_text(wei: U256) -> String {
+fn format_ether_grouped(wei: U256) -> String {
     let ether = format_ether(wei);
     let (whole, fraction) = ether.split_once('.').unwrap_or((&ether, ""));
     let mut text = String::new();
@@ -306,13 +310,13 @@ mod tests {
     use super::*;
     use alloy_primitives::{Address, B256, utils::parse_ether};
 
-    fn accounts(ether: &[&str]) -> String {
+    fn accounts_section(ether: &[&str]) -> String {
         let account = |ether: &&str| DevAccount {
             address: Address::ZERO,
             private_key: B256::ZERO,
             balance: parse_ether(ether).unwrap(),
         };
-        let banner = Banner {
+        let banner = StartupBanner {
             chain_id: 1,
             hardfork: String::new(),
             accounts: ether.iter().map(account).collect(),
@@ -323,13 +327,13 @@ mod tests {
             read_only: false,
             fork: None,
         };
-        let text = text(&banner);
+        let text = format_banner(&banner);
         let bare = text.replace(&format!(" {}  {}", Address::ZERO, B256::ZERO), "");
         bare.split("\n\n").nth(1).unwrap().to_owned()
     }
 
-    fn devnet(leader: NodeId, distribution: Distribution) -> ClusterBanner {
-        let node = |id| RunningNode {
+    fn devnet_banner(leader: NodeId, distribution: DistributionPolicy) -> DevnetStartupBanner {
+        let node = |id| BannerNodeEntry {
             id,
             rpc: String::new(),
             raft: String::new(),
@@ -338,9 +342,10 @@ mod tests {
             engine_api: None,
         };
         let mut accounts =
-            crate::accounts::derive(DEV_MNEMONIC, crate::accounts::DERIVATION_PATH, 3).unwrap();
+            crate::accounts::derive_accounts(DEV_MNEMONIC, crate::accounts::DEV_DERIVATION_PATH, 3)
+                .unwrap();
         accounts.iter_mut().for_each(|account| account.balance = U256::ONE);
-        let banner = Banner {
+        let banner = StartupBanner {
             chain_id: 1,
             hardfork: String::new(),
             accounts,
@@ -351,17 +356,27 @@ mod tests {
             read_only: false,
             fork: None,
         };
-        ClusterBanner { rpc: String::new(), banner, distribution, shards: 4, follows: Vec::new() }
+        DevnetStartupBanner {
+            rpc: String::new(),
+            banner,
+            distribution,
+            shards: 4,
+            follows: Vec::new(),
+        }
     }
 
     #[test]
     fn startup_banner_lists_account_partitions_only_if_execution_is_assigned_by_partition() {
-        let mut cluster = devnet(1, Distribution::Always);
+        let mut cluster = devnet_banner(1, DistributionPolicy::Always);
         let expected = "\nExecution   by partition: node 1 has 00-55, node 2 56-aa, node 3 ab-ff \
             (--distribution auto shares work only when that is faster)\nState       4 MDBX shards on every node\n";
         assert!(cluster.text().contains(expected), "{}", cluster.text());
         cluster.banner.fork = Some(String::new());
-        for other in [cluster, devnet(1, Distribution::Auto), devnet(1, Distribution::Off)] {
+        for other in [
+            cluster,
+            devnet_banner(1, DistributionPolicy::Auto),
+            devnet_banner(1, DistributionPolicy::Off),
+        ] {
             assert!(!other.text().contains("00-55"), "{}", other.text());
         }
     }
@@ -370,7 +385,7 @@ mod tests {
     fn startup_banner_suggests_a_sender_whose_transactions_a_follower_executes() {
         // The first two accounts are in the partitions 0xe9 and 0x00.
         for (leader, sender) in [(1, 0), (2, 0), (3, 1)] {
-            let cluster = devnet(leader, Distribution::Always);
+            let cluster = devnet_banner(leader, DistributionPolicy::Always);
             let key = cluster.banner.accounts[sender].private_key;
             assert!(cluster.text().contains(&format!("--private-key {key} ")), "leader {leader}");
         }
@@ -378,15 +393,18 @@ mod tests {
 
     #[test]
     fn terminal_banner_fits_thirty_lines_with_any_number_of_nodes_and_accounts() {
-        let mut cluster = devnet(2, Distribution::Always);
+        let mut cluster = devnet_banner(2, DistributionPolicy::Always);
         cluster.banner.nodes[1].pid = 4711;
         let text = cluster.compact_text();
         assert!(text.contains("3 nodes\n") && text.contains("  kill -9 4711 "), "{text}");
         for count in [1, 2, 3, 5, 6, 16] {
             let banner = &mut cluster.banner;
-            let engine_api = Some(EngineEndpoint { url: String::new(), jwt_secret: "".into() });
-            let node =
-                |id| RunningNode { id, engine_api: engine_api.clone(), ..banner.nodes[0].clone() };
+            let engine_api = Some(EngineApiEndpoint { url: String::new(), jwt_secret: "".into() });
+            let node = |id| BannerNodeEntry {
+                id,
+                engine_api: engine_api.clone(),
+                ..banner.nodes[0].clone()
+            };
             banner.nodes = (1..=count).map(node).collect();
             banner.accounts = banner.accounts.iter().cycle().take(1_000).cloned().collect();
             banner.fork = Some(String::new());
@@ -401,24 +419,24 @@ mod tests {
     fn banner_shows_genesis_account_balances() {
         let keys = "the keys of --mnemonic, keep them secret";
         let expected = format!("Accounts (10,000 ETH each; {keys})\n  ( 0)\n  ( 1)");
-        assert_eq!(accounts(&["10000", "10000"]), expected);
+        assert_eq!(accounts_section(&["10000", "10000"]), expected);
         let expected = format!("Accounts (nothing from the genesis each; {keys})\n  ( 0)");
-        assert_eq!(accounts(&["0"]), expected);
+        assert_eq!(accounts_section(&["0"]), expected);
         let expected =
             format!("Accounts ({keys})\n  ( 0)  1,234,567.5 ETH\n  ( 1)  nothing from the genesis");
-        assert_eq!(accounts(&["1234567.5", "0"]), expected);
+        assert_eq!(accounts_section(&["1234567.5", "0"]), expected);
     }
 
     #[test]
     fn engine_api_banner_names_the_endpoint_and_secret_instead_of_a_block_time() {
-        let mut cluster = devnet(1, Distribution::Auto);
+        let mut cluster = devnet_banner(1, DistributionPolicy::Auto);
         let blocks =
             |text: &str| text.lines().find(|line| line.starts_with("Blocks")).unwrap().to_owned();
         assert!(blocks(&cluster.text()).contains("every"));
         let url = "http://127.0.0.1:8551";
         let secret = "net/jwtsecret";
         cluster.banner.nodes[0].engine_api =
-            Some(EngineEndpoint { url: url.to_owned(), jwt_secret: secret.into() });
+            Some(EngineApiEndpoint { url: url.to_owned(), jwt_secret: secret.into() });
         let text = cluster.text();
         assert!(text.contains(url) && text.contains(secret), "{text}");
         assert!(

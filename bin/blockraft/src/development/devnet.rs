@@ -10,25 +10,25 @@ use crate::{
     cli::{DevnetArgs, DevnetCommand},
     commands::{
         devnet_socket::is_devnet_running,
-        last_run::LastRun,
-        load::{Load, Members},
-        node::runtime,
+        last_run::LastRunSettings,
+        load::{LoadGenerator, RoundRobinClient},
+        node::create_runtime,
     },
     development::{
-        banner::{self, Banner, ClusterBanner, RunningNode},
-        directory::RunDirectory,
+        banner::{self, BannerNodeEntry, DevnetStartupBanner, StartupBanner},
+        directory::DevDatadirGuard,
     },
     system::{
-        datadir::devnet_nodes,
+        datadir::devnet_node_dirs,
         output::{self, OutputFormat},
-        ports::{self, reachable},
+        ports::{self, locally_reachable_address},
         signals,
     },
 };
 use anyhow::{Context, ensure};
-use blockraft_node::operator::is_running;
+use blockraft_node::operator::is_node_running;
 use blockraft_primitives::NodeId;
-use plan::{Plan, PlannedNode};
+use plan::{DevnetLaunchPlan, DevnetNodePlan};
 use std::{
     io::{self, IsTerminal},
     path::Path,
@@ -36,7 +36,7 @@ use std::{
     process::ExitCode,
     time::Duration,
 };
-use supervisor::Supervisor;
+use supervisor::DevnetSupervisor;
 use tokio::{
     net::TcpListener,
     task::JoinSet,
@@ -44,36 +44,37 @@ use tokio::{
 };
 
 /// How long the cluster may take to become ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a start waits for the nodes of the previous run, which may still be shutting down.
-const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(5);
+const PREVIOUS_RUN_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(args: DevnetArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     if let Some(DevnetCommand::Restart(args)) = &args.command {
         return restart::run(args);
     }
-    let directory = RunDirectory::new(args.chain.datadir.clone(), "devnet")?;
-    let runtime = runtime()?;
-    runtime.block_on(check_stopped(&directory.path))?;
-    let mut plan = runtime.block_on(Plan::new(&args, directory.path.clone()))?;
+    let directory = DevDatadirGuard::new(args.chain.datadir.clone(), "devnet")?;
+    let runtime = create_runtime()?;
+    runtime.block_on(ensure_devnet_stopped(&directory.path))?;
+    let mut plan = runtime.block_on(DevnetLaunchPlan::new(&args, directory.path.clone()))?;
     let mut reserved = Vec::new();
     for node in &plan.nodes {
-        ports::check_free(node.rpc_addr, "--port")?;
-        ports::check_free(node.raft_addr, "--raft-port")?;
+        ports::check_port_is_free(node.rpc_addr, "--port")?;
+        ports::check_port_is_free(node.raft_addr, "--raft-port")?;
         reserved.extend(
             [node.rpc_addr.port(), node.raft_addr.port()].into_iter().chain(node.authrpc.port),
         );
     }
-    let listener = addresses::bind_cluster_address(&args, &reserved, &mut plan.run.cluster_port)?;
+    let listener =
+        addresses::bind_cluster_address(&args, &reserved, &mut plan.last_run.cluster_port)?;
     listener.set_nonblocking(true)?;
     plan.write_files()?;
     runtime.block_on(async {
         let listener = TcpListener::from_std(listener)?;
         let prints_activity =
             !args.silent && format == OutputFormat::Text && io::stdout().is_terminal();
-        let mut supervisor = Supervisor::new(&plan, prints_activity);
+        let mut supervisor = DevnetSupervisor::new(&plan, prints_activity);
         let outcome = supervise(&plan, &directory, listener, &mut supervisor, format).await;
-        output::progress("stopping all nodes ...");
+        output::print_progress("stopping all nodes ...");
         supervisor.stop_all().await;
         outcome.map(|()| ExitCode::SUCCESS)
     })
@@ -81,15 +82,15 @@ pub(crate) fn run(args: DevnetArgs, format: OutputFormat) -> anyhow::Result<Exit
 
 /// Fails if a devnet or one of its nodes is running on `root`. It runs before the port check, whose
 /// advice to use other ports would not help.
-async fn check_stopped(root: &Path) -> anyhow::Result<()> {
+async fn ensure_devnet_stopped(root: &Path) -> anyhow::Result<()> {
     ensure!(
         !is_devnet_running(root),
         "{} is in use by a running devnet: stop that one, or use another --datadir",
         root.display()
     );
-    let deadline = Instant::now() + PREVIOUS_RUN_TIMEOUT;
-    for (id, datadir) in devnet_nodes(root) {
-        while is_running(&datadir) {
+    let deadline = Instant::now() + PREVIOUS_RUN_EXIT_TIMEOUT;
+    for (id, datadir) in devnet_node_dirs(root) {
+        while is_node_running(&datadir) {
             ensure!(
                 Instant::now() < deadline,
                 "node {id} is still running on {}: stop it, then start the devnet again",
@@ -104,60 +105,63 @@ async fn check_stopped(root: &Path) -> anyhow::Result<()> {
 /// Starts the nodes, prints the banner once they are ready, and serves the cluster address until a
 /// signal. Fails if a node does not start, or once all nodes have stopped.
 async fn supervise(
-    plan: &Plan,
-    directory: &RunDirectory,
+    plan: &DevnetLaunchPlan,
+    directory: &DevDatadirGuard,
     listener: TcpListener,
-    supervisor: &mut Supervisor<'_>,
+    supervisor: &mut DevnetSupervisor<'_>,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     // One listener serves the whole run, because a signal that arrives between two listeners would
     // be lost.
-    let mut stop = pin!(signals::stop_requested(plan.exit_with_parent));
-    output::progress(&format!("starting {} nodes ...", plan.nodes.len()));
+    let mut stop = pin!(signals::wait_for_stop_signal(plan.exit_with_parent));
+    output::print_progress(&format!("starting {} nodes ...", plan.nodes.len()));
     supervisor.spawn_all()?;
     let mut unready_reason = String::new();
     let started = tokio::select! {
-        leader = readiness::ready(plan, &mut unready_reason) => leader,
-        exited = supervisor.first_exit() => Err(exited),
-        () = sleep(READY_TIMEOUT) => {
-            directory.keep();
+        leader = readiness::wait_for_cluster_ready(plan, &mut unready_reason) => leader,
+        exited = supervisor.wait_for_startup_failure() => Err(exited),
+        () = sleep(CLUSTER_READY_TIMEOUT) => {
+            directory.retain_on_exit();
             Err(anyhow::anyhow!("the cluster did not become ready ({unready_reason}); its logs: {}", plan.log_paths()))
         }
         stop = &mut stop => return Ok(stop?),
     };
     let leader = reconcile_node_count(plan, started)?;
-    directory.keep();
-    let rpc = format!("http://{}", reachable(listener.local_addr()?));
-    let members = plan.nodes.iter().map(|node| reachable(node.rpc_addr).to_string());
+    directory.retain_on_exit();
+    let rpc = format!("http://{}", locally_reachable_address(listener.local_addr()?));
+    let members =
+        plan.nodes.iter().map(|node| locally_reachable_address(node.rpc_addr).to_string());
     // The forwarder has its own task, so that `--load` does not delay new connections.
     let mut forwarder = JoinSet::new();
-    forwarder.spawn(blockraft_rpc::forward(listener, members.collect()));
-    let banner = Banner {
+    forwarder.spawn(blockraft_rpc::run_forwarder(listener, members.collect()));
+    let banner = StartupBanner {
         chain_id: plan.genesis.spec.chain_id,
-        hardfork: banner::hardfork(&plan.genesis),
+        hardfork: banner::genesis_hardfork_name(&plan.genesis),
         accounts: plan.accounts.clone(),
         mnemonic: plan.mnemonic.clone(),
         block_time_ms: plan.block_time_ms.unwrap_or(plan.genesis.options.block_time_ms),
-        nodes: plan.nodes.iter().map(|node| running_node(node, supervisor)).collect(),
+        nodes: plan.nodes.iter().map(|node| banner_node_entry(node, supervisor)).collect(),
         leader: Some(leader),
         read_only: false,
-        fork: plan.fork.clone(),
+        fork: plan.fork_summary.clone(),
     };
-    let banner = ClusterBanner {
+    let banner = DevnetStartupBanner {
         rpc,
         banner,
         distribution: plan.distribution,
         shards: plan.genesis.options.shards,
-        follows: plan.follows.clone(),
+        follows: plan.followed_hosts.clone(),
     };
     match format {
-        OutputFormat::Text if io::stdout().is_terminal() => output::print(&banner.compact_text()),
-        OutputFormat::Text => output::print(&banner.text()),
+        OutputFormat::Text if io::stdout().is_terminal() => {
+            output::print_result(&banner.compact_text())
+        }
+        OutputFormat::Text => output::print_result(&banner.text()),
         OutputFormat::Json => output::print_json(&banner),
     }
     let load = async {
         if let Err(error) = send_load(plan).await {
-            output::error(
+            output::print_error(
                 &error.context("the load generator (--load) has stopped; the nodes keep running"),
                 format,
             );
@@ -166,7 +170,7 @@ async fn supervise(
     };
     tokio::select! {
         stop = &mut stop => Ok(stop?),
-        error = supervisor.watch() => Err(error),
+        error = supervisor.watch_until_all_stopped() => Err(error),
         _ = forwarder.join_next() => anyhow::bail!("the proxy that serves the cluster address stopped unexpectedly: restart the devnet"),
         never = load => never,
     }
@@ -174,9 +178,12 @@ async fn supervise(
 
 /// Handles a `--nodes` that differs from the directory's recorded node count. After a failed start
 /// it adds advice to the error; otherwise it warns about a lower count and records a higher one.
-fn reconcile_node_count(plan: &Plan, started: anyhow::Result<NodeId>) -> anyhow::Result<NodeId> {
+fn reconcile_node_count(
+    plan: &DevnetLaunchPlan,
+    started: anyhow::Result<NodeId>,
+) -> anyhow::Result<NodeId> {
     let count = plan.nodes.len() as u16;
-    let Some(recorded) = plan.run.node_count.filter(|recorded| *recorded != count) else {
+    let Some(recorded) = plan.last_run.node_count.filter(|recorded| *recorded != count) else {
         return started;
     };
     let leader = started.with_context(|| {
@@ -186,29 +193,29 @@ fn reconcile_node_count(plan: &Plan, started: anyhow::Result<NodeId>) -> anyhow:
         )
     })?;
     if count < recorded {
-        output::warning(&format!(
+        output::print_warning(&format!(
             "--nodes {count} starts only a part of this devnet's {recorded} nodes"
         ))
     } else {
-        LastRun { node_count: Some(count), ..plan.run.clone() }.write(&plan.root)
+        LastRunSettings { node_count: Some(count), ..plan.last_run.clone() }.write(&plan.root_dir)
     }
     Ok(leader)
 }
 
 /// Sends the transactions of `--load`, if it is given.
-async fn send_load(plan: &Plan) -> anyhow::Result<()> {
-    let Some(tps) = plan.load else { return Ok(()) };
+async fn send_load(plan: &DevnetLaunchPlan) -> anyhow::Result<()> {
+    let Some(tps) = plan.load_tps else { return Ok(()) };
     let key = plan.test_key.as_deref().unwrap_or_default();
-    let urls: Vec<_> = plan.nodes.iter().map(|node| format!("{}/{key}", node.url())).collect();
-    Load::new(Members::new(&urls, None)?, tps).run().await
+    let urls: Vec<_> = plan.nodes.iter().map(|node| format!("{}/{key}", node.rpc_url())).collect();
+    LoadGenerator::new(RoundRobinClient::new(&urls, None)?, tps).run().await
 }
 
-fn running_node(node: &PlannedNode, supervisor: &Supervisor<'_>) -> RunningNode {
-    RunningNode {
+fn banner_node_entry(node: &DevnetNodePlan, supervisor: &DevnetSupervisor<'_>) -> BannerNodeEntry {
+    BannerNodeEntry {
         id: node.id,
-        rpc: node.url(),
+        rpc: node.rpc_url(),
         raft: node.raft_addr.to_string(),
-        engine_api: banner::EngineEndpoint::of(&node.authrpc, &node.datadir),
+        engine_api: banner::EngineApiEndpoint::from_args(&node.authrpc, &node.datadir),
         datadir: node.datadir.clone(),
         pid: supervisor.pid(node.id).unwrap_or_default(),
     }

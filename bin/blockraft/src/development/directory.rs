@@ -9,38 +9,43 @@ use std::{
 
 /// The data directory of a `dev` or `devnet` run. On drop, a temporary one is removed if the start
 /// failed; otherwise its path is printed.
-pub(super) struct RunDirectory {
+pub(super) struct DevDatadirGuard {
     pub(super) path: PathBuf,
-    command: &'static str,
+    command_name: &'static str,
     is_temporary: bool,
-    is_kept: AtomicBool,
+    is_retained_on_exit: AtomicBool,
 }
 
-impl RunDirectory {
-    pub(super) fn new(datadir: Option<PathBuf>, command: &'static str) -> anyhow::Result<Self> {
+impl DevDatadirGuard {
+    pub(super) fn new(
+        datadir: Option<PathBuf>,
+        command_name: &'static str,
+    ) -> anyhow::Result<Self> {
         let is_temporary = datadir.is_none();
-        let path = datadir.map_or_else(|| fresh_datadir(&std::env::temp_dir(), command), Ok)?;
+        let path =
+            datadir.map_or_else(|| create_temp_datadir(&std::env::temp_dir(), command_name), Ok)?;
         if is_temporary {
-            signals::remove_if_start_is_interrupted(path.clone());
+            signals::remove_dir_if_startup_interrupted(path.clone());
         }
-        Ok(Self { path, command, is_temporary, is_kept: AtomicBool::new(false) })
+        Ok(Self { path, command_name, is_temporary, is_retained_on_exit: AtomicBool::new(false) })
     }
 
     /// Keeps the directory, because it has a chain or logs that the user may need.
-    pub(super) fn keep(&self) {
-        self.is_kept.store(true, Relaxed);
+    pub(super) fn retain_on_exit(&self) {
+        self.is_retained_on_exit.store(true, Relaxed);
     }
 }
 
-impl Drop for RunDirectory {
+impl Drop for DevDatadirGuard {
     fn drop(&mut self) {
         if self.is_temporary
-            && (self.is_kept.load(Relaxed) || std::fs::remove_dir_all(&self.path).is_err())
+            && (self.is_retained_on_exit.load(Relaxed)
+                || std::fs::remove_dir_all(&self.path).is_err())
         {
-            output::progress(&format!(
+            output::print_progress(&format!(
                 "the temporary directory was kept; delete it, or continue its chain with: blockraft {} --datadir {}",
-                self.command,
-                output::shell_word(&self.path)
+                self.command_name,
+                output::shell_quote(&self.path)
             ));
         }
     }
@@ -48,7 +53,7 @@ impl Drop for RunDirectory {
 
 /// Creates a uniquely named data directory in `folder`. The name includes the process id, by which
 /// [`crate::development::anvil`] detects stale directories.
-pub(crate) fn fresh_datadir(folder: &Path, kind: &str) -> anyhow::Result<PathBuf> {
+pub(crate) fn create_temp_datadir(folder: &Path, kind: &str) -> anyhow::Result<PathBuf> {
     for _ in 0..1000 {
         // Containers that share the folder may all have process id 1.
         let suffix = alloy_primitives::B64::random();

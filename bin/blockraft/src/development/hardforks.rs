@@ -6,7 +6,7 @@ use blockraft_primitives::{Hardfork, HardforkKind};
 
 /// Activates all hardforks up to `newest` from block 0, and deactivates later ones. Hardforks that
 /// change only the blob limits count as Osaka.
-pub(super) fn set_forks(config: &mut ChainConfig, newest: Hardfork) {
+pub(super) fn activate_hardforks_up_to(config: &mut ChainConfig, newest: Hardfork) {
     let is_merged = Hardfork::Paris <= newest;
     *config = ChainConfig {
         terminal_total_difficulty: is_merged.then_some(U256::ZERO),
@@ -20,7 +20,7 @@ pub(super) fn set_forks(config: &mut ChainConfig, newest: Hardfork) {
     for hardfork in Hardfork::all().filter(|hardfork| *hardfork <= newest) {
         match hardfork.kind() {
             HardforkKind::Rules | HardforkKind::DifficultyBomb => {
-                hardfork.set_start(config, Some(0))
+                hardfork.set_activation_in_config(config, Some(0))
             }
             HardforkKind::StateChange | HardforkKind::BlobLimits => {}
         }

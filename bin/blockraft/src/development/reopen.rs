@@ -6,8 +6,8 @@
 
 use crate::{
     accounts::{self, DEV_ACCOUNT_COUNT, DEV_MNEMONIC, DevAccount},
-    cli::{ChainArgs, TestKeyArg},
-    commands::{init, last_run::LastRun},
+    cli::{DevChainArgs, TestKeyArg},
+    commands::{init, last_run::LastRunSettings},
     system::output,
 };
 use alloy_primitives::utils::format_ether;
@@ -16,30 +16,31 @@ use blockraft_storage::StorageError;
 use std::path::Path;
 
 /// The new or existing chain that `dev` or `devnet` serves.
-pub(super) struct OpenedChain {
+pub(super) struct OpenedDevChain {
     pub(super) genesis: ClusterGenesis,
     /// The accounts to unlock.
     pub(super) accounts: Vec<DevAccount>,
     /// The accounts' mnemonic; empty if only their keys are known.
     pub(super) mnemonic: String,
     /// The settings to record once the directory is prepared.
-    pub(super) run: LastRun,
+    pub(super) last_run: LastRunSettings,
 }
 
 /// Returns the chain in `datadir`, or a new one with the genesis that `create` makes for its
 /// accounts. `root` is `--datadir`, which for a devnet is the parent of `datadir`.
-pub(super) fn open(
+pub(super) fn open_or_create_chain(
     root: &Path,
     datadir: &Path,
-    args: &ChainArgs,
+    args: &DevChainArgs,
     key: &TestKeyArg,
     create: impl FnOnce(&[DevAccount]) -> anyhow::Result<ClusterGenesis>,
-) -> anyhow::Result<OpenedChain> {
-    let stored = blockraft_storage::read_genesis(datadir)?;
-    let mut last_run = if stored.is_some() { LastRun::read(root) } else { LastRun::default() };
+) -> anyhow::Result<OpenedDevChain> {
+    let stored = blockraft_storage::read_stored_genesis(datadir)?;
+    let mut last_run =
+        if stored.is_some() { LastRunSettings::read(root) } else { LastRunSettings::default() };
     let has_test_key = key.test_key.is_some();
     if last_run.had_test_key && !has_test_key {
-        output::warning(
+        output::print_warning(
             "an earlier run had --test-key: without it, test methods are open to every client",
         );
     }
@@ -48,13 +49,13 @@ pub(super) fn open(
         None => create(&accounts)?,
         Some(stored) => {
             if args.genesis.is_none() {
-                drop_foreign_accounts(args, &stored, &last_run, &mut accounts);
+                drop_unknown_accounts(args, &stored, &last_run, &mut accounts);
             }
-            for conflict in conflicts(args, &stored, &accounts) {
-                output::warning(&conflict);
+            for conflict in ignored_flag_warnings(args, &stored, &accounts) {
+                output::print_warning(&conflict);
             }
             match args.genesis {
-                Some(_) => compare_file(create(&accounts)?, stored),
+                Some(_) => reconcile_genesis_file(create(&accounts)?, stored),
                 None => stored,
             }
         }
@@ -66,21 +67,21 @@ pub(super) fn open(
     if !last_run.keys.starts_with(&keys) {
         last_run.keys = keys;
     }
-    let public = accounts::are_public(&accounts).then_some(DEV_MNEMONIC);
+    let public = accounts::are_public_test_accounts(&accounts).then_some(DEV_MNEMONIC);
     let mnemonic = args.mnemonic.as_deref().or(public).unwrap_or_default().to_owned();
-    Ok(OpenedChain { genesis, accounts, mnemonic, run: last_run })
+    Ok(OpenedDevChain { genesis, accounts, mnemonic, last_run })
 }
 
 /// Prepares a node's data directory. If it holds another chain, the error suggests remedies that
 /// apply to `dev` and `devnet`.
-pub(super) fn prepare(
+pub(super) fn prepare_dev_datadir(
     datadir: &Path,
     genesis: &ClusterGenesis,
     id: NodeId,
     cluster_name: &str,
 ) -> anyhow::Result<()> {
-    init::prepare(datadir, genesis, id, cluster_name).map_err(|error| match error.downcast_ref() {
-        Some(StorageError::AnotherGenesis { .. } | StorageError::AnotherCluster { .. }) => anyhow::anyhow!(
+    init::prepare_datadir(datadir, genesis, id, cluster_name).map_err(|error| match error.downcast_ref() {
+        Some(StorageError::GenesisMismatch { .. } | StorageError::ClusterMismatch { .. }) => anyhow::anyhow!(
             "{}\nthe data directory holds another chain: remove --genesis to continue that chain, or use a new --datadir",
             error.to_string().trim_end()
         ),
@@ -89,9 +90,9 @@ pub(super) fn prepare(
 }
 
 /// Warns if a replicated setting overrides `--block-time`.
-pub(super) fn check_block_time(given_ms: u64, effective_ms: u64) {
+pub(super) fn warn_if_block_time_ignored(given_ms: u64, effective_ms: u64) {
     if given_ms != effective_ms {
-        output::warning(&format!(
+        output::print_warning(&format!(
             "--block-time is ignored: the chain's settings have {effective_ms} ms; change them with `blockraft settings set --block-time`"
         ));
     }
@@ -99,17 +100,17 @@ pub(super) fn check_block_time(given_ms: u64, effective_ms: u64) {
 
 /// Returns the accounts that the flags name, or else the recorded ones.
 fn requested_accounts(
-    args: &ChainArgs,
-    last_run: &LastRun,
+    args: &DevChainArgs,
+    last_run: &LastRunSettings,
     has_test_key: bool,
 ) -> anyhow::Result<Vec<DevAccount>> {
     let recorded_count = Some(last_run.keys.len() as u32).filter(|count| *count > 0);
     let count = args.accounts.or(recorded_count).unwrap_or(DEV_ACCOUNT_COUNT);
     if args.mnemonic.is_none() && recorded_count.is_some() {
-        let mut recorded = last_run.accounts(has_test_key);
-        if !accounts::are_public(&recorded) {
+        let mut recorded = last_run.accessible_accounts(has_test_key);
+        if !accounts::are_public_test_accounts(&recorded) {
             if count as usize > last_run.keys.len() {
-                output::warning(&format!(
+                output::print_warning(&format!(
                     "--accounts {count} is ignored: the chain has {} accounts",
                     last_run.keys.len()
                 ));
@@ -118,18 +119,18 @@ fn requested_accounts(
             return Ok(recorded);
         }
     }
-    accounts::derive(
+    accounts::derive_accounts(
         args.mnemonic.as_deref().unwrap_or(DEV_MNEMONIC),
-        accounts::DERIVATION_PATH,
+        accounts::DEV_DERIVATION_PATH,
         count,
     )
 }
 
 /// Removes the accounts that the chain neither funded nor unlocked before.
-fn drop_foreign_accounts(
-    args: &ChainArgs,
+fn drop_unknown_accounts(
+    args: &DevChainArgs,
     stored: &ClusterGenesis,
-    last_run: &LastRun,
+    last_run: &LastRunSettings,
     accounts: &mut Vec<DevAccount>,
 ) {
     let count = accounts.len();
@@ -143,7 +144,7 @@ fn drop_foreign_accounts(
         (None, None) => return,
     };
     if accounts.len() < count {
-        output::warning(&format!(
+        output::print_warning(&format!(
             "{flags}: the existing chain has {} of these {count} accounts, and the others are left out; give a new --datadir to fund them",
             accounts.len()
         ));
@@ -151,9 +152,13 @@ fn drop_foreign_accounts(
 }
 
 /// Returns a warning for each flag that differs from the stored genesis.
-fn conflicts(args: &ChainArgs, stored: &ClusterGenesis, accounts: &[DevAccount]) -> Vec<String> {
+fn ignored_flag_warnings(
+    args: &DevChainArgs,
+    stored: &ClusterGenesis,
+    accounts: &[DevAccount],
+) -> Vec<String> {
     // There is no `..`, so that a new flag must be considered here.
-    let ChainArgs {
+    let DevChainArgs {
         hardfork,
         chain_id,
         balance,
@@ -166,7 +171,7 @@ fn conflicts(args: &ChainArgs, stored: &ClusterGenesis, accounts: &[DevAccount])
         history: _,
         blocks: _,
     } = args;
-    let stored_hardfork = format!("{:?}", stored.spec.fork_of(&stored.header));
+    let stored_hardfork = format!("{:?}", stored.spec.active_hardfork(&stored.header));
     let first = accounts.first().and_then(|account| stored.accounts.get(account.address));
     let funds = first.map(|account| account.balance).unwrap_or_default();
     let ether = |wei| format_ether(wei).trim_end_matches('0').trim_end_matches('.').to_owned();
@@ -196,17 +201,21 @@ fn conflicts(args: &ChainArgs, stored: &ClusterGenesis, accounts: &[DevAccount])
 
 /// Warns about the parts of `--genesis` that an existing chain ignores, and returns the genesis for
 /// [`prepare`], which refuses that of another chain.
-fn compare_file(given: ClusterGenesis, stored: ClusterGenesis) -> ClusterGenesis {
-    let is_same = init::identifying_hashes(&given) == init::identifying_hashes(&stored);
+fn reconcile_genesis_file(given: ClusterGenesis, stored: ClusterGenesis) -> ClusterGenesis {
+    let is_same = init::genesis_identity_hashes(&given) == init::genesis_identity_hashes(&stored);
     if stored.options.fork.is_some() && !is_same {
-        output::warning("--genesis is not applied again: the existing fork keeps its genesis");
+        output::print_warning(
+            "--genesis is not applied again: the existing fork keeps its genesis",
+        );
         return stored;
     }
     if is_same {
         let differences = stored.differences(&given).into_iter();
         // The block time applies to each run.
         for difference in differences.filter(|it| it.key != "config.blockraft.blockTimeMs") {
-            output::warning(&format!("--genesis differs: the existing chain keeps {difference}"));
+            output::print_warning(&format!(
+                "--genesis differs: the existing chain keeps {difference}"
+            ));
         }
     }
     given

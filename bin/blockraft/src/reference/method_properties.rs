@@ -2,15 +2,16 @@
 
 use super::group_digits;
 use blockraft_rpc::{
-    Access, BlockParam, Declaration, FollowerRoute, ForkRoute, ResponseLimit, declared_methods,
+    BlockParamLocation, FollowerRoute, ForkRoute, MethodAccess, MethodDeclaration,
+    ResponseSizeLimit, declared_methods,
 };
 use std::{collections::BTreeMap, fmt::Write};
 
 /// Returns a table with one row for each set of methods that have the same properties.
-pub(super) fn section() -> String {
+pub(super) fn method_properties_section() -> String {
     let mut rows = BTreeMap::<String, Vec<&str>>::new();
     for method in declared_methods() {
-        rows.entry(cells(&method.declaration)).or_default().push(method.name);
+        rows.entry(declaration_cells(&method.declaration)).or_default().push(method.name);
     }
     let mut text = "\n## Properties\n\n\
         The table includes the [test methods](test-methods.md). The cluster address sends a request again only if all of its methods are\n\
@@ -26,50 +27,59 @@ pub(super) fn section() -> String {
     text
 }
 
-fn cells(declaration: &Declaration) -> String {
+fn declaration_cells(declaration: &MethodDeclaration) -> String {
     let access = match declaration.access {
-        Access::Public => "",
-        Access::TestKey => "test key",
-        Access::AdminKey => "admin key",
-        Access::EngineToken => "Engine API token",
+        MethodAccess::Public => "",
+        MethodAccess::TestKey => "test key",
+        MethodAccess::AdminKey => "admin key",
+        MethodAccess::EngineToken => "Engine API token",
     };
     let repeatable = if declaration.is_repeatable() { "yes" } else { "no" };
-    let block = match declaration.block {
-        BlockParam::None => String::new(),
-        BlockParam::At(index) => format!("parameter {index}"),
-        BlockParam::Field(index, key) => format!("`{key}` of parameter {index}"),
-        BlockParam::Range(index) => format!("`fromBlock` and `toBlock` of parameter {index}"),
+    let block = match declaration.block_param {
+        BlockParamLocation::None => String::new(),
+        BlockParamLocation::Index(index) => format!("parameter {index}"),
+        BlockParamLocation::Field(index, key) => format!("`{key}` of parameter {index}"),
+        BlockParamLocation::Range(index) => {
+            format!("`fromBlock` and `toBlock` of parameter {index}")
+        }
     };
-    let follower = match declaration.follower {
+    let follower = match declaration.follower_route {
         FollowerRoute::Local => "",
         FollowerRoute::PendingNonce => "the nonce at `pending`",
         FollowerRoute::UnknownTransaction => "unknown transactions",
-        FollowerRoute::Fee => "the suggestion",
+        FollowerRoute::FeeSuggestion => "the suggestion",
         FollowerRoute::Submission => "the submission",
     };
-    let lists = declaration.lists.iter();
+    let lists = declaration.list_limits.iter();
     let mut limits: Vec<_> = lists
-        .map(|list| format!("{} {}", group_digits(list.count_max as u64), list.items))
+        .map(|list| format!("{} {}", group_digits(list.count_max as u64), list.item_name))
         .collect();
-    if declaration.response == ResponseLimit::WholeBlock {
+    if declaration.response_limit == ResponseSizeLimit::WholeBlock {
         limits.push("the response may hold a whole block".to_owned());
     }
-    [access, repeatable, &block, fork_route(declaration.fork), follower, &limits.join("; ")]
-        .join(" | ")
+    [
+        access,
+        repeatable,
+        &block,
+        describe_fork_route(declaration.fork_route),
+        follower,
+        &limits.join("; "),
+    ]
+    .join(" | ")
 }
 
-fn fork_route(route: ForkRoute) -> &'static str {
+fn describe_fork_route(route: ForkRoute) -> &'static str {
     match route {
         ForkRoute::Local => "",
         ForkRoute::State => "states below the forked block",
-        ForkRoute::StateOrPosition(..) => "states below and inside the forked block",
-        ForkRoute::Listing => "states below the forked block; later ones fail",
-        ForkRoute::Block | ForkRoute::BlockAs(_) | ForkRoute::EncodedBlock => "old blocks",
+        ForkRoute::StateOrTxIndex(..) => "states below and inside the forked block",
+        ForkRoute::StateEnumeration => "states below the forked block; later ones fail",
+        ForkRoute::Block | ForkRoute::BlockAlias(_) | ForkRoute::EncodedBlock => "old blocks",
         ForkRoute::BlockPair => "ranges of old blocks",
         ForkRoute::Proof => "old blocks; later ones fail",
         ForkRoute::Transaction | ForkRoute::Receipt => "transactions of old blocks",
-        ForkRoute::Range(_) | ForkRoute::ExplorerSearch(_) => "the old part of the range",
-        ForkRoute::ExplorerBlock(_) | ForkRoute::ExplorerTrace(_) => {
+        ForkRoute::SplitRange(_) | ForkRoute::OtterscanSearch(_) => "the old part of the range",
+        ForkRoute::OtterscanBlock(_) | ForkRoute::OtterscanTrace(_) => {
             "old blocks, by standard methods"
         }
     }

@@ -24,13 +24,13 @@ use tokio_rustls::rustls::{
 /// Time that a node may take to respond.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest response to a probe, in bytes.
-const PROBE_BYTES_MAX: usize = 64 * 1024;
+const PROBE_RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The first byte of a TLS alert, which a TLS port sends in response to plain HTTP.
-const TLS_ALERT: u8 = 0x15;
+const TLS_ALERT_RECORD_TYPE: u8 = 0x15;
 
 /// The response to `GET /readyz`.
 #[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct Readiness {
+pub(crate) struct ReadinessResponse {
     pub(crate) ready: bool,
     pub(crate) reasons: Vec<String>,
     /// The node ids of the voters; absent in the responses of release 0.2.0.
@@ -40,22 +40,22 @@ pub(crate) struct Readiness {
 
 /// The address of a node's RPC server, with the TLS settings for connecting to it.
 #[derive(Clone, Debug)]
-pub(crate) struct Endpoint {
+pub(crate) struct RpcEndpoint {
     host: String,
     port: u16,
     path: String,
     is_tls: bool,
     /// The TLS client configuration. If `None`, the system's certificate authorities are trusted.
-    trust: Option<ClientConfig>,
+    tls_config: Option<ClientConfig>,
 }
 
-impl Endpoint {
+impl RpcEndpoint {
     /// Parses an address, whose scheme defaults to HTTP. `ca_file` is a PEM file with the
     /// certificates to trust. Without it, any certificate is accepted on loopback: a node's
     /// certificate has its public name, and no other machine can respond there.
     pub(crate) fn new(url: &str, ca_file: Option<&Path>) -> anyhow::Result<Self> {
         let invalid_url =
-            || format!("{} is not an HTTP address such as http://127.0.0.1:8545", redacted(url));
+            || format!("{} is not an HTTP address such as http://127.0.0.1:8545", redact_url(url));
         let scheme = if url.contains("://") { "" } else { "http://" };
         let request = HttpRequest::get(format!("{scheme}{}", url.trim()))
             .body(())
@@ -70,12 +70,12 @@ impl Endpoint {
         ensure!(uri.port().is_some() || ends_with_host, invalid_url());
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
         let is_loopback = host == "localhost" || address.is_ok_and(|address| address.is_loopback());
-        let trust = match ca_file {
+        let tls_config = match ca_file {
             Some(file) => Some(
-                trust_file(file)
+                tls_config_from_ca_file(file)
                     .with_context(|| format!("cannot use --cacert {}", file.display()))?,
             ),
-            None => is_loopback.then(trust_any),
+            None => is_loopback.then(tls_config_accepting_any_certificate),
         };
         let login = uri.authority().and_then(|authority| authority.as_str().rsplit_once('@'));
         Ok(Self {
@@ -83,24 +83,27 @@ impl Endpoint {
             port: uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 }),
             path: uri.path_and_query().map_or("", |path| path.as_str()).to_owned(),
             is_tls,
-            trust,
+            tls_config,
         })
     }
 
     /// Parses an address for probes, which send no secrets. Any certificate is accepted, as by the
     /// kubelet: it names the node's public host, not the address of its container.
-    pub(crate) fn unverified(url: &str) -> anyhow::Result<Self> {
-        Ok(Self { trust: Some(trust_any()), ..Self::new(url, None)? })
+    pub(crate) fn without_certificate_check(url: &str) -> anyhow::Result<Self> {
+        Ok(Self {
+            tls_config: Some(tls_config_accepting_any_certificate()),
+            ..Self::new(url, None)?
+        })
     }
 
     /// Returns host and port, without the credentials and the path, which may hold a key.
-    pub(crate) fn authority(&self) -> String {
+    pub(crate) fn host_and_port(&self) -> String {
         format!("{}:{}", self.host.rsplit('@').next().unwrap_or_default(), self.port)
     }
 
     /// Requests `GET /readyz`, with TLS if the port speaks it. Returns `None` where a proxy refuses
     /// the request.
-    pub(crate) async fn readiness(&mut self) -> anyhow::Result<Option<Readiness>> {
+    pub(crate) async fn probe_readiness(&mut self) -> anyhow::Result<Option<ReadinessResponse>> {
         self.is_tls = timeout(RESPONSE_TIMEOUT, self.speaks_tls()).await??;
         match timeout(RESPONSE_TIMEOUT, self.request_readiness()).await? {
             // The URL's path may hold a key.
@@ -119,10 +122,10 @@ impl Endpoint {
     }
 
     /// Returns a JSON-RPC client.
-    pub(crate) fn client(&self, timeout: Duration) -> anyhow::Result<HttpClient> {
+    pub(crate) fn rpc_client(&self, timeout: Duration) -> anyhow::Result<HttpClient> {
         let Self { host, port, path, .. } = self;
         let mut builder = HttpClientBuilder::default().request_timeout(timeout);
-        if let Some(trust) = self.trust.clone().filter(|_| self.is_tls) {
+        if let Some(trust) = self.tls_config.clone().filter(|_| self.is_tls) {
             builder = builder.with_custom_cert_store(trust);
         }
         let scheme = self.scheme();
@@ -135,29 +138,30 @@ impl Endpoint {
         if self.is_tls {
             return Ok(true);
         }
-        let address = self.authority();
+        let address = self.host_and_port();
         let request =
             format!("GET {}/livez HTTP/1.0\r\nHost: {address}\r\n\r\n", self.path_prefix());
         let mut stream = TcpStream::connect(&address).await?;
         stream.write_all(request.as_bytes()).await?;
-        Ok(stream.read_u8().await.is_ok_and(|byte| byte == TLS_ALERT))
+        Ok(stream.read_u8().await.is_ok_and(|byte| byte == TLS_ALERT_RECORD_TYPE))
     }
 
     /// Requests `/readyz` as the JSON-RPC client would: with the same trust, and without proxies or
     /// redirects.
-    async fn request_readiness(&self) -> reqwest::Result<Option<Readiness>> {
-        let trust = self.trust.clone().unwrap_or_else(ClientConfig::with_platform_verifier);
+    async fn request_readiness(&self) -> reqwest::Result<Option<ReadinessResponse>> {
+        let trust = self.tls_config.clone().unwrap_or_else(ClientConfig::with_platform_verifier);
         let client = reqwest::Client::builder()
             .use_preconfigured_tls(trust)
             .no_proxy()
             .redirect(Policy::none())
             .build()?;
-        let url = format!("{}://{}{}/readyz", self.scheme(), self.authority(), self.path_prefix());
+        let url =
+            format!("{}://{}{}/readyz", self.scheme(), self.host_and_port(), self.path_prefix());
         let mut response = client.get(url).send().await?;
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await? {
             body.extend_from_slice(&chunk);
-            if body.len() > PROBE_BYTES_MAX {
+            if body.len() > PROBE_RESPONSE_BYTES_MAX {
                 return Ok(None);
             }
         }
@@ -175,22 +179,22 @@ impl Endpoint {
 }
 
 /// Returns an address for messages, without the credentials and the path, which may hold a key.
-pub(crate) fn redacted(url: &str) -> String {
+pub(crate) fn redact_url(url: &str) -> String {
     url.parse::<EndpointUrl>().map_or_else(|_| url.to_owned(), |url| url.to_string())
 }
 
 /// Adds advice to the error of a request to the node at `url`.
-pub(crate) fn request_error(error: impl Into<anyhow::Error>, url: &str) -> anyhow::Error {
+pub(crate) fn explain_request_error(error: impl Into<anyhow::Error>, url: &str) -> anyhow::Error {
     let advice = format!(
         "no response from {}: use --rpc to specify a running node whose --http.api includes `blockraft`",
-        redacted(url)
+        redact_url(url)
     );
-    with_advice(error.into(), advice)
+    with_connection_advice(error.into(), advice)
 }
 
 /// Adds `advice` to the error of a request, or other advice if the node's certificate was the
 /// cause.
-pub(crate) fn with_advice(error: anyhow::Error, advice: String) -> anyhow::Error {
+pub(crate) fn with_connection_advice(error: anyhow::Error, advice: String) -> anyhow::Error {
     if error.chain().any(is_certificate_error) {
         error.context(
             "the node's certificate was rejected: it must be within its validity period, name the host in --rpc, and be issued by \
@@ -209,9 +213,11 @@ fn is_certificate_error(error: &(dyn std::error::Error + 'static)) -> bool {
     }
 }
 
-fn trust_file(ca_file: &Path) -> anyhow::Result<ClientConfig> {
+fn tls_config_from_ca_file(ca_file: &Path) -> anyhow::Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(text_file::read(ca_file)?.as_bytes()) {
+    for certificate in
+        CertificateDer::pem_slice_iter(text_file::read_text_file(ca_file)?.as_bytes())
+    {
         roots.add(certificate?)?;
     }
     ensure!(
@@ -221,18 +227,19 @@ fn trust_file(ca_file: &Path) -> anyhow::Result<ClientConfig> {
     Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
 }
 
-fn trust_any() -> ClientConfig {
-    let verifier =
-        AnyCertificate(crypto::ring::default_provider().signature_verification_algorithms);
+fn tls_config_accepting_any_certificate() -> ClientConfig {
+    let verifier = AcceptAnyCertificateVerifier(
+        crypto::ring::default_provider().signature_verification_algorithms,
+    );
     let builder = ClientConfig::builder().dangerous();
     builder.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
 }
 
 /// Accepts every certificate whose key has signed the handshake.
 #[derive(Debug)]
-struct AnyCertificate(WebPkiSupportedAlgorithms);
+struct AcceptAnyCertificateVerifier(WebPkiSupportedAlgorithms);
 
-impl ServerCertVerifier for AnyCertificate {
+impl ServerCertVerifier for AcceptAnyCertificateVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -280,7 +287,7 @@ mod tests {
             ("http://node:99999", None),
             ("http://node:85x5", None),
         ] {
-            let authority = Endpoint::new(url, None).ok().map(|node| node.authority());
+            let authority = RpcEndpoint::new(url, None).ok().map(|node| node.host_and_port());
             assert_eq!(authority.as_deref(), expected, "{url}");
         }
     }

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Read};
 
 /// Returns a reader that decompresses gzip or zstd input, and passes other input through. The
 /// format is detected from the first bytes, not from a file name.
-pub(crate) fn decompressed(input: impl Read + 'static) -> io::Result<Box<dyn Read>> {
+pub(crate) fn decompressing_reader(input: impl Read + 'static) -> io::Result<Box<dyn Read>> {
     let mut input = BufReader::new(input);
     Ok(match input.fill_buf()? {
         [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(input)),
@@ -26,7 +26,7 @@ mod tests {
     use flate2::{Compression, read::GzEncoder};
 
     fn read(bytes: Vec<u8>) -> io::Result<String> {
-        io::read_to_string(decompressed(io::Cursor::new(bytes))?)
+        io::read_to_string(decompressing_reader(io::Cursor::new(bytes))?)
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use super::output;
 use blockraft_api::ClusterStatus;
-use blockraft_node::operator::{self, is_running};
-use blockraft_storage::{StorageError, Store, StoreOptions, has_chain};
+use blockraft_node::operator::{self, is_node_running};
+use blockraft_storage::{StorageError, Store, StoreOptions, datadir_has_chain};
 use futures::future::join_all;
 use std::{
     path::{Path, PathBuf},
@@ -14,26 +14,29 @@ use std::{
 /// The highest `--nodes` of a devnet.
 pub(crate) const DEVNET_NODE_COUNT_MAX: u16 = 16;
 /// Delay between two attempts to open a locked data directory.
-const PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of attempts to open a locked data directory. They take five seconds, which is as
 /// long as a starting node waits.
-const ATTEMPTS: u32 = 100;
+const LOCK_ATTEMPTS_MAX: u32 = 100;
 /// How long a member of a devnet may take to report its status. A paused process never responds.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens the store of a data directory, and retries while another process holds its lock.
-pub(crate) fn open(datadir: &Path, options: StoreOptions) -> Result<Store, StorageError> {
-    when_unlocked(|| Store::open_with(datadir, options))
+pub(crate) fn open_store_when_unlocked(
+    datadir: &Path,
+    options: StoreOptions,
+) -> Result<Store, StorageError> {
+    retry_while_locked(|| Store::open_with_options(datadir, options))
 }
 
 /// Repeats an operation while its directory is locked: a killed process holds its lock until the
 /// kernel has removed it.
-pub(crate) fn when_unlocked<T>(
+pub(crate) fn retry_while_locked<T>(
     operation: impl Fn() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {
-    for _ in 1..ATTEMPTS {
+    for _ in 1..LOCK_ATTEMPTS_MAX {
         match operation() {
-            Err(StorageError::Locked { .. }) => thread::sleep(PAUSE),
+            Err(StorageError::DataDirLocked { .. }) => thread::sleep(LOCK_RETRY_DELAY),
             result => return result,
         }
     }
@@ -41,48 +44,51 @@ pub(crate) fn when_unlocked<T>(
 }
 
 /// Returns the directories of the nodes that a devnet has created in `root`, with their ids.
-pub(crate) fn devnet_nodes(root: &Path) -> impl Iterator<Item = (u16, PathBuf)> {
+pub(crate) fn devnet_node_dirs(root: &Path) -> impl Iterator<Item = (u16, PathBuf)> {
     let nodes = (1..=DEVNET_NODE_COUNT_MAX).map(|id| (id, root.join(format!("node-{id}"))));
-    nodes.filter(|(_, datadir)| has_chain(datadir))
+    nodes.filter(|(_, datadir)| datadir_has_chain(datadir))
 }
 
 /// Returns the directory of a running member if `datadir` is a devnet's, and `datadir` otherwise.
 ///
 /// A ready member is preferred, because a removed or lagging one has an old chain. Without one,
 /// the most advanced member is selected, with a warning.
-pub(crate) fn running_member(datadir: PathBuf) -> PathBuf {
-    if has_chain(&datadir) {
+pub(crate) fn resolve_running_member_dir(datadir: PathBuf) -> PathBuf {
+    if datadir_has_chain(&datadir) {
         return datadir;
     }
-    let running: Vec<_> = devnet_nodes(&datadir).filter(|(_, path)| is_running(path)).collect();
+    let running: Vec<_> =
+        devnet_node_dirs(&datadir).filter(|(_, path)| is_node_running(path)).collect();
     if running.is_empty() {
         return datadir;
     }
-    let statuses = member_statuses(running.iter().map(|(_, path)| path.as_path()));
-    let index = preferred_member(&statuses);
+    let statuses = query_member_statuses(running.iter().map(|(_, path)| path.as_path()));
+    let index = preferred_member_index(&statuses);
     let (id, path) = &running[index];
     if let Some(reason) = unready_reason(statuses[index].as_ref()) {
-        output::warning(&format!(
+        output::print_warning(&format!(
             "no member of this devnet is known to be ready; using node {id}, whose chain may be \
              out of date ({})",
-            output::printable(&reason)
+            output::escape_for_terminal(&reason)
         ));
     }
     path.clone()
 }
 
 /// Queries members concurrently. A member that is paused or runs an earlier release has no status.
-fn member_statuses<'a>(datadirs: impl Iterator<Item = &'a Path>) -> Vec<Option<ClusterStatus>> {
+fn query_member_statuses<'a>(
+    datadirs: impl Iterator<Item = &'a Path>,
+) -> Vec<Option<ClusterStatus>> {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return datadirs.map(|_| None).collect();
     };
     runtime.block_on(join_all(datadirs.map(|datadir| async move {
-        tokio::time::timeout(STATUS_TIMEOUT, operator::status(datadir)).await.ok()?.ok()
+        tokio::time::timeout(STATUS_TIMEOUT, operator::query_node_status(datadir)).await.ok()?.ok()
     })))
 }
 
 /// Returns the index of the first ready member, or else of the one that has applied the most.
-fn preferred_member(statuses: &[Option<ClusterStatus>]) -> usize {
+fn preferred_member_index(statuses: &[Option<ClusterStatus>]) -> usize {
     // A removed member stays ready for a moment, but the more advanced ones no longer list it.
     let is_removed = |candidate: &ClusterStatus| {
         statuses.iter().flatten().any(|other| {
@@ -128,7 +134,7 @@ mod tests {
             ([None, leaderless(0), leaderless(0)], 1),
             ([None, None, None], 0),
         ] {
-            assert_eq!(preferred_member(&statuses), expected, "{statuses:?}");
+            assert_eq!(preferred_member_index(&statuses), expected, "{statuses:?}");
         }
     }
 }

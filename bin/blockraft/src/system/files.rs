@@ -4,14 +4,14 @@ use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, rlim_t, setrlimit};
 
 /// The highest soft limit that every macOS accepts. Its hard limit is infinite, which it may refuse
 /// as a soft one.
-const OPEN_MAX: rlim_t = 10_240;
+const MACOS_OPEN_FILES_MAX: rlim_t = 10_240;
 
 /// Raises the soft limit to the hard one. The usual soft limit of 1,024 only protects programs that
 /// use `select`.
-pub(crate) fn open_as_many_as_allowed() {
+pub(crate) fn raise_open_file_limit() {
     let raised = getrlimit(RLIMIT_NOFILE).and_then(|(soft, hard)| {
         setrlimit(RLIMIT_NOFILE, hard, hard)
-            .or_else(|_| setrlimit(RLIMIT_NOFILE, OPEN_MAX.min(hard).max(soft), hard))
+            .or_else(|_| setrlimit(RLIMIT_NOFILE, MACOS_OPEN_FILES_MAX.min(hard).max(soft), hard))
     });
     if let Err(error) = raised {
         tracing::debug!(%error, "failed to raise the open file limit; raise it with `ulimit -n` if the node runs out of file descriptors");

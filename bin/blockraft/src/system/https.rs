@@ -2,7 +2,7 @@
 
 use super::text_file;
 use anyhow::bail;
-use blockraft_rpc::{Certificate, CertificateSource};
+use blockraft_rpc::{CertificateSource, TlsCertificate};
 use std::{
     io,
     path::{Path, PathBuf},
@@ -10,7 +10,7 @@ use std::{
 
 /// Returns a source that reads the TLS certificate chain and key from the given files, or `None` if
 /// neither file is given.
-pub(crate) fn certificate(
+pub(crate) fn certificate_source_from_files(
     chain: Option<PathBuf>,
     key: Option<PathBuf>,
 ) -> anyhow::Result<Option<CertificateSource>> {
@@ -19,14 +19,15 @@ pub(crate) fn certificate(
         (Some(chain), Some(key)) => (chain, key),
         _ => bail!("TLS needs both files: --http.tls-cert and --http.tls-key"),
     };
-    let read = move || Ok(Certificate { chain: read(&chain)?, key: read(&key)? });
+    let read =
+        move || Ok(TlsCertificate { chain: read_pem_file(&chain)?, key: read_pem_file(&key)? });
     Ok(Some(CertificateSource::new(read)))
 }
 
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+fn read_pem_file(path: &Path) -> io::Result<Vec<u8>> {
     let with_path = |error: io::Error| {
         let text = format!("cannot read {}: {error}", path.display());
         io::Error::new(error.kind(), anyhow::Error::new(error).context(text))
     };
-    text_file::read(path).map(String::into_bytes).map_err(with_path)
+    text_file::read_text_file(path).map(String::into_bytes).map_err(with_path)
 }

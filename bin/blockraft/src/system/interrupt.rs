@@ -15,12 +15,12 @@ pub(crate) fn discard_pending_files_on_signal() -> anyhow::Result<()> {
     // The handlers are installed here, before the caller creates a file.
     let stop = {
         let _context = runtime.enter();
-        signals::stop_or_hangup()
+        signals::wait_for_stop_or_hangup()
     };
     let watch = move || {
         if runtime.block_on(stop).is_ok() {
             let _discarded = PendingFile::discard_all();
-            output::progress("error: interrupted by a signal");
+            output::print_progress("error: interrupted by a signal");
             std::process::exit(EXIT_INTERRUPTED);
         }
     };

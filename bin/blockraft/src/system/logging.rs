@@ -6,47 +6,47 @@ use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 /// shutdown cancels. Our own crates already log the leader, unreachable members and the reason why
 /// Raft stopped. jsonrpsee-core would log an error for each response that exceeds its limit, which
 /// any client can cause.
-const LOGGED: &str = "info,openraft=off,jsonrpsee=warn,jsonrpsee-core=off,hyper=warn";
+const DEFAULT_LOG_FILTER: &str = "info,openraft=off,jsonrpsee=warn,jsonrpsee-core=off,hyper=warn";
 
 /// Targets in `RUST_LOG` that also select the lines of another crate, because earlier releases
 /// logged those lines under them.
-const TARGET_ALIASES: [(&str, &str); 2] =
+const LOG_TARGET_ALIASES: [(&str, &str); 2] =
     [("blockraft_fork", "blockraft_upstream"), ("blockraft_node", "blockraft_launch")];
 
 /// Starts logging to standard error, filtered by `RUST_LOG`.
 pub(crate) fn start_logging(json: bool) {
-    log(LOGGED, json);
+    init_tracing_subscriber(DEFAULT_LOG_FILTER, json);
 }
 
 /// Logs only warnings and errors, for a node that prints its transactions to the terminal.
 pub(crate) fn start_quiet_logging() {
-    log("warn,openraft=off,jsonrpsee-core=off", false);
+    init_tracing_subscriber("warn,openraft=off,jsonrpsee-core=off", false);
 }
 
 /// Logs only the progress of a data directory's migration, for commands that run no node.
 pub(crate) fn start_migration_logging() {
-    log("off,blockraft_storage::migrate=info", false);
+    init_tracing_subscriber("off,blockraft_storage::migrate=info", false);
 }
 
-fn log(default: &str, json: bool) {
+fn init_tracing_subscriber(default: &str, json: bool) {
     let configured = std::env::var(EnvFilter::DEFAULT_ENV).ok();
     let filter = configured
-        .and_then(|directives| EnvFilter::try_new(expand_aliases(&directives)).ok())
+        .and_then(|directives| EnvFilter::try_new(expand_log_target_aliases(&directives)).ok())
         .unwrap_or_else(|| EnvFilter::new(default));
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     // A second call (a test, say) keeps the first subscriber.
     let _ = if json {
-        lines.json().finish().with(filter_fn(hides_keys)).try_init()
+        lines.json().finish().with(filter_fn(is_safe_to_log)).try_init()
     } else {
-        lines.with_ansi(false).finish().with(filter_fn(hides_keys)).try_init()
+        lines.with_ansi(false).finish().with(filter_fn(is_safe_to_log)).try_init()
     };
 }
 
 /// Adds a directive for the aliased target of each directive that names an alias. The added
 /// directives come first, so that an explicit one for the same target overrides them.
-fn expand_aliases(directives: &str) -> String {
+fn expand_log_target_aliases(directives: &str) -> String {
     let aliased = directives.split(',').flat_map(|directive| {
-        TARGET_ALIASES.iter().filter_map(move |(alias, target)| {
+        LOG_TARGET_ALIASES.iter().filter_map(move |(alias, target)| {
             let rest = directive.trim().strip_prefix(alias)?;
             Some(format!("{target}{rest},"))
         })
@@ -56,7 +56,7 @@ fn expand_aliases(directives: &str) -> String {
 
 /// Returns whether a log line is safe at any `RUST_LOG`. Below `info`, the HTTP and RPC libraries
 /// log whole URLs, headers and requests, which hold keys.
-fn hides_keys(line: &tracing::Metadata<'_>) -> bool {
+fn is_safe_to_log(line: &tracing::Metadata<'_>) -> bool {
     const LIBRARIES: [&str; 6] = ["h2", "hyper", "jsonrpsee", "reqwest", "rustls", "soketto"];
     *line.level() <= tracing::Level::INFO
         || !LIBRARIES.iter().any(|library| line.target().starts_with(library))
@@ -75,7 +75,7 @@ mod tests {
             ("blockraft_node=info", "blockraft_launch=info,blockraft_node=info"),
             ("warn,blockraft_fork=debug", "blockraft_upstream=debug,warn,blockraft_fork=debug"),
         ] {
-            assert_eq!(expand_aliases(directives), expanded);
+            assert_eq!(expand_log_target_aliases(directives), expanded);
         }
     }
 }

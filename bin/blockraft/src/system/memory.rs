@@ -2,7 +2,7 @@
 
 /// Disables transparent huge pages. The allocator requests them, and the first access to one zeroes
 /// two megabytes. That costs a fifth of a node's work, because its threads access memory sparsely.
-pub(crate) fn use_small_pages() {
+pub(crate) fn disable_transparent_huge_pages() {
     #[cfg(all(target_os = "linux", not(portable)))]
     if let Err(error) = nix::sys::prctl::set_thp_disable(true) {
         tracing::debug!(%error, "failed to disable transparent huge pages; the process continues, but may use more memory");
@@ -15,7 +15,7 @@ mod tests {
 
     #[test]
     fn transparent_huge_pages_can_be_disabled() {
-        use_small_pages();
+        disable_transparent_huge_pages();
         assert_eq!(nix::sys::prctl::get_thp_disable(), Ok(true));
     }
 }

@@ -1,6 +1,6 @@
 //! The one place that writes to standard output and standard error.
 
-pub(crate) use blockraft_primitives::printable;
+pub(crate) use blockraft_primitives::escape_for_terminal;
 
 use clap::ValueEnum;
 use nix::{
@@ -26,11 +26,11 @@ pub(crate) enum OutputFormat {
 
 /// Prints a command's result to standard output. A closed pipe (`| head`) is ignored; any other
 /// write error, such as a full disk, exits the process.
-pub(crate) fn print(text: &str) {
+pub(crate) fn print_result(text: &str) {
     let mut out = io::stdout().lock();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            progress(&format!("error: cannot write the result: {error}"));
+            print_progress(&format!("error: cannot write the result: {error}"));
             std::process::exit(1);
         }
         _ => {}
@@ -38,19 +38,19 @@ pub(crate) fn print(text: &str) {
 }
 
 /// Prints one line of streaming output. Returns whether standard output is still writable.
-pub(crate) fn line(text: &str) -> bool {
+pub(crate) fn try_print_line(text: &str) -> bool {
     let mut out = io::stdout().lock();
     writeln!(out, "{text}").and_then(|()| out.flush()).is_ok()
 }
 
 /// Prints a result as JSON.
 pub(crate) fn print_json(value: &impl Serialize) {
-    print(&serde_json::to_string_pretty(value).expect("results have string keys"));
+    print_result(&serde_json::to_string_pretty(value).expect("results have string keys"));
 }
 
 /// Quotes a path or name as one shell word, for commands that are printed for the user to paste.
-pub(crate) fn shell_word(word: impl AsRef<OsStr>) -> String {
-    let word = printable(&word.as_ref().to_string_lossy());
+pub(crate) fn shell_quote(word: impl AsRef<OsStr>) -> String {
+    let word = escape_for_terminal(&word.as_ref().to_string_lossy());
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:=,+@".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
         word
@@ -60,51 +60,54 @@ pub(crate) fn shell_word(word: impl AsRef<OsStr>) -> String {
 }
 
 /// Styles text for a terminal. It stays plain in a pipe or a file, and with `NO_COLOR`.
-pub(crate) fn styled(text: &str, style: impl FnOnce(ContentStyle) -> ContentStyle) -> String {
+pub(crate) fn style_for_terminal(
+    text: &str,
+    style: impl FnOnce(ContentStyle) -> ContentStyle,
+) -> String {
     let use_colour = io::stdout().is_terminal() && env::var_os("NO_COLOR").is_none();
     if use_colour { style(ContentStyle::new()).apply(text).to_string() } else { text.to_owned() }
 }
 
 /// Returns the style for headings and secondary information.
-pub(crate) fn dim(style: ContentStyle) -> ContentStyle {
+pub(crate) fn dim_style(style: ContentStyle) -> ContentStyle {
     style.dim()
 }
 
 /// Returns the style for the most important information.
-pub(crate) fn bold(style: ContentStyle) -> ContentStyle {
+pub(crate) fn bold_style(style: ContentStyle) -> ContentStyle {
     style.bold()
 }
 
 /// Returns the style for errors and other problems.
-pub(crate) fn alarm(style: ContentStyle) -> ContentStyle {
+pub(crate) fn error_style(style: ContentStyle) -> ContentStyle {
     style.red()
 }
 
 /// Prints progress to standard error, apart from results. Failures to print are ignored.
-pub(crate) fn progress(text: &str) {
+pub(crate) fn print_progress(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
 /// Prints a warning to standard error.
-pub(crate) fn warning(text: &str) {
-    progress(&format!("warning: {text}"));
+pub(crate) fn print_warning(text: &str) {
+    print_progress(&format!("warning: {text}"));
 }
 
 /// Prints why a command failed.
-pub(crate) fn error(error: &anyhow::Error, format: OutputFormat) {
-    let text = with_remedy(error);
+pub(crate) fn print_error(error: &anyhow::Error, format: OutputFormat) {
+    let text = format_error_with_remedy(error);
     match format {
         OutputFormat::Text => {
-            let lines: Vec<_> = text.lines().map(printable).collect();
-            progress(&format!("error: {}", lines.join("\n")));
+            let lines: Vec<_> = text.lines().map(escape_for_terminal).collect();
+            print_progress(&format!("error: {}", lines.join("\n")));
         }
-        OutputFormat::Json => progress(&serde_json::json!({ "error": text }).to_string()),
+        OutputFormat::Json => print_progress(&serde_json::json!({ "error": text }).to_string()),
     }
 }
 
 /// Formats an error, and appends the remedy if its cause is a file that may not be accessed.
-fn with_remedy(error: &anyhow::Error) -> String {
-    let text = reasons(error);
+fn format_error_with_remedy(error: &anyhow::Error) -> String {
+    let text = format_error_chain(error);
     let code = error.chain().find_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error());
     let has = |errno: Errno| code == Some(errno as i32);
     if has(Errno::EACCES) {
@@ -125,7 +128,7 @@ fn with_remedy(error: &anyhow::Error) -> String {
 
 /// Formats an error and its causes without repetition, since many errors already include their
 /// cause.
-fn reasons(error: &anyhow::Error) -> String {
+fn format_error_chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for reason in error.chain().map(ToString::to_string) {
         if text.is_empty() {
@@ -144,8 +147,8 @@ mod tests {
 
     #[test]
     fn untrusted_text_is_sanitised_for_the_terminal() {
-        assert_eq!(printable("é\u{1b}[2J\r\n\u{9b}"), r"é\u{1b}[2J\r\n\u{9b}");
-        let words = ["/var/lib/blockraft", "my chain", "it's $(x)", ""].map(shell_word);
+        assert_eq!(escape_for_terminal("é\u{1b}[2J\r\n\u{9b}"), r"é\u{1b}[2J\r\n\u{9b}");
+        let words = ["/var/lib/blockraft", "my chain", "it's $(x)", ""].map(shell_quote);
         assert_eq!(words, ["/var/lib/blockraft", "'my chain'", r"'it'\''s $(x)'", "''"]);
     }
 
@@ -155,11 +158,11 @@ mod tests {
             let source = io::Error::from(errno);
             let error =
                 blockraft_storage::StorageError::BackupUnreadable { path: "/data".into(), source };
-            with_remedy(&blockraft_node::NodeError::from(error).into())
+            format_error_with_remedy(&blockraft_node::NodeError::from(error).into())
         };
         assert_eq!(remedy(Errno::EACCES).matches("os error").count(), 1);
         let quoted = anyhow::anyhow!("the upstream responded: {}", io::Error::from(Errno::EACCES));
-        assert_eq!(with_remedy(&quoted), quoted.to_string());
+        assert_eq!(format_error_with_remedy(&quoted), quoted.to_string());
         assert!(remedy(Errno::EACCES).contains(&format!("chown -R {}:", Uid::effective())));
         assert!(remedy(Errno::EROFS).contains("TMPDIR"));
         assert_eq!(remedy(Errno::ENOENT).lines().count(), 1);
@@ -169,8 +172,8 @@ mod tests {
     fn error_chain_prints_each_cause_once() {
         let io = || io::Error::other("disk on fire");
         let with_repeated_cause = anyhow::Error::new(io()).context("cannot open X: disk on fire");
-        assert_eq!(reasons(&with_repeated_cause), "cannot open X: disk on fire");
+        assert_eq!(format_error_chain(&with_repeated_cause), "cannot open X: disk on fire");
         let with_distinct_cause = Err::<(), _>(io()).context("cannot open X").unwrap_err();
-        assert_eq!(reasons(&with_distinct_cause), "cannot open X: disk on fire");
+        assert_eq!(format_error_chain(&with_distinct_cause), "cannot open X: disk on fire");
     }
 }

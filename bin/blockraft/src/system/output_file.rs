@@ -10,32 +10,32 @@ use std::{
 };
 
 /// Size of the write buffer.
-const BUFFER_BYTES: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
-/// Replaces the content of a file with `bytes`, see [`write_with`].
-pub(crate) fn write(path: &Path, bytes: impl AsRef<[u8]>) -> anyhow::Result<()> {
-    write_with(path, |out| Ok(out.write_all(bytes.as_ref())?))
+/// Replaces the content of a file with `bytes`, see [`write_output_file_with`].
+pub(crate) fn write_output_file(path: &Path, bytes: impl AsRef<[u8]>) -> anyhow::Result<()> {
+    write_output_file_with(path, |out| Ok(out.write_all(bytes.as_ref())?))
 }
 
 /// Replaces a file durably and in one step, and keeps its mode. Links are followed. A path that
 /// cannot be replaced is overwritten once the new content is complete.
-pub(crate) fn write_with<T>(
+pub(crate) fn write_output_file_with<T>(
     path: &Path,
     content: impl FnOnce(&mut dyn Write) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let pending = if is_stream(path) { None } else { create_beside(&target)? };
+    let pending = if is_stream_path(path) { None } else { create_replacement_file(&target)? };
     let Some(mut pending) = pending else {
         let mut temp_file = tempfile::tempfile()?;
-        let result = buffered(&mut temp_file, content)?;
-        overwrite(path, temp_file)?;
+        let result = write_buffered(&mut temp_file, content)?;
+        overwrite_from_temp_file(path, temp_file)?;
         return Ok(result);
     };
-    let result = buffered(&mut pending, content)?;
+    let result = write_buffered(&mut pending, content)?;
     let temp_file = File::open(pending.temporary_path());
     match pending.publish() {
         Err(StorageError::Io { source, .. }) if is_rename_refused(&source) => {
-            overwrite(path, temp_file?)?;
+            overwrite_from_temp_file(path, temp_file?)?;
         }
         published => published?,
     }
@@ -43,7 +43,7 @@ pub(crate) fn write_with<T>(
 }
 
 /// Returns whether `path` is a pipe, a device, or a name of one of this process's descriptors.
-pub(crate) fn is_stream(path: &Path) -> bool {
+pub(crate) fn is_stream_path(path: &Path) -> bool {
     let descriptors = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"];
     descriptors.iter().any(|prefix| path.starts_with(prefix))
         || path.metadata().is_ok_and(|metadata| !metadata.is_file())
@@ -57,7 +57,7 @@ pub(crate) fn write_in_place<T>(
     content: impl FnOnce(&mut dyn Write) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let mut file = File::create(path)?;
-    let result = buffered(&mut file, content)?;
+    let result = write_buffered(&mut file, content)?;
     if file.metadata()?.is_file() {
         file.sync_all()?;
         // A file that is known only by its descriptor has no name to sync.
@@ -76,11 +76,11 @@ pub(crate) fn sync_stdout() -> io::Result<()> {
 }
 
 /// Runs `content` on a buffer in front of `out`, and flushes the buffer.
-pub(crate) fn buffered<T>(
+pub(crate) fn write_buffered<T>(
     out: impl Write,
     content: impl FnOnce(&mut dyn Write) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
+    let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
     let result = content(&mut out)?;
     out.flush()?;
     Ok(result)
@@ -88,7 +88,7 @@ pub(crate) fn buffered<T>(
 
 /// Creates the replacement of `target` with the same mode. Returns `None` for a dangling link, and
 /// for an existing file in a folder that cannot be written.
-fn create_beside(target: &Path) -> Result<Option<PendingFile>, StorageError> {
+fn create_replacement_file(target: &Path) -> Result<Option<PendingFile>, StorageError> {
     let Ok(existing) = target.symlink_metadata() else {
         return PendingFile::create(target).map(Some);
     };
@@ -102,7 +102,7 @@ fn create_beside(target: &Path) -> Result<Option<PendingFile>, StorageError> {
             Ok(Some(pending))
         }
         // Overwriting the file on a full disk would destroy it.
-        Err(error) if error.is_full() => Err(error),
+        Err(error) if error.is_out_of_space() => Err(error),
         Err(_) => Ok(None),
     }
 }
@@ -113,7 +113,7 @@ fn is_rename_refused(error: &io::Error) -> bool {
     matches!(error.kind(), ResourceBusy | CrossesDevices | PermissionDenied)
 }
 
-fn overwrite(path: &Path, mut temp_file: File) -> anyhow::Result<()> {
+fn overwrite_from_temp_file(path: &Path, mut temp_file: File) -> anyhow::Result<()> {
     temp_file.rewind()?;
     write_in_place(path, |out| Ok(io::copy(&mut temp_file, out).map(drop)?))
 }
@@ -130,13 +130,13 @@ mod tests {
     fn replacement_preserves_the_mode_and_failure_preserves_the_content() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("file");
-        write(&file, "first").unwrap();
+        write_output_file(&file, "first").unwrap();
         for mode in [0o600, 0o666] {
             fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
-            write(&file, "second").unwrap();
+            write_output_file(&file, "second").unwrap();
             assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, mode);
         }
-        let failed = write_with(&file, |out| -> anyhow::Result<()> {
+        let failed = write_output_file_with(&file, |out| -> anyhow::Result<()> {
             out.write_all(b"half")?;
             anyhow::bail!("failed")
         });
@@ -151,13 +151,13 @@ mod tests {
         let [link, target] = ["link", "target"].map(|name| folder.path().join(name));
         symlink(&target, &link).unwrap();
         for content in ["dangling", "existing"] {
-            write(&link, content).unwrap();
+            write_output_file(&link, content).unwrap();
             assert!(link.is_symlink());
             assert_eq!(fs::read_to_string(&target).unwrap(), content);
         }
         let open = File::options().read(true).write(true).open(&target).unwrap();
         let descriptor = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&open));
-        write(Path::new(&descriptor), "descriptor").unwrap();
+        write_output_file(Path::new(&descriptor), "descriptor").unwrap();
         (&open).rewind().unwrap();
         assert_eq!(io::read_to_string(open).unwrap(), "descriptor");
     }

@@ -16,28 +16,32 @@ use std::{
 /// A guard that, when dropped, reassigns root-owned files in a data directory to the directory's
 /// owner.
 #[derive(Debug)]
-pub(crate) struct OwnerGuard {
+pub(crate) struct DatadirOwnerGuard {
     datadir: PathBuf,
-    user: u32,
-    group: u32,
+    owner_uid: u32,
+    owner_gid: u32,
 }
 
-impl OwnerGuard {
+impl DatadirOwnerGuard {
     /// Records the owner of a data directory. Returns `None` if the directory does not exist or
     /// belongs to root.
-    pub(crate) fn of(datadir: &Path) -> Option<Self> {
+    pub(crate) fn for_datadir(datadir: &Path) -> Option<Self> {
         let metadata = fs::metadata(datadir).ok().filter(|metadata| metadata.uid() != 0)?;
-        Some(Self { datadir: datadir.to_owned(), user: metadata.uid(), group: metadata.gid() })
+        Some(Self {
+            datadir: datadir.to_owned(),
+            owner_uid: metadata.uid(),
+            owner_gid: metadata.gid(),
+        })
     }
 
     /// Recursively reassigns root-owned entries to the directory's owner.
     ///
     /// The owner can replace entries concurrently, so each is opened through its parent's handle
     /// without following links, and a file with several hard links is skipped.
-    fn restore(&self, entry: &File, path: &Path) -> io::Result<()> {
+    fn restore_ownership(&self, entry: &File, path: &Path) -> io::Result<()> {
         let metadata = entry.metadata()?;
         if metadata.uid() == 0 && (metadata.is_dir() || metadata.nlink() == 1) {
-            fchown(entry, Some(self.user), Some(self.group))?;
+            fchown(entry, Some(self.owner_uid), Some(self.owner_gid))?;
             // A power cut must not give the entry back to root. Pipes cannot be synced.
             let _ = entry.sync_all();
         }
@@ -49,27 +53,27 @@ impl OwnerGuard {
             let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
             // Links and sockets do not open, and a running node removes files.
             if let Ok(child) = openat(entry, name.as_os_str(), flags, Mode::empty()) {
-                self.restore(&child.into(), &path.join(name))?;
+                self.restore_ownership(&child.into(), &path.join(name))?;
             }
         }
         Ok(())
     }
 }
 
-impl Drop for OwnerGuard {
+impl Drop for DatadirOwnerGuard {
     fn drop(&mut self) {
         let restored =
-            File::open(&self.datadir).and_then(|root| self.restore(&root, &self.datadir));
+            File::open(&self.datadir).and_then(|root| self.restore_ownership(&root, &self.datadir));
         // Permission errors are expected: only root can change ownership, and only root creates
         // root-owned files.
         let is_expected = |error: &io::Error| {
             matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound)
         };
         if let Some(error) = restored.err().filter(|error| !is_expected(error)) {
-            let user = self.user;
-            let group = self.group;
-            let datadir = output::shell_word(&self.datadir);
-            output::progress(&format!(
+            let user = self.owner_uid;
+            let group = self.owner_gid;
+            let datadir = output::shell_quote(&self.datadir);
+            output::print_progress(&format!(
                 "warning: files may belong to root ({error}): run `chown -R {user}:{group} {datadir}`"
             ));
         }

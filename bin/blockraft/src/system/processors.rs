@@ -4,7 +4,7 @@ use std::thread::available_parallelism;
 
 /// Returns the thread count: one per available processor, or `wanted` if that is lower. With more
 /// threads, a descheduled one could hold a resource that the others need.
-pub(crate) fn threads(wanted: Option<usize>) -> usize {
+pub(crate) fn worker_thread_count(wanted: Option<usize>) -> usize {
     let processors = available_parallelism().map_or(1, usize::from);
     wanted.map_or(processors, |wanted| wanted.min(processors))
 }

@@ -10,49 +10,58 @@ use std::{
 };
 
 /// The interval between progress lines without a terminal.
-const LINE_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between updates of the bar.
-const BAR_INTERVAL: Duration = Duration::from_millis(100);
+const PROGRESS_BAR_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The progress display of a command that processes blocks.
 #[derive(Debug)]
-pub(crate) struct Progress {
-    verb: &'static str,
-    total: Option<u64>,
+pub(crate) struct BlockProgressDisplay {
+    action_label: &'static str,
+    total_blocks: Option<u64>,
     bar: Option<ProgressBar>,
-    started: Instant,
-    shown: Instant,
+    started_at: Instant,
+    last_shown_at: Instant,
 }
 
-impl Progress {
+impl BlockProgressDisplay {
     /// Starts the progress display, with the number of blocks if known. It prints to standard
     /// error.
-    pub(crate) fn start(verb: &'static str, total: Option<u64>) -> Self {
+    pub(crate) fn start(action_label: &'static str, total_blocks: Option<u64>) -> Self {
         let terminal = std::io::stderr().is_terminal();
         let bar = terminal.then(|| {
-            let template = if total.is_some() { "[{bar:30}] {msg}" } else { "{spinner} {msg}" };
+            let template =
+                if total_blocks.is_some() { "[{bar:30}] {msg}" } else { "{spinner} {msg}" };
             let style = ProgressStyle::with_template(template);
             let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
-            ProgressBar::new(total.unwrap_or_default()).with_style(style.progress_chars("=> "))
+            ProgressBar::new(total_blocks.unwrap_or_default())
+                .with_style(style.progress_chars("=> "))
         });
         let now = Instant::now();
-        Self { verb, total, bar, started: now, shown: now }
+        Self { action_label, total_blocks, bar, started_at: now, last_shown_at: now }
     }
 
     /// Updates the display with the number of blocks and the gas processed so far.
-    pub(crate) fn show(&mut self, blocks: u64, gas: u64) {
-        let interval = if self.bar.is_some() { BAR_INTERVAL } else { LINE_INTERVAL };
-        if self.shown.elapsed() < interval {
+    pub(crate) fn update(&mut self, blocks: u64, gas: u64) {
+        let interval =
+            if self.bar.is_some() { PROGRESS_BAR_INTERVAL } else { PROGRESS_LINE_INTERVAL };
+        if self.last_shown_at.elapsed() < interval {
             return;
         }
-        self.shown = Instant::now();
-        let text = line(self.verb, blocks, self.total, gas, self.started.elapsed());
+        self.last_shown_at = Instant::now();
+        let text = format_progress_line(
+            self.action_label,
+            blocks,
+            self.total_blocks,
+            gas,
+            self.started_at.elapsed(),
+        );
         match &self.bar {
             Some(bar) => {
                 bar.set_position(blocks);
                 bar.set_message(text);
             }
-            None => output::progress(&text),
+            None => output::print_progress(&text),
         }
     }
 
@@ -61,37 +70,53 @@ impl Progress {
         if let Some(bar) = self.bar {
             bar.finish_and_clear();
         }
-        self.started.elapsed()
+        self.started_at.elapsed()
     }
 }
 
 /// Returns a callback that prints how far a copy has come, every few seconds: `saved 40%, 2m left`.
-pub(crate) fn copy_progress(verb: &'static str) -> impl FnMut(transfer::Progress) + Send {
+pub(crate) fn copy_progress_printer(
+    verb: &'static str,
+) -> impl FnMut(transfer::StateTransferProgress) + Send {
     let started_at = Instant::now();
     let mut last_shown_at = Instant::now();
     move |progress| {
-        if last_shown_at.elapsed() >= LINE_INTERVAL {
+        if last_shown_at.elapsed() >= PROGRESS_LINE_INTERVAL {
             last_shown_at = Instant::now();
             let left = progress.seconds_left(0, started_at.elapsed());
-            output::progress(&format!("{verb} {}", percent_and_time(progress.percent(), left)));
+            output::print_progress(&format!(
+                "{verb} {}",
+                format_percent_and_eta(progress.percent(), left)
+            ));
         }
     }
 }
 
 /// Formats a percentage and the remaining time: `40%, 2m left`.
-pub(crate) fn percent_and_time(percent: u8, seconds_left: Option<u64>) -> String {
+pub(crate) fn format_percent_and_eta(percent: u8, seconds_left: Option<u64>) -> String {
     let left = seconds_left.map(|seconds| format!(", {} left", format_duration(seconds as f64)));
     format!("{percent}%{}", left.unwrap_or_default())
 }
 
 /// Formats the throughput of a finished run: `imported 600 blocks 3,540 blk/s 720.4 Mgas/s`.
-pub(crate) fn speed(verb: &str, blocks: u64, gas: u64, elapsed: Duration) -> String {
-    line(verb, blocks, None, gas, elapsed)
+pub(crate) fn format_throughput_summary(
+    verb: &str,
+    blocks: u64,
+    gas: u64,
+    elapsed: Duration,
+) -> String {
+    format_progress_line(verb, blocks, None, gas, elapsed)
 }
 
 /// Formats a progress line:
 /// `imported 12,400/50,000 blocks 24.8% 310 blk/s 1.9 Ggas/s eta 2m`
-fn line(verb: &str, blocks: u64, total: Option<u64>, gas: u64, elapsed: Duration) -> String {
+fn format_progress_line(
+    verb: &str,
+    blocks: u64,
+    total: Option<u64>,
+    gas: u64,
+    elapsed: Duration,
+) -> String {
     let seconds = elapsed.as_secs_f64().max(1e-3);
     let rate = blocks as f64 / seconds;
     let mut line = format!("{verb} {}", group_digits(blocks));
@@ -105,7 +130,7 @@ fn line(verb: &str, blocks: u64, total: Option<u64>, gas: u64, elapsed: Duration
     }
     line += &format!(" {} blk/s", group_digits(rate.round() as u64));
     if gas > 0 {
-        line += &format!(" {}", gas_rate(gas as f64 / seconds));
+        line += &format!(" {}", format_gas_rate(gas as f64 / seconds));
     }
     if let Some(total) = total.filter(|_| rate > 0.0) {
         line += &format!(" eta {}", format_duration((total - blocks) as f64 / rate));
@@ -113,7 +138,7 @@ fn line(verb: &str, blocks: u64, total: Option<u64>, gas: u64, elapsed: Duration
     line
 }
 
-fn gas_rate(per_second: f64) -> String {
+fn format_gas_rate(per_second: f64) -> String {
     match per_second {
         rate if rate >= 1e9 => format!("{:.1} Ggas/s", rate / 1e9),
         rate => format!("{:.1} Mgas/s", rate / 1e6),
@@ -161,7 +186,10 @@ mod tests {
             (10, Some(1_000_000), 0, 10, "imported 10/1,000,000 blocks 0.0% 1 blk/s eta 277h46m"),
         ];
         for (blocks, total, gas, elapsed, expected) in rows {
-            assert_eq!(line("imported", blocks, total, gas, seconds(elapsed)), expected);
+            assert_eq!(
+                format_progress_line("imported", blocks, total, gas, seconds(elapsed)),
+                expected
+            );
         }
     }
 }

@@ -13,28 +13,28 @@ use tokio::{
     sync::{Notify, oneshot},
 };
 
-/// Whether a node is starting, so that no task waits for [`stop_requested`] yet.
+/// Whether a node is starting, so that no task waits for [`wait_for_stop_signal`] yet.
 static IS_STARTING: AtomicBool = AtomicBool::new(false);
-/// Holds a signal that arrived outside start-up until [`stop_requested`] takes it.
-static SIGNALLED: Notify = Notify::const_new();
+/// Holds a signal that arrived outside start-up until [`wait_for_stop_signal`] takes it.
+static PENDING_STOP_SIGNAL: Notify = Notify::const_new();
 /// The temporary directory that was created during start-up.
 static TEMPORARY_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
 
 /// Registers the process's temporary directory, which is removed if a signal interrupts start-up.
-pub(crate) fn remove_if_start_is_interrupted(path: PathBuf) {
+pub(crate) fn remove_dir_if_startup_interrupted(path: PathBuf) {
     TEMPORARY_DIRECTORY.get_or_init(|| path);
 }
 
 /// Makes SIGINT and SIGTERM end the process at once, with exit code 0, until the next call of
-/// [`stop_requested`].
+/// [`wait_for_stop_signal`].
 ///
 /// Start-up may be interrupted at any point. The default action is not enough: the kernel drops
 /// unhandled signals to PID 1, and a process that starts its node again has replaced that action.
-pub(crate) fn exit_during_start() {
+pub(crate) fn exit_on_signal_during_startup() {
     static WATCH: Once = Once::new();
     IS_STARTING.store(true, Ordering::SeqCst);
     WATCH.call_once(|| {
-        if let Err(error) = spawn_watch() {
+        if let Err(error) = spawn_signal_watcher() {
             tracing::warn!(
                 %error,
                 "failed to install signal handlers for startup; interrupting the startup may leave temporary files behind"
@@ -44,7 +44,7 @@ pub(crate) fn exit_during_start() {
 }
 
 /// Installs the handlers, and waits for signals on a thread of its own, because start-up blocks.
-fn spawn_watch() -> io::Result<()> {
+fn spawn_signal_watcher() -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let runtime_context = runtime.enter();
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -60,14 +60,14 @@ fn spawn_watch() -> io::Result<()> {
                 if let Some(path) = TEMPORARY_DIRECTORY.get()
                     && std::fs::remove_dir_all(path).is_err()
                 {
-                    super::output::progress(&format!(
+                    super::output::print_progress(&format!(
                         "the temporary directory {} was not removed",
                         path.display()
                     ));
                 }
                 std::process::exit(0);
             }
-            SIGNALLED.notify_one();
+            PENDING_STOP_SIGNAL.notify_one();
         }
     };
     let thread = std::thread::Builder::new().name("signal-watch".to_owned());
@@ -76,7 +76,7 @@ fn spawn_watch() -> io::Result<()> {
 
 /// Completes at the first SIGINT or SIGTERM since this call, or, with `exit_with_parent`, when
 /// standard input is closed.
-pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = io::Result<()>> {
+pub(crate) fn wait_for_stop_signal(exit_with_parent: bool) -> impl Future<Output = io::Result<()>> {
     let interrupt = signal(SignalKind::interrupt());
     let terminate = signal(SignalKind::terminate());
     IS_STARTING.store(false, Ordering::SeqCst);
@@ -86,8 +86,8 @@ pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = io:
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
-            () = SIGNALLED.notified() => {}
-            () = parent_gone(), if exit_with_parent => {}
+            () = PENDING_STOP_SIGNAL.notified() => {}
+            () = wait_for_parent_exit(), if exit_with_parent => {}
         }
         Ok(())
     }
@@ -95,8 +95,8 @@ pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = io:
 
 /// Returns a future that completes on a stop signal or on SIGHUP, unless SIGHUP is ignored, as
 /// under `nohup`.
-pub(crate) fn stop_or_hangup() -> impl Future<Output = io::Result<()>> {
-    let stop = stop_requested(false);
+pub(crate) fn wait_for_stop_or_hangup() -> impl Future<Output = io::Result<()>> {
+    let stop = wait_for_stop_signal(false);
     let hangup = (!is_hangup_ignored()).then(|| signal(SignalKind::hangup()));
     async move {
         let Some(mut hangup) = hangup.transpose()? else { return stop.await };
@@ -124,14 +124,14 @@ fn is_hangup_ignored() -> bool {
 }
 
 /// Completes at the next SIGINT, which ends the node without a clean stop.
-pub(crate) async fn interrupted_again() -> io::Result<()> {
+pub(crate) async fn wait_for_second_interrupt() -> io::Result<()> {
     signal(SignalKind::interrupt())?.recv().await;
     Ok(())
 }
 
 /// Completes when standard input is closed. It reads on a detached thread, because the runtime
 /// would wait at shutdown for one of its own reads, for as long as the parent keeps the pipe open.
-async fn parent_gone() {
+async fn wait_for_parent_exit() {
     let (closed_sender, closed) = oneshot::channel();
     let reader = std::thread::Builder::new().name("parent-watch".to_owned()).spawn(move || {
         let mut byte = [0u8; 1];

@@ -1,6 +1,6 @@
 //! Runs the public suites through `blockraft statetest` and `blocktest`: every test of each pack
-//! except [`SLOW`]. The tests are skipped with a message if the packs are not on this machine.
-//! Expected failures are listed in `docs/conformance.md`.
+//! except [`SLOW_FIXTURES`]. The tests are skipped with a message if the packs are not on this
+//! machine. Expected failures are listed in `docs/conformance.md`.
 
 use blockraft_test_support::packs;
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
@@ -8,28 +8,28 @@ use tempfile::TempDir;
 
 /// Files that each take longer than most packs: loops and rounds that burn billions of gas. They
 /// pass, see `docs/conformance.md`.
-const SLOW: [&str; 3] = ["/CALLBlake2f_MaxRounds.json", "/loopExp.json", "/loopMul.json"];
+const SLOW_FIXTURES: [&str; 3] = ["/CALLBlake2f_MaxRounds.json", "/loopExp.json", "/loopMul.json"];
 
 /// A folder of test fixtures, unpacked from a pack into a temporary directory.
-struct Suite {
+struct UnpackedSuite {
     name: String,
     folder: TempDir,
 }
 
-impl Suite {
+impl UnpackedSuite {
     /// Unpacks a folder of a pack. Returns `None` if the pack is not on this machine.
     fn unpack(pack: &str, folder: &str) -> Option<Self> {
         let target = tempfile::tempdir().unwrap();
         let within = format!("/{folder}/");
-        let is_slow = |name: &str| SLOW.iter().any(|slow| name.ends_with(slow));
+        let is_slow = |name: &str| SLOW_FIXTURES.iter().any(|slow| name.ends_with(slow));
         let is_wanted =
             |name: &str| name.contains(&within) && name.ends_with(".json") && !is_slow(name);
-        packs::unpack(pack, target.path(), is_wanted)?;
+        packs::unpack_suite_files(pack, target.path(), is_wanted)?;
         Some(Self { name: format!("{folder} of {pack}"), folder: target })
     }
 
     /// Runs the whole pack and returns the output. Every test must pass or be an expected failure.
-    fn check(&self, command: &str, arguments: &[&str], passed_count_min: usize) -> String {
+    fn run_and_verify(&self, command: &str, arguments: &[&str], passed_count_min: usize) -> String {
         // The suites use every core. A lower priority keeps them from starving the clusters of
         // other tests.
         let output = Command::new("nice")
@@ -39,7 +39,7 @@ impl Suite {
             .output()
             .unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
-        let excused = excused();
+        let excused = expected_failures();
         let mut passed = 0;
         let mut failed = 0;
         let mut unexpected_failures = Vec::new();
@@ -71,7 +71,7 @@ impl Suite {
 }
 
 /// Returns the name fragments of the tests that are expected to fail, as they do in other clients.
-fn excused() -> BTreeSet<String> {
+fn expected_failures() -> BTreeSet<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/conformance.md");
     let text = fs::read_to_string(root).unwrap();
     // A list item of the document is a name in backticks.
@@ -80,51 +80,53 @@ fn excused() -> BTreeSet<String> {
 }
 
 /// Runs a suite with one executor and with four, and asserts that the output is the same.
-fn check(command: &str, pack: &str, folder: &str, passed_count_min: usize) {
-    let Some(suite) = Suite::unpack(pack, folder) else { return };
-    let serial = suite.check(command, &[], passed_count_min);
-    let parallel = suite.check(command, &["--executors", "4"], passed_count_min);
+fn check_suite(command: &str, pack: &str, folder: &str, passed_count_min: usize) {
+    let Some(suite) = UnpackedSuite::unpack(pack, folder) else { return };
+    let serial = suite.run_and_verify(command, &[], passed_count_min);
+    let parallel = suite.run_and_verify(command, &["--executors", "4"], passed_count_min);
     assert!(serial == parallel, "{}: four executors print something else", suite.name);
 }
 
 #[test]
 fn state_tests_of_every_fork_pass() {
-    check("statetest", "eest-state.tar.zst", "state_tests", 24_209);
+    check_suite("statetest", "eest-state.tar.zst", "state_tests", 24_209);
 }
 
 #[test]
 fn legacy_state_tests_pass() {
-    check("statetest", "legacytests-state.tar.zst", "GeneralStateTests", 101_047);
-    check("statetest", "ethereum-tests.tar.zst", "GeneralStateTests", 21_423);
+    check_suite("statetest", "legacytests-state.tar.zst", "GeneralStateTests", 101_047);
+    check_suite("statetest", "ethereum-tests.tar.zst", "GeneralStateTests", 21_423);
 }
 
 #[test]
 fn block_tests_of_every_fork_pass() {
-    check("blocktest", "eest-blockchain.tar.zst", "blockchain_tests", 17_199);
+    check_suite("blocktest", "eest-blockchain.tar.zst", "blockchain_tests", 17_199);
 }
 
 /// A single executor ignores the blocks' access lists, and four executors use them.
 #[test]
 fn block_tests_of_amsterdam_pass() {
-    check("blocktest", "amsterdam.tar.zst", "blockchain_tests", 3_795);
+    check_suite("blocktest", "amsterdam.tar.zst", "blockchain_tests", 3_795);
 }
 
 #[test]
 fn block_tests_with_uncles_side_chains_and_invalid_blocks_pass() {
-    check("blocktest", "ethereum-tests.tar.zst", "BlockchainTests", 594);
+    check_suite("blocktest", "ethereum-tests.tar.zst", "BlockchainTests", 594);
 }
 
 #[test]
 fn full_block_benchmark_fixtures_pass() {
-    check("blocktest", "eest-benchmark.tar.zst", "blockchain_tests", 322);
+    check_suite("blocktest", "eest-benchmark.tar.zst", "blockchain_tests", 322);
 }
 
 #[test]
 fn conflicting_transaction_blocks_pass_with_any_executor_and_thread_count() {
-    let Some(suite) = Suite::unpack("conflict-blocks.tar.zst", "blockchain_tests") else { return };
-    let serial = suite.check("blocktest", &["--threads", "1"], 61);
+    let Some(suite) = UnpackedSuite::unpack("conflict-blocks.tar.zst", "blockchain_tests") else {
+        return;
+    };
+    let serial = suite.run_and_verify("blocktest", &["--threads", "1"], 61);
     for arguments in [["--executors", "2"], ["--executors", "4"], ["--threads", "3"]] {
-        assert!(serial == suite.check("blocktest", &arguments, 61), "{arguments:?}");
+        assert!(serial == suite.run_and_verify("blocktest", &arguments, 61), "{arguments:?}");
     }
 }
 
@@ -134,7 +136,7 @@ fn fixtures_load_identically_from_a_checkout_and_a_packed_archive() {
     let read = |pack| {
         let mut files = Vec::new();
         let visited =
-            packs::Source::find_in(folder.path(), pack)?.visit_files(&mut |name, file| {
+            packs::TestSuiteSource::find_in(folder.path(), pack)?.visit_files(&mut |name, file| {
                 files.push(format!("{name}: {}", std::io::read_to_string(file)?));
                 Ok(())
             });

@@ -1,33 +1,33 @@
 //! Tests that defaults and tools work on every hardfork that `--hardfork` offers, or name the
 //! hardfork that they need.
 
-use crate::cluster::harness::{Devnet, blockraft};
+use crate::cluster::harness::{Devnet, blockraft_command};
 use alloy_primitives::{Address, U64, U256};
 use blockraft_primitives::Hardfork;
-use blockraft_test_support::{NodeProcess, RpcClient, free_ports, until};
+use blockraft_test_support::{NodeProcess, RpcClient, reserve_ports, wait_until};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::process::Output;
 
 /// The oldest hardfork on which the contracts of the generated workload run.
-const WORKLOAD_FORK: Hardfork = Hardfork::Shanghai;
+const WORKLOAD_HARDFORK_MIN: Hardfork = Hardfork::Shanghai;
 
 /// A running `dev` or `anvil` node, named by its command line.
-struct Node {
+struct HardforkTestNode {
     name: String,
     port: u16,
     client: RpcClient,
     _process: NodeProcess,
 }
 
-impl Node {
+impl HardforkTestNode {
     fn start(command: &str, hardfork: Hardfork) -> Self {
-        Self::start_with(&[command, "--hardfork", hardfork.name()])
+        Self::start_with_flags(&[command, "--hardfork", hardfork.name()])
     }
 
-    fn start_with(flags: &[&str]) -> Self {
-        let port = free_ports(1);
-        let mut command = blockraft(flags);
+    fn start_with_flags(flags: &[&str]) -> Self {
+        let port = reserve_ports(1);
+        let mut command = blockraft_command(flags);
         command.args(["--silent", "--port", &port.to_string()]);
         let mut process = NodeProcess::spawn_graceful(&mut command);
         let client = process.wait_for_rpc(port);
@@ -35,11 +35,11 @@ impl Node {
     }
 
     /// Sends a transaction without gas and fees, and checks that it succeeds.
-    fn check_defaults(&self, mut request: Value) {
+    fn check_default_gas_and_fees(&self, mut request: Value) {
         request["from"] = self.client.call("eth_accounts", json!([]))[0].take();
         let hash = self.client.try_call("eth_sendTransaction", json!([request]));
         let hash = hash.unwrap_or_else(|error| panic!("{}: {request}: {error}", self.name));
-        let receipt = until("the receipt", || {
+        let receipt = wait_until("the receipt", || {
             Some(self.client.call("eth_getTransactionReceipt", json!([hash])))
                 .filter(Value::is_object)
         });
@@ -57,7 +57,7 @@ impl Node {
 
     /// Waits until the pool is empty, and checks that no transaction has failed.
     fn check_receipts(&self) {
-        until("an empty pool", || {
+        wait_until("an empty pool", || {
             (self.client.call("txpool_status", json!([]))["pending"] == "0x0").then_some(())
         });
         let head = U64::deserialize(self.client.call("eth_blockNumber", json!([]))).unwrap();
@@ -71,25 +71,32 @@ impl Node {
 }
 
 /// Checks that a command has succeeded, or has named the hardfork that it needs.
-fn check_outcome(hardfork: Hardfork, output: &Output) {
-    assert_eq!(output.status.success(), hardfork >= WORKLOAD_FORK, "{hardfork}: {output:?}");
+fn check_success_or_hardfork_error(hardfork: Hardfork, output: &Output) {
+    assert_eq!(
+        output.status.success(),
+        hardfork >= WORKLOAD_HARDFORK_MIN,
+        "{hardfork}: {output:?}"
+    );
     let names_hardfork = String::from_utf8_lossy(&output.stderr).contains("needs Shanghai");
-    assert_eq!(names_hardfork, hardfork < WORKLOAD_FORK, "{hardfork}: {output:?}");
+    assert_eq!(names_hardfork, hardfork < WORKLOAD_HARDFORK_MIN, "{hardfork}: {output:?}");
 }
 
 /// Returns the hardforks that `dev`, `devnet`, `genesis` and `replay` offer.
-fn forks_of_dev() -> impl Iterator<Item = Hardfork> {
-    Hardfork::required().filter(|hardfork| *hardfork >= Hardfork::Paris)
+fn dev_hardforks() -> impl Iterator<Item = Hardfork> {
+    Hardfork::all_required().filter(|hardfork| *hardfork >= Hardfork::Paris)
 }
 
 #[test]
 fn default_gas_and_fees_work_on_every_hardfork() {
     let anvil_cases = Hardfork::all().map(|hardfork| ("anvil", hardfork));
-    for (command, hardfork) in forks_of_dev().map(|hardfork| ("dev", hardfork)).chain(anvil_cases) {
-        let node = Node::start(command, hardfork);
-        node.check_defaults(json!({ "to": Address::repeat_byte(0x51), "value": "0x1" }));
+    for (command, hardfork) in dev_hardforks().map(|hardfork| ("dev", hardfork)).chain(anvil_cases)
+    {
+        let node = HardforkTestNode::start(command, hardfork);
+        node.check_default_gas_and_fees(
+            json!({ "to": Address::repeat_byte(0x51), "value": "0x1" }),
+        );
         // Stores a slot, and returns 256 bytes of code.
-        node.check_defaults(json!({ "data": "0x60016000556101006000f3" }));
+        node.check_default_gas_and_fees(json!({ "data": "0x60016000556101006000f3" }));
         node.check_fee_history();
     }
 }
@@ -98,11 +105,12 @@ fn default_gas_and_fees_work_on_every_hardfork() {
 fn load_works_on_every_hardfork_or_names_the_one_it_needs() {
     // anvil has smaller blocks, and hardforks without EIP-1559.
     let anvil_cases = [Hardfork::Frontier, Hardfork::NEWEST].map(|hardfork| ("anvil", hardfork));
-    for (command, hardfork) in forks_of_dev().map(|hardfork| ("dev", hardfork)).chain(anvil_cases) {
-        let node = Node::start(command, hardfork);
+    for (command, hardfork) in dev_hardforks().map(|hardfork| ("dev", hardfork)).chain(anvil_cases)
+    {
+        let node = HardforkTestNode::start(command, hardfork);
         let url = format!("http://127.0.0.1:{}", node.port);
-        let mut load = blockraft(&["load", "--rpc", &url, "--tps", "40", "--seconds", "1"]);
-        check_outcome(hardfork, &load.output().unwrap());
+        let mut load = blockraft_command(&["load", "--rpc", &url, "--tps", "40", "--seconds", "1"]);
+        check_success_or_hardfork_error(hardfork, &load.output().unwrap());
         node.check_receipts();
     }
 }
@@ -115,7 +123,7 @@ fn devnet_load_works_on_the_newest_hardfork() {
     let client = RpcClient::new(&devnet.nodes[0].url);
     let mut next = 1_u64;
     // A swap is the only transaction with three logs, and follows the whole set-up.
-    until("a swap", || {
+    wait_until("a swap", || {
         let receipts = client.try_call("eth_getBlockReceipts", json!([U64::from(next)])).ok()?;
         let receipts = receipts.as_array()?;
         next += 1;
@@ -126,27 +134,28 @@ fn devnet_load_works_on_the_newest_hardfork() {
 
 #[test]
 fn generated_replay_works_on_every_hardfork_or_names_the_one_it_needs() {
-    for hardfork in forks_of_dev() {
+    for hardfork in dev_hardforks() {
         let folder = tempfile::tempdir().unwrap();
         let flags = ["replay", "--repeats", "1", "--generate", "1", "--hardfork", hardfork.name()];
-        check_outcome(
+        check_success_or_hardfork_error(
             hardfork,
-            &blockraft(&flags).arg("--pack").arg(folder.path()).output().unwrap(),
+            &blockraft_command(&flags).arg("--pack").arg(folder.path()).output().unwrap(),
         );
         if hardfork == Hardfork::NEWEST {
-            let saved = blockraft(&["replay", "--repeats", "1"]).arg(folder.path()).output();
-            check_outcome(hardfork, &saved.unwrap());
+            let saved =
+                blockraft_command(&["replay", "--repeats", "1"]).arg(folder.path()).output();
+            check_success_or_hardfork_error(hardfork, &saved.unwrap());
         }
     }
 }
 
 #[test]
 fn fork_continues_the_slots_and_the_blob_limits_of_its_upstream() {
-    let upstream = Node::start("dev", Hardfork::Amsterdam);
+    let upstream = HardforkTestNode::start("dev", Hardfork::Amsterdam);
     upstream.client.call("anvil_mine", json!([5]));
     let url = format!("http://127.0.0.1:{}", upstream.port);
     for flags in [&["dev"][..], &["anvil", "--no-storage-caching"]] {
-        let fork = Node::start_with(&[flags, &["--fork-url", &url]].concat());
+        let fork = HardforkTestNode::start_with_flags(&[flags, &["--fork-url", &url]].concat());
         for expected in [5_u64, 6] {
             // Returns the result of SLOTNUM.
             let slot =

@@ -1,8 +1,8 @@
 //! Tests of the commands with which an operator creates and maintains a chain, including common
 //! mistakes.
 
-use crate::cluster::harness::{blockraft, free_ports};
-use blockraft_test_support::{NodeProcess, skip};
+use crate::cluster::harness::{blockraft_command, reserve_ports};
+use blockraft_test_support::{NodeProcess, report_skipped_test};
 use serde_json::{Value, json};
 use std::{
     fs,
@@ -10,18 +10,21 @@ use std::{
     path::Path,
 };
 
-const RICH: &str = "0x00000000000000000000000000000000000000aa";
+const FUNDED_ACCOUNT: &str = "0x00000000000000000000000000000000000000aa";
 
 /// Runs a command in a folder. Returns whether it succeeded, and its output.
-fn run(folder: &Path, line: &str) -> (bool, String) {
-    let output =
-        blockraft(&line.split(' ').collect::<Vec<_>>()).current_dir(folder).output().unwrap();
+fn run_command_line(folder: &Path, line: &str) -> (bool, String) {
+    let output = blockraft_command(&line.split(' ').collect::<Vec<_>>())
+        .current_dir(folder)
+        .output()
+        .unwrap();
     (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
 /// Writes `genesis.json` from the output of the `genesis` command, after applying `change` to it.
 fn write_genesis(folder: &Path, change: impl FnOnce(&mut Value)) {
-    let (ok, text) = run(folder, &format!("genesis --chain-id 4711 --fund {RICH}=1.5"));
+    let (ok, text) =
+        run_command_line(folder, &format!("genesis --chain-id 4711 --fund {FUNDED_ACCOUNT}=1.5"));
     assert!(ok, "{text}");
     let mut genesis = serde_json::from_str(&text).unwrap();
     change(&mut genesis);
@@ -30,16 +33,16 @@ fn write_genesis(folder: &Path, change: impl FnOnce(&mut Value)) {
 
 /// Starts a single-member cluster, and waits until `status --ready` at its plain address succeeds.
 fn start_node(folder: &Path, flags: &str) -> (NodeProcess, u16) {
-    let port = free_ports(2);
+    let port = reserve_ports(2);
     let rpc = format!("127.0.0.1:{port}");
     let raft = format!("127.0.0.1:{}", port + 1);
     let line = format!(
         "node --genesis genesis.json --node-id 1 --drain 0 --rpc-addr {rpc} --raft-addr {raft} --members 1={raft}/{rpc} {flags}"
     );
-    let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
+    let mut command = blockraft_command(&line.split(' ').collect::<Vec<_>>());
     let mut node = NodeProcess::spawn_graceful(command.current_dir(folder));
     let status = format!("status --ready --rpc http://{rpc}");
-    node.wait_until(|_| run(folder, &status).0.then_some(())).unwrap();
+    node.wait_until(|_| run_command_line(folder, &status).0.then_some(())).unwrap();
     (node, port)
 }
 
@@ -51,17 +54,17 @@ fn generated_genesis_funds_only_the_given_accounts() {
         let funded = accounts.filter(|(_, account)| account["balance"] != "0x0");
         assert_eq!(
             Value::from_iter(funded.map(|(a, b)| (a, b.clone()))),
-            json!({ RICH: { "balance": "0x14d1120d7b160000" } })
+            json!({ FUNDED_ACCOUNT: { "balance": "0x14d1120d7b160000" } })
         );
     });
-    let (ok, text) = run(dir.path(), "init --genesis genesis.json --datadir data");
+    let (ok, text) = run_command_line(dir.path(), "init --genesis genesis.json --datadir data");
     assert!(ok && text.contains("chain id     4711") && !text.contains("warning"), "{text}");
     for (line, reason) in [
         ("genesis --chain-id 5", "no account could pay"),
         ("genesis --chain-id 5 --free-gas --out genesis.json", "must not exist"),
         ("genesis --chain-id 5 --fund 0xaa=1", "not an address"),
     ] {
-        let (ok, text) = run(dir.path(), line);
+        let (ok, text) = run_command_line(dir.path(), line);
         assert!(!ok && text.contains(reason), "{line}: {text}");
     }
 }
@@ -74,14 +77,14 @@ fn unsupported_genesis_key_is_rejected_by_name() {
         let dir = tempfile::tempdir().unwrap();
         let set = |genesis: &mut Value| genesis.pointer_mut(object).unwrap()[key] = value.into();
         write_genesis(dir.path(), set);
-        let (ok, text) = run(dir.path(), "init --genesis genesis.json --datadir data");
+        let (ok, text) = run_command_line(dir.path(), "init --genesis genesis.json --datadir data");
         assert!(!ok && text.contains(&format!("refused: `{key}`")), "{text}");
         assert!(!dir.path().join("data").exists());
         write_genesis(dir.path(), |genesis| {
             set(genesis);
             genesis["config"]["blockraft"]["ignoredKeys"] = json!([key]);
         });
-        let (ok, text) = run(dir.path(), "init --genesis genesis.json --datadir data");
+        let (ok, text) = run_command_line(dir.path(), "init --genesis genesis.json --datadir data");
         assert!(ok && text.contains(&format!("warning: genesis.json: `{key}`")), "{text}");
     }
 }
@@ -92,12 +95,12 @@ fn files_created_as_root_belong_to_the_data_directory_owner() {
     let data = dir.path().join("data");
     fs::create_dir(&data).unwrap();
     if chown(&data, Some(4711), Some(4712)).is_err() {
-        return skip("root, to change the owner of a directory", None);
+        return report_skipped_test("root, to change the owner of a directory", None);
     }
     write_genesis(dir.path(), |_| {});
-    assert!(run(dir.path(), "init --genesis genesis.json --datadir data").0);
+    assert!(run_command_line(dir.path(), "init --genesis genesis.json --datadir data").0);
     std::os::unix::fs::symlink("../genesis.json", data.join("link")).unwrap();
-    assert!(run(dir.path(), "db check --datadir data").0);
+    assert!(run_command_line(dir.path(), "db check --datadir data").0);
     let owner = |path: &str| {
         fs::metadata(dir.path().join(path)).map(|file| (file.uid(), file.gid())).unwrap()
     };
@@ -110,7 +113,7 @@ fn files_created_as_root_belong_to_the_data_directory_owner() {
 
 #[test]
 fn fork_trusts_a_private_ca_after_a_redirect_from_http() {
-    use crate::fork::providers::{failed_fork, serve};
+    use crate::fork::providers::{failed_fork_stderr, serve_fixed_response};
     let dir = tempfile::tempdir().unwrap();
     write_genesis(dir.path(), |_| {});
     let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
@@ -118,9 +121,11 @@ fn fork_trusts_a_private_ca_after_a_redirect_from_http() {
     fs::write(dir.path().join("tls.key"), identity.signing_key.serialize_pem()).unwrap();
     let (_node, port) =
         start_node(dir.path(), "--datadir data --http.tls-cert tls.pem --http.tls-key tls.key");
-    let (redirect, _requests) = serve(format!("308 X\r\nLocation: https://localhost:{port}"));
+    let (redirect, _requests) =
+        serve_fixed_response(format!("308 X\r\nLocation: https://localhost:{port}"));
     for (file, expected) in [("tls.pem", "beyond the head"), ("absent.pem", "UnknownIssuer")] {
-        let output = failed_fork(&redirect, "SSL_CERT_FILE", dir.path().join(file).as_os_str());
+        let output =
+            failed_fork_stderr(&redirect, "SSL_CERT_FILE", dir.path().join(file).as_os_str());
         assert!(output.contains(expected), "{output}");
     }
 }
@@ -129,21 +134,22 @@ fn fork_trusts_a_private_ca_after_a_redirect_from_http() {
 fn status_and_top_commands_connect_over_tls() {
     let dir = tempfile::tempdir().unwrap();
     write_genesis(dir.path(), |_| {});
-    assert!(run(dir.path(), "cluster cert --dir . --node-id 1 --missing").0);
+    assert!(run_command_line(dir.path(), "cluster cert --dir . --node-id 1 --missing").0);
     let pem = fs::read_to_string(dir.path().join("node-1.pem")).unwrap();
     fs::write(dir.path().join("node-1.pem"), format!("\u{feff}{pem}")).unwrap();
     let flags = "--datadir data --http.tls-cert node-1.pem --http.tls-key node-1.key --client-name \u{1b}[2Jx";
     let (_node, port) = start_node(dir.path(), flags);
     for command in ["status", "top"] {
-        let (ok, text) = run(dir.path(), &format!("{command} --rpc https://localhost:{port}"));
+        let (ok, text) =
+            run_command_line(dir.path(), &format!("{command} --rpc https://localhost:{port}"));
         assert!(ok && !text.contains('\u{1b}'), "{text}");
     }
-    for command in ["status", "status --ready", "top", &format!("tx {RICH}")] {
+    for command in ["status", "status --ready", "top", &format!("tx {FUNDED_ACCOUNT}")] {
         let line = format!("{command} --rpc https://localhost:{port} --cacert");
-        let (ok, text) = run(dir.path(), &format!("{line} ca.pem"));
+        let (ok, text) = run_command_line(dir.path(), &format!("{line} ca.pem"));
         assert!(!ok && text.contains("not valid for name"), "{text}");
         assert!(text.contains("certificate was rejected"), "{text}");
-        let (ok, text) = run(dir.path(), &format!("{line} absent.pem"));
+        let (ok, text) = run_command_line(dir.path(), &format!("{line} absent.pem"));
         assert!(!ok && text.starts_with("error: cannot use --cacert absent.pem"), "{text}");
     }
 }
@@ -151,11 +157,11 @@ fn status_and_top_commands_connect_over_tls() {
 #[test]
 fn errors_of_client_commands_omit_the_secrets_in_a_url() {
     let dir = tempfile::tempdir().unwrap();
-    let port = free_ports(1);
-    for command in ["status", "status --ready", "top", &format!("tx {RICH}")] {
+    let port = reserve_ports(1);
+    for command in ["status", "status --ready", "top", &format!("tx {FUNDED_ACCOUNT}")] {
         for scheme in ["http", "ws"] {
             let line = format!("{command} --rpc {scheme}://me:SECRET@127.0.0.1:{port}/SECRET");
-            let (ok, text) = run(dir.path(), &line);
+            let (ok, text) = run_command_line(dir.path(), &line);
             assert!(!ok && text.contains(&format!("127.0.0.1:{port}")), "{line}: {text}");
             assert!(!text.contains("SECRET"), "{line}: {text}");
         }
@@ -168,7 +174,7 @@ fn membership_commands_work_with_a_long_data_directory_path() {
     write_genesis(dir.path(), |_| {});
     let datadir = dir.path().join("deep-".repeat(30)).display().to_string();
     assert!(
-        run(
+        run_command_line(
             dir.path(),
             &format!("init --genesis genesis.json --datadir {datadir} --cluster-name it's")
         )
@@ -180,7 +186,8 @@ fn membership_commands_work_with_a_long_data_directory_path() {
         ("2=::1:1/::1:2", "needs brackets: [::1]:1"),
         ("2=127.0.0.1:1/127.0.0.1:2", r"--cluster-name 'it'\''s'"),
     ] {
-        let (_, text) = run(dir.path(), &format!("member add {member} --datadir {datadir}"));
+        let (_, text) =
+            run_command_line(dir.path(), &format!("member add {member} --datadir {datadir}"));
         assert!(text.contains(expected), "{text}");
     }
 }

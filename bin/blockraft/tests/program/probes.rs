@@ -3,15 +3,15 @@
 // Other systems ignore `SSL_CERT_FILE`.
 #![cfg(target_os = "linux")]
 
-use crate::cluster::harness::blockraft;
-use blockraft_test_support::{NodeProcess, free_ports};
+use crate::cluster::harness::blockraft_command;
+use blockraft_test_support::{NodeProcess, reserve_ports};
 use std::fs;
 
 #[test]
 fn status_requests_readyz_with_the_system_trust_store() {
     let dir = tempfile::tempdir().unwrap();
     let command = |line: &str| {
-        let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
+        let mut command = blockraft_command(&line.split(' ').collect::<Vec<_>>());
         command.current_dir(dir.path());
         command
     };
@@ -20,7 +20,7 @@ fn status_requests_readyz_with_the_system_trust_store() {
     fs::write(dir.path().join("key.pem"), identity.signing_key.serialize_pem()).unwrap();
     let genesis = command(&format!("genesis --chain-id 4711 --fund 0x{:040}=1", 99)).output();
     fs::write(dir.path().join("genesis.json"), genesis.unwrap().stdout).unwrap();
-    let port = free_ports(2);
+    let port = reserve_ports(2);
     let rpc = format!("127.0.0.1:{port}");
     let raft = format!("127.0.0.1:{}", port + 1);
     // Without the `blockraft` namespace, only `/readyz` reports readiness.

@@ -13,12 +13,13 @@ use tempfile::TempDir;
 
 /// Numbers of three mainnet blocks: one with plain value transfers, one with contract calls before
 /// London, and one from Cancun.
-const BLOCKS: [&str; 3] = ["3356896", "9069000", "19923400"];
+const SAMPLE_BLOCKS: [&str; 3] = ["3356896", "9069000", "19923400"];
 
 /// The files of the pack that all blocks share.
-const ABOVE: [&str; 3] = ["bytecodes.json", "block_hashes.bincode", "block_hashes_older.json"];
+const SHARED_FILES: [&str; 3] =
+    ["bytecodes.json", "block_hashes.bincode", "block_hashes_older.json"];
 
-fn replay(arguments: &[&str], dirs: &[&Path]) -> Output {
+fn run_replay(arguments: &[&str], dirs: &[&Path]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_blockraft"))
         .arg("replay")
         .args(arguments)
@@ -27,26 +28,26 @@ fn replay(arguments: &[&str], dirs: &[&Path]) -> Output {
         .unwrap()
 }
 
-fn text(output: &Output) -> String {
+fn stdout_text(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
 /// Unpacks parts of the pack of mainnet blocks. Returns `None` if it is not on this machine.
-fn unpack(parts: &[&str]) -> Option<TempDir> {
+fn unpack_mainnet_blocks(parts: &[&str]) -> Option<TempDir> {
     let target = tempfile::tempdir().unwrap();
     let is_wanted = |name: &str| parts.iter().any(|part| Path::new(name).starts_with(part));
-    packs::unpack("mainnet-blocks.tar.zst", target.path(), is_wanted)?;
+    packs::unpack_suite_files("mainnet-blocks.tar.zst", target.path(), is_wanted)?;
     Some(target)
 }
 
 #[test]
 fn mainnet_blocks_replay_with_any_executor_and_thread_count() {
-    let Some(pack) = unpack(&["pevm"]) else { return };
+    let Some(pack) = unpack_mainnet_blocks(&["pevm"]) else { return };
     let complete = pack.path().join("pevm/complete");
     let count = fs::read_dir(&complete).unwrap().count();
     for (executors, threads) in [("1", "1"), ("1", "2"), ("4", "1"), ("4", "2"), ("8", "4")] {
         let set = ["-o", "json", "--repeats", "1", "--executors", executors, "--threads", threads];
-        let output = replay(&set, &[&complete]);
+        let output = run_replay(&set, &[&complete]);
         let result: Value = serde_json::from_slice(&output.stdout).unwrap();
         assert!(output.status.success(), "{executors} executors, {threads} threads: {result}");
         assert_eq!((&result["passed"], &result["failed"]), (&json!(count), &json!(0)));
@@ -57,8 +58,8 @@ fn mainnet_blocks_replay_with_any_executor_and_thread_count() {
     }
     let incomplete = pack.path().join("pevm/incomplete");
     let first = fs::read_dir(&incomplete).unwrap().next().unwrap().unwrap().path();
-    let output = replay(&["--repeats", "1"], &[&first]);
-    let text = text(&output);
+    let output = run_replay(&["--repeats", "1"], &[&first]);
+    let text = stdout_text(&output);
     assert!(text.contains("INCOMPLETE") && text.contains("code 0x"), "{text}");
     assert!(text.ends_with("0 passed, 1 failed\n"), "{text}");
     assert_eq!(output.status.code(), Some(1));
@@ -66,13 +67,13 @@ fn mainnet_blocks_replay_with_any_executor_and_thread_count() {
 
 /// Returns the JSON of a replay on three real members, in which all three must have run
 /// transactions.
-fn on_three_members(arguments: &[&str], dirs: &[&Path]) -> Value {
+fn replay_on_three_members(arguments: &[&str], dirs: &[&Path]) -> Value {
     let output =
-        replay(&[&["-o", "json", "--repeats", "1", "--nodes", "3"], arguments].concat(), dirs);
+        run_replay(&[&["-o", "json", "--repeats", "1", "--nodes", "3"], arguments].concat(), dirs);
     assert!(
         output.status.success(),
         "{}{}",
-        text(&output),
+        stdout_text(&output),
         String::from_utf8_lossy(&output.stderr)
     );
     let result: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -87,8 +88,8 @@ fn on_three_members(arguments: &[&str], dirs: &[&Path]) -> Value {
 fn mainnet_blocks_replayed_on_three_members_match_their_headers() {
     /// Receipts before this block hold state roots.
     const BYZANTIUM: u64 = 4_370_000;
-    let Some(pack) = unpack(&["pevm"]) else { return };
-    let result = on_three_members(&[], &[&pack.path().join("pevm/complete")]);
+    let Some(pack) = unpack_mainnet_blocks(&["pevm"]) else { return };
+    let result = replay_on_three_members(&[], &[&pack.path().join("pevm/complete")]);
     let total = |field: &str| result["total"][field].as_u64().unwrap();
     assert!(10 * total("executedAgain") < total("transactions"), "{}", result["total"]);
     for block in result["blocks"].as_array().unwrap() {
@@ -104,7 +105,8 @@ fn mainnet_blocks_replayed_on_three_members_match_their_headers() {
 fn generated_workload_replays_on_a_devnet_and_produces_an_html_report() {
     let dir = tempfile::tempdir().unwrap();
     let page = dir.path().join("replay.html");
-    let result = on_three_members(&["--generate", "4", "--page", page.to_str().unwrap()], &[]);
+    let result =
+        replay_on_three_members(&["--generate", "4", "--page", page.to_str().unwrap()], &[]);
     assert_eq!((&result["passed"], &result["state"]), (&json!(4), &json!("warm")));
     let page = fs::read_to_string(page).unwrap();
     assert_eq!(page.matches("class=bar").count(), 4 * 5, "three speeds, stages and shares");
@@ -117,35 +119,36 @@ fn generated_workload_replays_on_a_devnet_and_produces_an_html_report() {
 fn generated_blocks_replay_from_an_archive_that_is_never_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let pack = dir.path().join("pack");
-    let generate = || replay(&["--repeats", "1", "--generate", "2", "--pack"], &[&pack]);
-    let [generated, saved] = [generate(), replay(&["--repeats", "1"], &[&pack])].map(|output| {
-        let text = text(&output);
-        assert!(text.ends_with("2 passed, 0 failed\n"), "{output:?}");
-        assert!(text.lines().all(|line| line.len() <= 100), "{text}");
-        // Number, transactions and gas of both blocks and of the total.
-        let cells = text.lines().skip(1).take(3).flat_map(|row| row.split_whitespace().take(3));
-        cells.map(str::to_owned).collect::<Vec<_>>()
-    });
+    let generate = || run_replay(&["--repeats", "1", "--generate", "2", "--pack"], &[&pack]);
+    let [generated, saved] =
+        [generate(), run_replay(&["--repeats", "1"], &[&pack])].map(|output| {
+            let text = stdout_text(&output);
+            assert!(text.ends_with("2 passed, 0 failed\n"), "{output:?}");
+            assert!(text.lines().all(|line| line.len() <= 100), "{text}");
+            // Number, transactions and gas of both blocks and of the total.
+            let cells = text.lines().skip(1).take(3).flat_map(|row| row.split_whitespace().take(3));
+            cells.map(str::to_owned).collect::<Vec<_>>()
+        });
     assert_eq!(generated, saved);
     assert_eq!(saved[6..8], ["total", "600"]);
     assert!(String::from_utf8_lossy(&generate().stderr).contains("is not empty"));
 }
 
 /// A temporary copy of a block's files and the shared files, which a test can modify.
-struct Copy {
+struct EditableBlockCopy {
     folder: PathBuf,
     _root: TempDir,
 }
 
-impl Copy {
-    fn of(pack: &Path, block: &str) -> Self {
+impl EditableBlockCopy {
+    fn from_pack(pack: &Path, block: &str) -> Self {
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join(block);
         fs::create_dir(&folder).unwrap();
         for file in ["block.json", "pre_state.json"] {
             fs::copy(pack.join("pevm/complete").join(block).join(file), folder.join(file)).unwrap();
         }
-        for file in ABOVE {
+        for file in SHARED_FILES {
             fs::copy(pack.join("pevm").join(file), root.path().join(file)).unwrap();
         }
         Self { folder, _root: root }
@@ -159,9 +162,9 @@ impl Copy {
     }
 
     /// Replays the block, asserts that it fails, and returns the output.
-    fn complaint(&self) -> String {
-        let output = replay(&["--repeats", "1", "--executors", "2"], &[&self.folder]);
-        let text = text(&output);
+    fn replay_failure(&self) -> String {
+        let output = run_replay(&["--repeats", "1", "--executors", "2"], &[&self.folder]);
+        let text = stdout_text(&output);
         assert_eq!(output.status.code(), Some(1), "{text}");
         assert!(text.ends_with("0 passed, 1 failed\n"), "{text}");
         text.lines().nth(1).unwrap().to_owned()
@@ -170,11 +173,11 @@ impl Copy {
 
 #[test]
 fn replay_reports_result_mismatches() {
-    let parts = BLOCKS.map(|block| format!("pevm/complete/{block}"));
+    let parts = SAMPLE_BLOCKS.map(|block| format!("pevm/complete/{block}"));
     let mut parts: Vec<&str> = parts.iter().map(String::as_str).collect();
-    let shared_files = ABOVE.map(|file| format!("pevm/{file}"));
+    let shared_files = SHARED_FILES.map(|file| format!("pevm/{file}"));
     parts.extend(shared_files.iter().map(String::as_str));
-    let Some(pack) = unpack(&parts) else { return };
+    let Some(pack) = unpack_mainnet_blocks(&parts) else { return };
     let pack = pack.path();
     let zeros = format!("0x{}", "0".repeat(64));
     for (field, value) in [
@@ -184,24 +187,24 @@ fn replay_reports_result_mismatches() {
         ("blobGasUsed", json!("0x20000")),
         ("transactionsRoot", json!(zeros)),
     ] {
-        let copy = Copy::of(pack, "19923400");
+        let copy = EditableBlockCopy::from_pack(pack, "19923400");
         copy.edit("block.json", |block| block[field] = value);
-        let complaint = copy.complaint();
+        let complaint = copy.replay_failure();
         assert!(complaint.contains(field), "{field}: {complaint}");
     }
     // With a wrong nonce in the pre-state, the sender's first transaction is invalid.
-    let copy = Copy::of(pack, "3356896");
+    let copy = EditableBlockCopy::from_pack(pack, "3356896");
     let mut first = String::new();
     copy.edit("block.json", |block| {
         first = block["transactions"][0]["from"].as_str().unwrap().to_owned();
     });
     copy.edit("pre_state.json", |state| state[&first]["nonce"] = json!(9_999_999));
-    let complaint = copy.complaint();
+    let complaint = copy.replay_failure();
     assert!(complaint.starts_with("block 3356896: FAILED: transaction 0 (0x"), "{complaint}");
     // The code of a called contract is missing.
-    let copy = Copy::of(pack, "9069000");
+    let copy = EditableBlockCopy::from_pack(pack, "9069000");
     fs::write(copy.folder.join("../bytecodes.json"), "{}").unwrap();
-    let complaint = copy.complaint();
+    let complaint = copy.replay_failure();
     assert!(complaint.starts_with("block 9069000: INCOMPLETE"), "{complaint}");
     assert!(complaint.contains("code 0x"), "{complaint}");
 }
@@ -211,16 +214,16 @@ fn replay_reports_unreadable_input() {
     let root = tempfile::tempdir().unwrap();
     let missing = root.path().join("missing");
     for dir in [missing.as_path(), root.path()] {
-        let output = replay(&[], &[dir]);
+        let output = run_replay(&[], &[dir]);
         assert_eq!(output.status.code(), Some(1));
         let error = String::from_utf8(output.stderr).unwrap();
         assert!(error.contains(&dir.display().to_string()), "{error}");
     }
     fs::write(root.path().join("block.json"), "{").unwrap();
-    let output = replay(&[], &[root.path()]);
+    let output = run_replay(&[], &[root.path()]);
     assert_eq!(output.status.code(), Some(1));
-    let text = text(&output);
+    let text = stdout_text(&output);
     assert!(text.contains("block.json does not parse: EOF"), "{text}");
     assert!(text.ends_with("0 passed, 1 failed\n"), "{text}");
-    assert_eq!(replay(&["--executors", "0"], &[root.path()]).status.code(), Some(2));
+    assert_eq!(run_replay(&["--executors", "0"], &[root.path()]).status.code(), Some(2));
 }

@@ -537,9 +537,17 @@ fn only_adapter_modules_match_on_error_message_strings() {
 #[test]
 fn node_still_logs_the_phrase_by_which_chaos_counts_abandoned_chains() {
     let report = read("bench/src/chaos/report.rs");
-    let phrase =
-        report.split_once("const ABANDONED: &str = \"").unwrap().1.split('"').next().unwrap();
-    assert!(read("crates/node/src/error.rs").contains(phrase), "update ABANDONED: {phrase}");
+    let phrase = report
+        .split_once("const CHAIN_ABANDONED_LOG_TEXT: &str = \"")
+        .unwrap()
+        .1
+        .split('"')
+        .next()
+        .unwrap();
+    assert!(
+        read("crates/node/src/error.rs").contains(phrase),
+        "update CHAIN_ABANDONED_LOG_TEXT: {phrase}"
+    );
 }
 
 #[test]

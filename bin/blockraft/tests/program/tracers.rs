@@ -7,11 +7,11 @@ mod frames;
 mod generator;
 mod state_tests;
 
-use crate::cluster::harness::blockraft;
+use crate::cluster::harness::blockraft_command;
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_primitives::Address;
-use blockraft_primitives::{ClusterGenesis, Hardfork, network};
-use blockraft_test_support::{NodeProcess, RpcClient, free_ports};
+use blockraft_primitives::{ClusterGenesis, Hardfork, fixture_network_config};
+use blockraft_test_support::{NodeProcess, RpcClient, reserve_ports};
 use rand::{SeedableRng, rngs::SmallRng};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, env, fs};
@@ -21,18 +21,18 @@ use tempfile::TempDir;
 const CHAIN_ID: u64 = 1;
 
 /// A development node that runs one hardfork from block 0 on, and mines on request.
-struct Chain {
-    fork: Hardfork,
+struct TracedNode {
+    hardfork: Hardfork,
     client: RpcClient,
     _process: NodeProcess,
     _folder: TempDir,
 }
 
-impl Chain {
+impl TracedNode {
     fn start(hardfork: Hardfork, accounts: BTreeMap<Address, GenesisAccount>) -> Self {
         let built_in = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json"));
         let mut genesis = Genesis {
-            config: network(hardfork.name(), CHAIN_ID).unwrap(),
+            config: fixture_network_config(hardfork.name(), CHAIN_ID).unwrap(),
             gas_limit: 1_000_000_000,
             ..built_in.unwrap().to_genesis()
         };
@@ -42,25 +42,29 @@ impl Chain {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("genesis.json");
         fs::write(&file, serde_json::to_vec(&genesis).unwrap()).unwrap();
-        let port = free_ports(1);
-        let mut command = blockraft(&["dev", "--silent", "--port", &port.to_string(), "--genesis"]);
+        let port = reserve_ports(1);
+        let mut command =
+            blockraft_command(&["dev", "--silent", "--port", &port.to_string(), "--genesis"]);
         command.arg(file).arg("--datadir").arg(folder.path().join("data"));
         let mut process = NodeProcess::spawn(&mut command);
         let client = process.wait_for_rpc(port);
         client.call("evm_setAutomine", json!([false]));
-        Self { fork: hardfork, client, _process: process, _folder: folder }
+        Self { hardfork, client, _process: process, _folder: folder }
     }
 
     /// Sends calls in JSON-RPC batches, and returns their results. Every call must succeed.
-    fn batch(&self, calls: impl IntoIterator<Item = (&'static str, Value)>) -> Vec<Value> {
+    fn call_in_batches(
+        &self,
+        calls: impl IntoIterator<Item = (&'static str, Value)>,
+    ) -> Vec<Value> {
         let request = |(method, params)| json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });
         let requests: Vec<Value> = calls.into_iter().map(request).collect();
         let mut results = Vec::new();
         for requests in requests.chunks(50) {
             let responses = self.client.post(&json!(requests).to_string()).unwrap();
-            assert_eq!(list(&responses).len(), requests.len(), "{responses}");
-            for (request, response) in requests.iter().zip(list(&responses)) {
-                assert!(response["error"].is_null(), "{}: {request}: {response}", self.fork);
+            assert_eq!(array_items(&responses).len(), requests.len(), "{responses}");
+            for (request, response) in requests.iter().zip(array_items(&responses)) {
+                assert!(response["error"].is_null(), "{}: {request}: {response}", self.hardfork);
                 results.push(response["result"].clone());
             }
         }
@@ -68,19 +72,19 @@ impl Chain {
     }
 
     /// Mines a block, and returns it with its transactions.
-    fn mine(&self) -> Value {
+    fn mine_block(&self) -> Value {
         self.client.call("evm_mine", json!([]));
         self.client.call("eth_getBlockByNumber", json!(["latest", true]))
     }
 }
 
 /// Returns the items of a JSON array, or an empty slice for any other value.
-fn list(value: &Value) -> &[Value] {
+fn array_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
 #[allow(clippy::print_stdout, reason = "the test harness shows the seed with a failure")]
-fn random_generator() -> SmallRng {
+fn seeded_rng() -> SmallRng {
     let seed = env::var("BLOCKRAFT_TRACER_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("BLOCKRAFT_TRACER_SEED={seed}");
     SmallRng::seed_from_u64(seed)
@@ -88,15 +92,19 @@ fn random_generator() -> SmallRng {
 
 #[test]
 fn tracers_agree_on_generated_transactions_on_every_hardfork() {
-    let mut rng = random_generator();
-    for hardfork in Hardfork::required() {
-        let scenario = generator::generate(hardfork, &mut rng);
-        let chain = Chain::start(hardfork, scenario.accounts);
+    let mut rng = seeded_rng();
+    for hardfork in Hardfork::all_required() {
+        let scenario = generator::generate_scenario(hardfork, &mut rng);
+        let chain = TracedNode::start(hardfork, scenario.accounts);
         let raw = scenario.transactions.iter();
-        chain.batch(raw.map(|raw| ("eth_sendRawTransaction", json!([raw]))));
-        let block = chain.mine();
-        assert_eq!(list(&block["transactions"]).len(), scenario.transactions.len(), "{hardfork}");
-        let frames = agreement::check_block(&chain, &block, "generated");
+        chain.call_in_batches(raw.map(|raw| ("eth_sendRawTransaction", json!([raw]))));
+        let block = chain.mine_block();
+        assert_eq!(
+            array_items(&block["transactions"]).len(),
+            scenario.transactions.len(),
+            "{hardfork}"
+        );
+        let frames = agreement::check_block_traces(&chain, &block, "generated");
         for kind in ["CALL", "CALLCODE", "CREATE", "SELFDESTRUCT"] {
             assert!(frames.iter().any(|frame| frame.kind == kind), "{hardfork} has no {kind}");
         }

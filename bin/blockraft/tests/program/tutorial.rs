@@ -1,22 +1,22 @@
 //! Tests the shell blocks of `README.md` and `docs/tutorial.md`. The tests of `bench` run those of
 //! its README.
 
-use crate::cluster::harness::BLOCKRAFT;
-use blockraft_test_support::{free_ports, run_script, shell_lines};
+use crate::cluster::harness::BINARY_PATH;
+use blockraft_test_support::{extract_shell_lines, reserve_ports, run_shell_script};
 
 #[test]
 fn the_tutorial_works_as_written() {
-    let lines = shell_lines(include_str!("../../../../docs/tutorial.md"));
-    let script = format!("PORT={}\n{}", free_ports(11) + 1, lines.join("\n"));
+    let lines = extract_shell_lines(include_str!("../../../../docs/tutorial.md"));
+    let script = format!("PORT={}\n{}", reserve_ports(11) + 1, lines.join("\n"));
     assert!(script.contains("blockraft snapshot restore"));
-    let transcript = run_script(&script, tempfile::tempdir().unwrap().path(), BLOCKRAFT);
+    let transcript = run_shell_script(&script, tempfile::tempdir().unwrap().path(), BINARY_PATH);
     assert!(transcript.contains("partition 0xe9, shard 3 · executed by node "), "{transcript}");
     assert_eq!(transcript.matches("002a\"}").count(), 4, "{transcript}");
 }
 
 #[test]
 fn readme_contains_only_the_expected_cargo_commands() {
-    let lines = shell_lines(include_str!("../../../../README.md"));
+    let lines = extract_shell_lines(include_str!("../../../../README.md"));
     let commands: Vec<_> =
         lines.iter().map(|line| line.split(" #").next().unwrap().trim()).collect();
     let builds = [

@@ -3,75 +3,75 @@
 
 use super::{
     AccumulatorAnchor,
-    field::{Element, invert_all, square_roots},
-    points::{Point, Sum},
-    table::{Entry, read, with_signs},
+    field::{SimdFieldElement, batch_invert, square_roots},
+    points::{JacobianPoints, PointAccumulator},
+    table::{PointTableEntry, apply_signs, gather_coordinate},
 };
 use crate::{
-    prime::{BETA, GENERATOR, PRIME},
+    prime::{ENDOMORPHISM_BETA, FIELD_PRIME, GENERATOR},
     recovery_task::{KeyRecoveryOutcome, KeyRecoveryTask},
-    scalar::{DIGIT_TABLE, DIGITS, STORED, WINDOW_BITS, WINDOWS},
+    scalar::{DIGIT_TABLE, SCALAR_DIGIT_COUNT, STORED_MULTIPLES, WINDOW_BITS, WINDOWS_PER_HALF},
 };
 use alloy_primitives::U256;
 use std::arch::x86_64::{__m256i, _mm256_set_epi64x};
 
 /// The precomputed points that all batches share.
 #[derive(Debug)]
-pub(super) struct Constants {
+pub(super) struct PrecomputedPoints {
     /// The multiples 1, 2, 3, ... of the generator.
-    pub(super) base: Vec<Entry<3>>,
+    pub(super) generator_multiples: Vec<PointTableEntry<3>>,
     pub(super) anchor: AccumulatorAnchor,
 }
 
 /// Four key recovery tasks, one in each SIMD lane.
-type Group<'t> = [&'t KeyRecoveryTask; 4];
+type LaneTaskGroup<'t> = [&'t KeyRecoveryTask; 4];
 
 /// An affine point in each lane.
 #[derive(Clone, Copy, Debug)]
-struct Affine {
-    x: Element,
-    y: Element,
+struct AffinePoints {
+    x: SimdFieldElement,
+    y: SimdFieldElement,
 }
 
 /// Index of `R + ω R` after the stored multiples of R. It is used only to compute them.
-const HELPER: usize = STORED.len();
+const HELPER_POINT_INDEX: usize = STORED_MULTIPLES.len();
 
-/// The multiples of a point R that [`STORED`] lists, followed by the helper point.
-type Multiples = [Affine; STORED.len() + 1];
+/// The multiples of a point R that [`STORED_MULTIPLES`] lists, followed by the helper point.
+type PointMultiples = [AffinePoints; STORED_MULTIPLES.len() + 1];
 
 /// The addition chain for the multiples, as the indices of each sum and its two summands. Each
 /// round needs one inversion.
-const ROUNDS: [&[[usize; 3]]; 3] = [
-    &[[1, 0, 0], [2, 0, HELPER]],
-    &[[3, 0, 1], [4, 1, 1], [5, 0, 2], [6, HELPER, 2], [7, 2, 2]],
-    &[[8, 0, 5], [9, HELPER, 6], [10, 0, 7]],
+const ADDITION_CHAIN_ROUNDS: [&[[usize; 3]]; 3] = [
+    &[[1, 0, 0], [2, 0, HELPER_POINT_INDEX]],
+    &[[3, 0, 1], [4, 1, 1], [5, 0, 2], [6, HELPER_POINT_INDEX, 2], [7, 2, 2]],
+    &[[8, 0, 5], [9, HELPER_POINT_INDEX, 6], [10, 0, 7]],
 ];
 
 /// The lookup table of the multiples of R, grouped by lane.
-type Table = [[Entry<4>; STORED.len()]; 4];
+type PointLookupTable = [[PointTableEntry<4>; STORED_MULTIPLES.len()]; 4];
 
 /// Returns the outcome of each task, or `None` if an inverse does not exist, which provably cannot
 /// happen.
 #[target_feature(enable = "avx2")]
-pub(super) fn recover(
-    constants: &Constants,
+pub(super) fn recover_batch(
+    constants: &PrecomputedPoints,
     tasks: &[KeyRecoveryTask],
 ) -> Option<Vec<KeyRecoveryOutcome>> {
     let Some(last) = tasks.last() else { return Some(Vec::new()) };
     let count = tasks.len().next_multiple_of(4);
     let mut filled = tasks.iter().chain(std::iter::repeat(last)).take(count);
-    let groups: Vec<Group<'_>> =
+    let groups: Vec<LaneTaskGroup<'_>> =
         (0..count / 4).map(|_| std::array::from_fn(|_| filled.next().unwrap_or(last))).collect();
 
-    let (points, are_on_curve) = points(&groups);
-    let multiples = multiples(&points)?;
-    let mut table = [[Entry::EMPTY; STORED.len()]; 4];
+    let (points, are_on_curve) = decompress_points(&groups);
+    let multiples = compute_multiples(&points)?;
+    let mut table = [[PointTableEntry::EMPTY; STORED_MULTIPLES.len()]; 4];
     let mut sums = Vec::with_capacity(groups.len());
     for (group, multiples) in groups.iter().zip(&multiples) {
-        fill(&mut table, multiples);
-        sums.push(sum(constants, &table, group));
+        fill_lookup_table(&mut table, multiples);
+        sums.push(double_scalar_multiply(constants, &table, group));
     }
-    let keys = are_on_curve.into_iter().zip(keys(&sums)?).take(tasks.len());
+    let keys = are_on_curve.into_iter().zip(to_affine_keys(&sums)?).take(tasks.len());
     Some(
         keys.map(|(is_on_curve, key)| if is_on_curve { key } else { KeyRecoveryOutcome::NoKey })
             .collect(),
@@ -81,13 +81,13 @@ pub(super) fn recover(
 /// Decompresses each task's point from its x coordinate, and returns whether it is on the curve.
 /// The generator replaces a point that is not.
 #[target_feature(enable = "avx2")]
-fn points(groups: &[Group<'_>]) -> (Vec<Affine>, Vec<bool>) {
-    let minus_seven = Element::all(U256::from(7)).negate();
-    let generator = GENERATOR.map(|number| Element::all(number));
+fn decompress_points(groups: &[LaneTaskGroup<'_>]) -> (Vec<AffinePoints>, Vec<bool>) {
+    let minus_seven = SimdFieldElement::splat(U256::from(7)).negate();
+    let generator = GENERATOR.map(|number| SimdFieldElement::splat(number));
     let mut x = Vec::new();
     let mut squares = Vec::new();
     for group in groups {
-        let element = Element::new(group.map(|task| task.x));
+        let element = SimdFieldElement::new(group.map(|task| task.x));
         squares.push(element.times(&element).times_minus(&element, &minus_seven));
         x.push(element);
     }
@@ -99,10 +99,13 @@ fn points(groups: &[Group<'_>]) -> (Vec<Affine>, Vec<bool>) {
         let y = &roots[index];
         let remainders = y.times_minus(y, &squares[index]).to_numbers();
         let numbers = y.to_numbers();
-        let is_wrong = std::array::from_fn(|lane| numbers[lane].bit(0) != group[lane].is_odd);
-        let y = y.or(&y.negate(), mask(is_wrong));
-        let missing = mask(remainders.map(|remainder| !remainder.is_zero()));
-        points.push(Affine { x: x.or(&generator[0], missing), y: y.or(&generator[1], missing) });
+        let is_wrong = std::array::from_fn(|lane| numbers[lane].bit(0) != group[lane].is_y_odd);
+        let y = y.blend(&y.negate(), lane_mask(is_wrong));
+        let missing = lane_mask(remainders.map(|remainder| !remainder.is_zero()));
+        points.push(AffinePoints {
+            x: x.blend(&generator[0], missing),
+            y: y.blend(&generator[1], missing),
+        });
         are_on_curve.extend(remainders.map(|remainder| remainder.is_zero()));
     }
     (points, are_on_curve)
@@ -110,7 +113,7 @@ fn points(groups: &[Group<'_>]) -> (Vec<Affine>, Vec<bool>) {
 
 /// Returns a mask with all bits set in the chosen lanes.
 #[target_feature(enable = "avx2")]
-fn mask(chosen: [bool; 4]) -> __m256i {
+fn lane_mask(chosen: [bool; 4]) -> __m256i {
     let [a, b, c, d] = chosen.map(|chosen| -i64::from(chosen));
     _mm256_set_epi64x(d, c, b, a)
 }
@@ -118,16 +121,16 @@ fn mask(chosen: [bool; 4]) -> __m256i {
 /// Computes the stored multiples of each point. No denominator is zero, because n is prime: none of
 /// these points is its own negation, and no two summands are equal or opposite.
 #[target_feature(enable = "avx2")]
-fn multiples(points: &[Affine]) -> Option<Vec<Multiples>> {
-    let beta = Element::all(BETA);
+fn compute_multiples(points: &[AffinePoints]) -> Option<Vec<PointMultiples>> {
+    let beta = SimdFieldElement::splat(ENDOMORPHISM_BETA);
     let mut all = Vec::with_capacity(points.len());
     for point in points {
-        let mut multiples = [*point; STORED.len() + 1];
+        let mut multiples = [*point; STORED_MULTIPLES.len() + 1];
         let x = point.x.times(&beta).times(&beta);
-        multiples[HELPER] = Affine { x, y: point.y.negate() };
+        multiples[HELPER_POINT_INDEX] = AffinePoints { x, y: point.y.negate() };
         all.push(multiples);
     }
-    for round in ROUNDS {
+    for round in ADDITION_CHAIN_ROUNDS {
         let mut denominators = Vec::with_capacity(round.len() * all.len());
         for multiples in &all {
             for [_, p, q] in round {
@@ -137,7 +140,7 @@ fn multiples(points: &[Affine]) -> Option<Vec<Multiples>> {
                 denominators.push(if p == q { first.y.double() } else { difference() });
             }
         }
-        invert_all(&mut denominators)?;
+        batch_invert(&mut denominators)?;
         for (multiples, inverses) in all.iter_mut().zip(denominators.chunks(round.len())) {
             for ([to, p, q], inverse) in round.iter().zip(inverses) {
                 multiples[*to] = add_affine(&multiples[*p], &multiples[*q], p == q, inverse);
@@ -149,56 +152,74 @@ fn multiples(points: &[Affine]) -> Option<Vec<Multiples>> {
 
 /// Returns `p + q`, given the inverse of `x(q) - x(p)`, or of `2 y(p)` if the points are equal.
 #[target_feature(enable = "avx2")]
-fn add_affine(p: &Affine, q: &Affine, are_equal: bool, inverse: &Element) -> Affine {
+fn add_affine(
+    p: &AffinePoints,
+    q: &AffinePoints,
+    are_equal: bool,
+    inverse: &SimdFieldElement,
+) -> AffinePoints {
     let mut slope = q.y.minus(&p.y);
     if are_equal {
-        slope.set_thrice_square(&p.x);
+        slope.set_triple_square(&p.x);
     }
-    let slope = slope.times_minus(inverse, &Element::all(U256::ZERO));
+    let slope = slope.times_minus(inverse, &SimdFieldElement::splat(U256::ZERO));
     let mut x = slope;
     x.set_square_minus(&slope, &p.x.plus(&q.x));
     let y = slope.times_minus(&p.x.minus(&x), &p.y);
-    Affine { x, y }
+    AffinePoints { x, y }
 }
 
 #[target_feature(enable = "avx2")]
-fn fill(table: &mut Table, multiples: &Multiples) {
-    let beta = Element::all(BETA);
-    for (position, point) in multiples[..HELPER].iter().enumerate() {
+fn fill_lookup_table(table: &mut PointLookupTable, multiples: &PointMultiples) {
+    let beta = SimdFieldElement::splat(ENDOMORPHISM_BETA);
+    for (position, point) in multiples[..HELPER_POINT_INDEX].iter().enumerate() {
         let beta_x = point.x.times(&beta);
         // One, BETA and its square add up to zero.
         let beta_squared_x = point.x.plus(&beta_x).negate();
         let coordinates = [point.y.double(), point.x, beta_x, beta_squared_x];
-        Entry::write(table.each_mut().map(|lane| &mut lane[position]), &coordinates);
+        PointTableEntry::write(table.each_mut().map(|lane| &mut lane[position]), &coordinates);
     }
 }
 
 /// Computes `u1 G + u2 R` for each task, with one shared chain of doublings (Shamir's trick).
 #[target_feature(enable = "avx2")]
-fn sum(constants: &Constants, table: &Table, group: &Group<'_>) -> Point {
+fn double_scalar_multiply(
+    constants: &PrecomputedPoints,
+    table: &PointLookupTable,
+    group: &LaneTaskGroup<'_>,
+) -> JacobianPoints {
     // The formulas cannot handle the point at infinity, so the sum starts at the anchor, which is
     // subtracted at the end.
-    let [[x, y], end] =
-        [constants.anchor.start, constants.anchor.end].map(|[x, y]| [x, y.add_mod(y, PRIME)]);
-    let mut sum = Sum::new(Element::all(x), Element::all(y), Element::all(U256::ONE));
-    for bit in (0..=3 * (DIGITS - 1)).rev() {
-        if bit < 3 * (DIGITS - 1) {
+    let [[x, y], end] = [constants.anchor.start, constants.anchor.negated_end]
+        .map(|[x, y]| [x, y.add_mod(y, FIELD_PRIME)]);
+    let mut sum = PointAccumulator::new(
+        SimdFieldElement::splat(x),
+        SimdFieldElement::splat(y),
+        SimdFieldElement::splat(U256::ONE),
+    );
+    for bit in (0..=3 * (SCALAR_DIGIT_COUNT - 1)).rev() {
+        if bit < 3 * (SCALAR_DIGIT_COUNT - 1) {
             sum.double();
         }
         if bit % 3 == 0 {
             add_digits(&mut sum, table, group, bit / 3);
         }
-        if bit % WINDOW_BITS == 0 && bit / WINDOW_BITS < WINDOWS {
-            add_windows(&mut sum, &constants.base, group, bit / WINDOW_BITS);
+        if bit % WINDOW_BITS == 0 && bit / WINDOW_BITS < WINDOWS_PER_HALF {
+            add_windows(&mut sum, &constants.generator_multiples, group, bit / WINDOW_BITS);
         }
     }
-    sum.add(&Element::all(end[0]), &Element::all(end[1]));
+    sum.add(&SimdFieldElement::splat(end[0]), &SimdFieldElement::splat(end[1]));
     *sum.point()
 }
 
 /// Adds the multiple of R for digit `index` of each u2.
 #[target_feature(enable = "avx2")]
-fn add_digits(sum: &mut Sum, table: &Table, group: &Group<'_>, index: usize) {
+fn add_digits(
+    sum: &mut PointAccumulator,
+    table: &PointLookupTable,
+    group: &LaneTaskGroup<'_>,
+    index: usize,
+) {
     let mut entries = [&table[0][0]; 4];
     let mut beta_x = [0; 4];
     let mut signs = [1; 4];
@@ -206,20 +227,28 @@ fn add_digits(sum: &mut Sum, table: &Table, group: &Group<'_>, index: usize) {
     for lane in 0..4 {
         let position = usize::from(group[lane].digits[index]);
         let digit = &DIGIT_TABLE[position];
-        entries[lane] = &table[lane][usize::from(digit.stored)];
+        entries[lane] = &table[lane][usize::from(digit.multiple_index)];
         beta_x[lane] = 1 + usize::from(digit.lambda_power);
         signs[lane] = if digit.is_negative { -1 } else { 1 };
         is_zero[lane] = position == 0;
     }
-    sum.add(&read(entries, beta_x), &with_signs(read(entries, [0; 4]), signs));
+    sum.add(
+        &gather_coordinate(entries, beta_x),
+        &apply_signs(gather_coordinate(entries, [0; 4]), signs),
+    );
     if is_zero != [false; 4] {
-        sum.restore(mask(is_zero));
+        sum.undo_last_step(lane_mask(is_zero));
     }
 }
 
 /// Adds the multiples of G for window `index` of both halves of each u1.
 #[target_feature(enable = "avx2")]
-fn add_windows(sum: &mut Sum, base: &[Entry<3>], group: &Group<'_>, index: usize) {
+fn add_windows(
+    sum: &mut PointAccumulator,
+    base: &[PointTableEntry<3>],
+    group: &LaneTaskGroup<'_>,
+    index: usize,
+) {
     for half in 0..2 {
         let mut entries = [&base[0]; 4];
         let mut signs = [1; 4];
@@ -230,43 +259,50 @@ fn add_windows(sum: &mut Sum, base: &[Entry<3>], group: &Group<'_>, index: usize
             signs[lane] = if window < 0 { -1 } else { 1 };
             is_zero[lane] = window == 0;
         }
-        sum.add(&read(entries, [1 + half; 4]), &with_signs(read(entries, [0; 4]), signs));
+        sum.add(
+            &gather_coordinate(entries, [1 + half; 4]),
+            &apply_signs(gather_coordinate(entries, [0; 4]), signs),
+        );
         if is_zero != [false; 4] {
-            sum.restore(mask(is_zero));
+            sum.undo_last_step(lane_mask(is_zero));
         }
     }
 }
 
 /// Converts the sums to affine public keys.
 #[target_feature(enable = "avx2")]
-fn keys(sums: &[Point]) -> Option<Vec<KeyRecoveryOutcome>> {
-    let one = Element::all(U256::ONE);
+fn to_affine_keys(sums: &[JacobianPoints]) -> Option<Vec<KeyRecoveryOutcome>> {
+    let one = SimdFieldElement::splat(U256::ONE);
     let mut are_exceptional = Vec::new();
     let mut inverses = Vec::new();
     for sum in sums {
         let zeros = sum.z.to_numbers().map(|z| z.is_zero());
         are_exceptional.extend(zeros);
-        inverses.push(sum.z.or(&one, mask(zeros)));
+        inverses.push(sum.z.blend(&one, lane_mask(zeros)));
     }
-    invert_all(&mut inverses)?;
+    batch_invert(&mut inverses)?;
     let mut keys = Vec::with_capacity(are_exceptional.len());
     for (sum, inverse) in sums.iter().zip(&inverses) {
         let square = inverse.times(inverse);
         let x = sum.x.times(&square).to_numbers();
         let y = sum.y.times(&square.times(inverse)).to_numbers();
-        keys.extend(x.into_iter().zip(y).map(|(x, y)| KeyRecoveryOutcome::Key(x, halve(y))));
+        keys.extend(
+            x.into_iter().zip(y).map(|(x, y)| KeyRecoveryOutcome::Key(x, halve_mod_prime(y))),
+        );
     }
     let keys = keys.into_iter().zip(are_exceptional);
     Some(
         keys.map(
-            |(key, exceptional)| if exceptional { KeyRecoveryOutcome::Exceptional } else { key },
+            |(key, exceptional)| {
+                if exceptional { KeyRecoveryOutcome::ExceptionalAddition } else { key }
+            },
         )
         .collect(),
     )
 }
 
 /// `number / 2` modulo p.
-fn halve(number: U256) -> U256 {
+fn halve_mod_prime(number: U256) -> U256 {
     let half = number >> 1;
-    if number.bit(0) { half + (PRIME >> 1) + U256::ONE } else { half }
+    if number.bit(0) { half + (FIELD_PRIME >> 1) + U256::ONE } else { half }
 }

@@ -3,23 +3,23 @@
 //! ranges of freshly read limbs, and widens them with each formula's output until they reach a
 //! fixed point. The formulas can then be applied any number of times, in any order.
 
-use super::field::{HUGE_ZERO, LARGE_ZERO, LIMB_BITS, TOP_BITS};
+use super::field::{LIMB_BITS, LIMB_SUBTRACTION_BIAS, SIGNED_PRODUCT_BIAS, TOP_LIMB_BITS};
 use std::ops::{Add, Mul, Sub};
 
 /// An inclusive range of integers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Range {
+struct IntegerInterval {
     low: i128,
     high: i128,
 }
 
-type Limbs = [Range; 9];
+type LimbIntervals = [IntegerInterval; 9];
 
-const fn only(number: i128) -> Range {
-    Range { low: number, high: number }
+const fn exactly(number: i128) -> IntegerInterval {
+    IntegerInterval { low: number, high: number }
 }
 
-impl Add for Range {
+impl Add for IntegerInterval {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -27,7 +27,7 @@ impl Add for Range {
     }
 }
 
-impl Sub for Range {
+impl Sub for IntegerInterval {
     type Output = Self;
 
     fn sub(self, other: Self) -> Self {
@@ -36,7 +36,7 @@ impl Sub for Range {
 }
 
 /// Models the processor's signed multiplication of the lower halves of two words.
-impl Mul for Range {
+impl Mul for IntegerInterval {
     type Output = Self;
 
     fn mul(self, other: Self) -> Self {
@@ -50,13 +50,13 @@ impl Mul for Range {
     }
 }
 
-impl Range {
-    fn or(self, other: Self) -> Self {
+impl IntegerInterval {
+    fn hull(self, other: Self) -> Self {
         Self { low: self.low.min(other.low), high: self.high.max(other.high) }
     }
 
     /// Models unsigned multiplication.
-    fn times_positive(self, other: Self) -> Self {
+    fn multiply_unsigned(self, other: Self) -> Self {
         for factor in [self, other] {
             assert!(factor.low >= 0 && factor.high < 1 << 32, "{factor:?}");
         }
@@ -69,51 +69,55 @@ impl Range {
         let low = self.low >> bits;
         let high = self.high >> bits;
         let all = Self { low: 0, high: (1 << bits) - 1 };
-        let digit = if low == high { self - only(low << bits) } else { all };
+        let digit = if low == high { self - exactly(low << bits) } else { all };
         (digit, Self { low, high })
     }
 }
 
-fn each(a: Limbs, b: Limbs, operation: impl Fn(Range, Range) -> Range) -> Limbs {
+fn map_limbs(
+    a: LimbIntervals,
+    b: LimbIntervals,
+    operation: impl Fn(IntegerInterval, IntegerInterval) -> IntegerInterval,
+) -> LimbIntervals {
     std::array::from_fn(|k| operation(a[k], b[k]))
 }
 
-fn plus(a: Limbs, b: Limbs) -> Limbs {
-    each(a, b, Range::add)
+fn plus(a: LimbIntervals, b: LimbIntervals) -> LimbIntervals {
+    map_limbs(a, b, IntegerInterval::add)
 }
 
-fn minus(a: Limbs, b: Limbs) -> Limbs {
-    each(a, b, Range::sub)
+fn minus(a: LimbIntervals, b: LimbIntervals) -> LimbIntervals {
+    map_limbs(a, b, IntegerInterval::sub)
 }
 
-fn double_limbs(a: Limbs) -> Limbs {
+fn double_limbs(a: LimbIntervals) -> LimbIntervals {
     plus(a, a)
 }
 
 /// Widens limb ranges to include their negations.
-fn either_sign(a: Limbs) -> Limbs {
-    each(a, minus([only(0); 9], a), Range::or)
+fn either_sign(a: LimbIntervals) -> LimbIntervals {
+    map_limbs(a, minus([exactly(0); 9], a), IntegerInterval::hull)
 }
 
-fn sum(terms: impl Iterator<Item = Range>) -> Range {
-    terms.reduce(Range::add).expect("every column has a term")
+fn sum(terms: impl Iterator<Item = IntegerInterval>) -> IntegerInterval {
+    terms.reduce(IntegerInterval::add).expect("every column has a term")
 }
 
-fn columns(a: Limbs, b: Limbs) -> [Range; 17] {
+fn product_columns(a: LimbIntervals, b: LimbIntervals) -> [IntegerInterval; 17] {
     std::array::from_fn(|k| sum((k.saturating_sub(8)..=k.min(8)).map(|i| a[i] * b[k - i])))
 }
 
-fn square_columns(a: Limbs) -> [Range; 17] {
+fn square_columns(a: LimbIntervals) -> [IntegerInterval; 17] {
     let d = double_limbs(a);
     std::array::from_fn(|k| {
-        let pairs = (k.saturating_sub(8)..k.div_ceil(2)).map(|i| d[i].times_positive(a[k - i]));
-        let middle = (k % 2 == 0).then(|| a[k / 2].times_positive(a[k / 2]));
+        let pairs = (k.saturating_sub(8)..k.div_ceil(2)).map(|i| d[i].multiply_unsigned(a[k - i]));
+        let middle = (k % 2 == 0).then(|| a[k / 2].multiply_unsigned(a[k / 2]));
         sum(pairs.chain(middle))
     })
 }
 
-fn digits(mut x: Limbs, last_bits: i32) -> (Limbs, Range) {
-    let mut rest = only(0);
+fn propagate_carries(mut x: LimbIntervals, last_bits: i32) -> (LimbIntervals, IntegerInterval) {
+    let mut rest = exactly(0);
     for k in [0, 1, 2, 3, 5, 6, 7, 8, 4, 5] {
         let (digit, carry) = x[k].split(if k == 8 { last_bits } else { LIMB_BITS });
         x[k] = digit;
@@ -125,51 +129,54 @@ fn digits(mut x: Limbs, last_bits: i32) -> (Limbs, Range) {
     (x, rest)
 }
 
-fn fold(t: [Range; 17]) -> Limbs {
-    let (h, rest) = digits(std::array::from_fn(|k| t[8 + k]), LIMB_BITS);
-    let factor = only(31_264);
+fn fold_columns(t: [IntegerInterval; 17]) -> LimbIntervals {
+    let (h, rest) = propagate_carries(std::array::from_fn(|k| t[8 + k]), LIMB_BITS);
+    let factor = exactly(31_264);
     std::array::from_fn(|k| match k {
-        0 => t[0] + h[1] * factor + rest * only(31_264 << 8),
-        1 => t[1] + h[2] * factor + h[1] * only(256) + rest * only(1 << 16),
-        8 => h[0] + rest * factor + h[8] * only(256),
-        _ => t[k] + h[k + 1] * factor + h[k] * only(256),
+        0 => t[0] + h[1] * factor + rest * exactly(31_264 << 8),
+        1 => t[1] + h[2] * factor + h[1] * exactly(256) + rest * exactly(1 << 16),
+        8 => h[0] + rest * factor + h[8] * exactly(256),
+        _ => t[k] + h[k + 1] * factor + h[k] * exactly(256),
     })
 }
 
-fn reduce(u: Limbs) -> Limbs {
-    let (mut limbs, rest) = digits(u, TOP_BITS);
-    limbs[0] = limbs[0] + rest * only(977);
-    limbs[1] = limbs[1] + rest * only(8);
+fn reduce_columns(u: LimbIntervals) -> LimbIntervals {
+    let (mut limbs, rest) = propagate_carries(u, TOP_LIMB_BITS);
+    limbs[0] = limbs[0] + rest * exactly(977);
+    limbs[1] = limbs[1] + rest * exactly(8);
     limbs
 }
 
-fn times(a: Limbs, b: Limbs) -> Limbs {
-    reduce(fold(columns(a, b)))
+fn times(a: LimbIntervals, b: LimbIntervals) -> LimbIntervals {
+    reduce_columns(fold_columns(product_columns(a, b)))
 }
 
-fn times_minus(a: Limbs, b: Limbs, c: Limbs) -> Limbs {
-    let columns = columns(a, b);
-    let lifted = std::array::from_fn(|k| columns[k] + only(HUGE_ZERO[k].into()));
-    reduce(minus(fold(lifted), c))
+fn times_minus(a: LimbIntervals, b: LimbIntervals, c: LimbIntervals) -> LimbIntervals {
+    let columns = product_columns(a, b);
+    let lifted = std::array::from_fn(|k| columns[k] + exactly(SIGNED_PRODUCT_BIAS[k].into()));
+    reduce_columns(minus(fold_columns(lifted), c))
 }
 
-fn square(a: Limbs) -> Limbs {
-    reduce(fold(square_columns(a)))
+fn square(a: LimbIntervals) -> LimbIntervals {
+    reduce_columns(fold_columns(square_columns(a)))
 }
 
-fn thrice_square(a: Limbs) -> Limbs {
-    let once = fold(square_columns(a));
-    reduce(plus(double_limbs(once), once))
+fn triple_square(a: LimbIntervals) -> LimbIntervals {
+    let once = fold_columns(square_columns(a));
+    reduce_columns(plus(double_limbs(once), once))
 }
 
-fn square_minus(a: Limbs, c: Limbs) -> Limbs {
-    let lifted = plus(fold(square_columns(a)), LARGE_ZERO.map(|limb| only(limb.into())));
-    reduce(minus(lifted, c))
+fn square_minus(a: LimbIntervals, c: LimbIntervals) -> LimbIntervals {
+    let lifted = plus(
+        fold_columns(square_columns(a)),
+        LIMB_SUBTRACTION_BIAS.map(|limb| exactly(limb.into())),
+    );
+    reduce_columns(minus(lifted, c))
 }
 
 /// Returns the output ranges of `Sum::double` for a point with limbs in `r`.
-fn double(r: Limbs) -> [Limbs; 3] {
-    let e = thrice_square(r);
+fn double_point(r: LimbIntervals) -> [LimbIntervals; 3] {
+    let e = triple_square(r);
     let b = square(r);
     let z = times(r, r);
     let d = times(r, b);
@@ -178,7 +185,7 @@ fn double(r: Limbs) -> [Limbs; 3] {
 }
 
 /// Returns the output ranges of `Sum::add` for an accumulator with limbs in `r`.
-fn add(r: Limbs, x: Limbs, y: Limbs) -> [Limbs; 3] {
+fn add_point(r: LimbIntervals, x: LimbIntervals, y: LimbIntervals) -> [LimbIntervals; 3] {
     let zz = square(r);
     let h = times_minus(x, zz, r);
     let slope = times_minus(y, times(r, zz), r);
@@ -192,12 +199,12 @@ fn add(r: Limbs, x: Limbs, y: Limbs) -> [Limbs; 3] {
 
 /// Returns the ranges of all products in the affine additions that build a table. The inputs' y may
 /// be negated.
-fn table(r: Limbs) -> Vec<Limbs> {
-    let zero = [only(0); 9];
+fn table_products(r: LimbIntervals) -> Vec<LimbIntervals> {
+    let zero = [exactly(0); 9];
     let y = either_sign(r);
     let inverted =
         [double_limbs(y), minus(r, r)].map(|denominator| times_minus(r, denominator, zero));
-    let slopes = [minus(y, y), thrice_square(r)].map(|numerator| times_minus(numerator, r, zero));
+    let slopes = [minus(y, y), triple_square(r)].map(|numerator| times_minus(numerator, r, zero));
     let points = slopes.into_iter().flat_map(|slope| {
         let x = square_minus(slope, plus(r, r));
         [slope, x, times_minus(slope, minus(r, x), y)]
@@ -207,25 +214,39 @@ fn table(r: Limbs) -> Vec<Limbs> {
 
 #[test]
 fn field_arithmetic_never_overflows_a_limb() {
-    let limb = |bits: i32| Range { low: 0, high: (1 << bits) - 1 };
+    let limb = |bits: i32| IntegerInterval { low: 0, high: (1 << bits) - 1 };
     let mut limb_ranges = [limb(LIMB_BITS); 9];
-    limb_ranges[8] = limb(TOP_BITS);
+    limb_ranges[8] = limb(TOP_LIMB_BITS);
     loop {
-        let stored_x = each(limb_ranges, minus([only(0); 9], double_limbs(limb_ranges)), Range::or);
+        let stored_x = map_limbs(
+            limb_ranges,
+            minus([exactly(0); 9], double_limbs(limb_ranges)),
+            IntegerInterval::hull,
+        );
         let stored_y = either_sign(double_limbs(limb_ranges));
-        let minus_seven =
-            [only(-7), only(0), only(0), only(0), only(0), only(0), only(0), only(0), only(0)];
+        let minus_seven = [
+            exactly(-7),
+            exactly(0),
+            exactly(0),
+            exactly(0),
+            exactly(0),
+            exactly(0),
+            exactly(0),
+            exactly(0),
+            exactly(0),
+        ];
         let mut results = vec![
             times(limb_ranges, limb_ranges),
             square(limb_ranges),
             times_minus(limb_ranges, limb_ranges, minus_seven),
             times_minus(limb_ranges, limb_ranges, limb_ranges),
         ];
-        results.extend(double(limb_ranges));
-        results.extend(add(limb_ranges, stored_x, stored_y));
-        results.extend(table(limb_ranges));
-        let joined =
-            results.into_iter().fold(limb_ranges, |all, result| each(all, result, Range::or));
+        results.extend(double_point(limb_ranges));
+        results.extend(add_point(limb_ranges, stored_x, stored_y));
+        results.extend(table_products(limb_ranges));
+        let joined = results
+            .into_iter()
+            .fold(limb_ranges, |all, result| map_limbs(all, result, IntegerInterval::hull));
         if joined == limb_ranges {
             break;
         }
@@ -233,18 +254,18 @@ fn field_arithmetic_never_overflows_a_limb() {
     }
     // The bounds that `field.rs` documents for reduced numbers.
     assert!(limb_ranges.iter().all(|limb| limb.low == 0 && limb.high < (1 << 29) + (1 << 25)));
-    assert_eq!(limb_ranges[8], limb(TOP_BITS));
+    assert_eq!(limb_ranges[8], limb(TOP_LIMB_BITS));
 }
 
 #[test]
 fn reduction_constants_are_multiples_of_the_field_prime() {
-    use crate::prime::PRIME;
+    use crate::prime::FIELD_PRIME;
     use alloy_primitives::U256;
     let value = |columns: &[i64]| {
         columns.iter().rev().fold(U256::ZERO, |sum, column| {
             let column = U256::from(u64::try_from(*column).expect("columns are positive"));
-            sum.mul_mod(U256::from(1 << LIMB_BITS), PRIME).add_mod(column, PRIME)
+            sum.mul_mod(U256::from(1 << LIMB_BITS), FIELD_PRIME).add_mod(column, FIELD_PRIME)
         })
     };
-    assert_eq!([value(&LARGE_ZERO), value(&HUGE_ZERO)], [U256::ZERO; 2]);
+    assert_eq!([value(&LIMB_SUBTRACTION_BIAS), value(&SIGNED_PRODUCT_BIAS)], [U256::ZERO; 2]);
 }

@@ -1,8 +1,8 @@
 //! Tests the formulas on extreme limbs against big integers. `lanes.rs` calls these functions,
 //! because that needs unsafe code.
 
-use super::field::{Element, invert_all, square_roots};
-use crate::prime::{self, PRIME};
+use super::field::{SimdFieldElement, batch_invert, square_roots};
+use crate::prime::{self, FIELD_PRIME};
 use alloy_primitives::U256;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::arch::x86_64::{_mm256_set_epi64x, _mm256_setzero_si256};
@@ -27,76 +27,74 @@ fn extreme_limbs(rng: &mut SmallRng) -> [i32; 9] {
 
 /// Returns four field elements with extreme limbs, and their canonical values.
 #[target_feature(enable = "avx2")]
-fn extreme(rng: &mut SmallRng) -> (Element, [U256; 4]) {
+fn extreme_element(rng: &mut SmallRng) -> (SimdFieldElement, [U256; 4]) {
     let lanes: [[i32; 9]; 4] = std::array::from_fn(|_| extreme_limbs(rng));
     let mut words = [_mm256_setzero_si256(); 9];
     for (k, word) in words.iter_mut().enumerate() {
         let [a, b, c, d] = lanes.map(|limbs| i64::from(limbs[k]));
         *word = _mm256_set_epi64x(d, c, b, a);
     }
-    (Element(words), lanes.map(prime::canonical))
+    (SimdFieldElement(words), lanes.map(prime::canonical_from_limbs))
 }
 
-fn each(a: [U256; 4], b: [U256; 4], operation: impl Fn(U256, U256) -> U256) -> [U256; 4] {
+fn map_lanes(a: [U256; 4], b: [U256; 4], operation: impl Fn(U256, U256) -> U256) -> [U256; 4] {
     std::array::from_fn(|lane| operation(a[lane], b[lane]))
 }
 
 fn times(a: U256, b: U256) -> U256 {
-    a.mul_mod(b, PRIME)
+    a.mul_mod(b, FIELD_PRIME)
 }
 
 fn minus(a: U256, b: U256) -> U256 {
-    a.add_mod(PRIME - b, PRIME)
+    a.add_mod(FIELD_PRIME - b, FIELD_PRIME)
 }
 
 #[target_feature(enable = "avx2")]
-pub(super) fn products_are_right() {
+pub(super) fn check_products() {
     let mut rng = SmallRng::seed_from_u64(1);
     for _ in 0..2_000 {
-        let (a, x) = extreme(&mut rng);
-        let (b, y) = extreme(&mut rng);
-        let (c, z) = extreme(&mut rng);
+        let (a, x) = extreme_element(&mut rng);
+        let (b, y) = extreme_element(&mut rng);
+        let (c, z) = extreme_element(&mut rng);
         let mut result = a;
-        let product = each(x, y, times);
+        let product = map_lanes(x, y, times);
         assert_eq!(a.times(&b).to_numbers(), product);
-        assert_eq!(a.times_minus(&b, &c).to_numbers(), each(product, z, minus));
+        assert_eq!(a.times_minus(&b, &c).to_numbers(), map_lanes(product, z, minus));
         let difference = a.minus(&b).double();
-        let expected = each(each(x, y, minus), z, |d, z| times(times(d, z), U256::from(2)));
-        assert_eq!(difference.times_minus(&c, &a).to_numbers(), each(expected, x, minus));
-        assert_eq!(c.times_minus(&difference, &a).to_numbers(), each(expected, x, minus));
-        let square = each(x, x, times);
+        let expected =
+            map_lanes(map_lanes(x, y, minus), z, |d, z| times(times(d, z), U256::from(2)));
+        assert_eq!(difference.times_minus(&c, &a).to_numbers(), map_lanes(expected, x, minus));
+        assert_eq!(c.times_minus(&difference, &a).to_numbers(), map_lanes(expected, x, minus));
+        let square = map_lanes(x, x, times);
         result.set_square(&a);
         assert_eq!(result.to_numbers(), square);
         result.set_square(&a.double());
         assert_eq!(result.to_numbers(), square.map(|s| times(s, U256::from(4))));
-        result.set_thrice_square(&a);
+        result.set_triple_square(&a);
         assert_eq!(result.to_numbers(), square.map(|s| times(s, U256::from(3))));
         result.set_square_minus(&a, &b.plus(&c.double()));
-        let subtrahend = each(y, z, |y, z| y.add_mod(z, PRIME).add_mod(z, PRIME));
-        assert_eq!(result.to_numbers(), each(square, subtrahend, minus));
+        let subtrahend = map_lanes(y, z, |y, z| y.add_mod(z, FIELD_PRIME).add_mod(z, FIELD_PRIME));
+        assert_eq!(result.to_numbers(), map_lanes(square, subtrahend, minus));
     }
 }
 
 #[target_feature(enable = "avx2")]
-pub(super) fn roots_and_inverses_are_right() {
+pub(super) fn check_roots_and_inverses() {
     let mut rng = SmallRng::seed_from_u64(2);
-    let numbers: Vec<(Element, [U256; 4])> = (0..9).map(|_| extreme(&mut rng)).collect();
-    let mut elements: Vec<Element> = numbers.iter().map(|(element, _)| *element).collect();
-    let squares: Vec<Element> = elements.iter().map(|element| element.times(element)).collect();
+    let numbers: Vec<(SimdFieldElement, [U256; 4])> =
+        (0..9).map(|_| extreme_element(&mut rng)).collect();
+    let mut elements: Vec<SimdFieldElement> = numbers.iter().map(|(element, _)| *element).collect();
+    let squares: Vec<SimdFieldElement> =
+        elements.iter().map(|element| element.times(element)).collect();
     for (root, (_, number)) in square_roots(&squares).iter().zip(&numbers) {
-        let expected =
-            each(
-                root.to_numbers(),
-                *number,
-                |root, number| {
-                    if root == number { number } else { PRIME - number }
-                },
-            );
+        let expected = map_lanes(root.to_numbers(), *number, |root, number| {
+            if root == number { number } else { FIELD_PRIME - number }
+        });
         assert_eq!(root.to_numbers(), expected);
     }
-    invert_all(&mut elements).expect("none is zero");
+    batch_invert(&mut elements).expect("none is zero");
     for (inverse, (_, numbers)) in elements.iter().zip(&numbers) {
-        assert_eq!(each(inverse.to_numbers(), *numbers, times), [U256::ONE; 4]);
+        assert_eq!(map_lanes(inverse.to_numbers(), *numbers, times), [U256::ONE; 4]);
     }
-    assert_eq!(invert_all(&mut [squares[0], squares[0].minus(&squares[0])]), None);
+    assert_eq!(batch_invert(&mut [squares[0], squares[0].minus(&squares[0])]), None);
 }

@@ -9,7 +9,7 @@
 //! this crate that no factor and no column leaves its range, however often the formulas are
 //! repeated. A new formula belongs there, too.
 
-use crate::prime::{self, FIELD, PRIME};
+use crate::prime::{self, FIELD_MODULUS, FIELD_PRIME};
 use alloy_primitives::U256;
 use std::{
     arch::x86_64::{
@@ -25,22 +25,22 @@ use std::{
 /// Bits per limb, except for the last one.
 pub(super) const LIMB_BITS: i32 = 29;
 /// Bits in the last, most significant limb.
-pub(super) const TOP_BITS: i32 = 24;
+pub(super) const TOP_LIMB_BITS: i32 = 24;
 
 /// Four field elements, one per lane.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Element(pub(super) [__m256i; 9]);
+pub(super) struct SimdFieldElement(pub(super) [__m256i; 9]);
 
-impl Element {
+impl SimdFieldElement {
     /// Broadcasts `number` to all lanes.
     #[target_feature(enable = "avx2")]
-    pub(super) fn all(number: U256) -> Self {
+    pub(super) fn splat(number: U256) -> Self {
         Self::new([number; 4])
     }
 
     #[target_feature(enable = "avx2")]
     pub(super) fn new(numbers: [U256; 4]) -> Self {
-        let [a, b, c, d] = numbers.map(prime::limbs);
+        let [a, b, c, d] = numbers.map(prime::to_limbs);
         let mut words = [_mm256_setzero_si256(); 9];
         for (k, word) in words.iter_mut().enumerate() {
             *word = _mm256_set_epi64x(d[k].into(), c[k].into(), b[k].into(), a[k].into());
@@ -58,7 +58,7 @@ impl Element {
             lanes[2][k] = _mm256_extract_epi64::<2>(word) as i32;
             lanes[3][k] = _mm256_extract_epi64::<3>(word) as i32;
         }
-        lanes.map(prime::canonical)
+        lanes.map(prime::canonical_from_limbs)
     }
 
     /// Sets `self` to `a b`. No limb may be negative.
@@ -67,45 +67,46 @@ impl Element {
     /// their time.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
-    pub(super) fn set_times(&mut self, a: &Self, b: &Self) {
-        *self = reduce(fold(columns::<false>(a, b)));
+    pub(super) fn set_product(&mut self, a: &Self, b: &Self) {
+        *self = reduce_columns(fold_columns(product_columns::<false>(a, b)));
     }
 
     /// Sets `self` to `a b - c`. Limbs may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
-    pub(super) fn set_times_minus(&mut self, a: &Self, b: &Self, c: &Self) {
-        *self = reduce(difference(fold(columns::<true>(a, b)), &c.0));
+    pub(super) fn set_product_minus(&mut self, a: &Self, b: &Self, c: &Self) {
+        *self = reduce_columns(subtract_columns(fold_columns(product_columns::<true>(a, b)), &c.0));
     }
 
     /// Sets `self` to `a^2`. No limb may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_square(&mut self, a: &Self) {
-        *self = reduce(fold(square_columns(a)));
+        *self = reduce_columns(fold_columns(square_columns(a)));
     }
 
     /// Sets `self` to `3 a^2`. No limb may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
-    pub(super) fn set_thrice_square(&mut self, a: &Self) {
-        let once = fold(square_columns(a));
-        *self = reduce(sum(sum(once, &once), &once));
+    pub(super) fn set_triple_square(&mut self, a: &Self) {
+        let once = fold_columns(square_columns(a));
+        *self = reduce_columns(add_columns(add_columns(once, &once), &once));
     }
 
     /// Sets `self` to `a^2 - c`. No limb of `a` may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_square_minus(&mut self, a: &Self, c: &Self) {
-        let columns = sum(fold(square_columns(a)), &constants(&LARGE_ZERO));
-        *self = reduce(difference(columns, &c.0));
+        let columns =
+            add_columns(fold_columns(square_columns(a)), &splat_columns(&LIMB_SUBTRACTION_BIAS));
+        *self = reduce_columns(subtract_columns(columns, &c.0));
     }
 
     /// Returns the product `self * b`. No limb may be negative.
     #[target_feature(enable = "avx2")]
     pub(super) fn times(&self, b: &Self) -> Self {
         let mut product = *self;
-        product.set_times(self, b);
+        product.set_product(self, b);
         product
     }
 
@@ -113,7 +114,7 @@ impl Element {
     #[target_feature(enable = "avx2")]
     pub(super) fn times_minus(&self, b: &Self, c: &Self) -> Self {
         let mut product = *self;
-        product.set_times_minus(self, b, c);
+        product.set_product_minus(self, b, c);
         product
     }
 
@@ -121,14 +122,14 @@ impl Element {
     #[inline]
     #[target_feature(enable = "avx2")]
     pub(super) fn plus(&self, b: &Self) -> Self {
-        Self(sum(self.0, &b.0))
+        Self(add_columns(self.0, &b.0))
     }
 
     /// Returns `self - b`, without reduction.
     #[inline]
     #[target_feature(enable = "avx2")]
     pub(super) fn minus(&self, b: &Self) -> Self {
-        Self(difference(self.0, &b.0))
+        Self(subtract_columns(self.0, &b.0))
     }
 
     /// Returns `2 * self`, without reduction.
@@ -148,7 +149,7 @@ impl Element {
     /// Selects `b` in the lanes where `mask` is set, and `self` in the others.
     #[inline]
     #[target_feature(enable = "avx2")]
-    pub(super) fn or(&self, b: &Self, mask: __m256i) -> Self {
+    pub(super) fn blend(&self, b: &Self, mask: __m256i) -> Self {
         let mut words = self.0;
         for (word, other) in words.iter_mut().zip(b.0) {
             *word = _mm256_blendv_epi8(*word, other, mask);
@@ -160,29 +161,33 @@ impl Element {
 /// Returns a square root of each field element that has one: `a^((p + 1) / 4)`. Each step runs for
 /// all numbers before the next, to hide instruction latency.
 #[target_feature(enable = "avx2")]
-pub(super) fn square_roots(numbers: &[Element]) -> Vec<Element> {
+pub(super) fn square_roots(numbers: &[SimdFieldElement]) -> Vec<SimdFieldElement> {
     // `ones_k` are `a^(2^k - 1)`, whose exponent has k ones.
-    let ones_2 = powers(numbers, 1, numbers);
-    let ones_3 = powers(&ones_2, 1, numbers);
-    let ones_6 = powers(&ones_3, 3, &ones_3);
-    let ones_9 = powers(&ones_6, 3, &ones_3);
-    let ones_11 = powers(&ones_9, 2, &ones_2);
-    let ones_22 = powers(&ones_11, 11, &ones_11);
-    let ones_44 = powers(&ones_22, 22, &ones_22);
-    let ones_88 = powers(&ones_44, 44, &ones_44);
-    let ones_176 = powers(&ones_88, 88, &ones_88);
-    let ones_220 = powers(&ones_176, 44, &ones_44);
-    let ones_223 = powers(&ones_220, 3, &ones_3);
-    let mut roots = powers(&powers(&ones_223, 23, &ones_22), 6, &ones_2);
-    square_all(&mut roots, 2);
+    let ones_2 = square_and_multiply(numbers, 1, numbers);
+    let ones_3 = square_and_multiply(&ones_2, 1, numbers);
+    let ones_6 = square_and_multiply(&ones_3, 3, &ones_3);
+    let ones_9 = square_and_multiply(&ones_6, 3, &ones_3);
+    let ones_11 = square_and_multiply(&ones_9, 2, &ones_2);
+    let ones_22 = square_and_multiply(&ones_11, 11, &ones_11);
+    let ones_44 = square_and_multiply(&ones_22, 22, &ones_22);
+    let ones_88 = square_and_multiply(&ones_44, 44, &ones_44);
+    let ones_176 = square_and_multiply(&ones_88, 88, &ones_88);
+    let ones_220 = square_and_multiply(&ones_176, 44, &ones_44);
+    let ones_223 = square_and_multiply(&ones_220, 3, &ones_3);
+    let mut roots = square_and_multiply(&square_and_multiply(&ones_223, 23, &ones_22), 6, &ones_2);
+    square_repeatedly(&mut roots, 2);
     roots
 }
 
 /// Returns `a^(2^count) b` for each `a` in `numbers` and the corresponding `b` in `factors`.
 #[target_feature(enable = "avx2")]
-fn powers(numbers: &[Element], count: usize, factors: &[Element]) -> Vec<Element> {
+fn square_and_multiply(
+    numbers: &[SimdFieldElement],
+    count: usize,
+    factors: &[SimdFieldElement],
+) -> Vec<SimdFieldElement> {
     let mut powers = numbers.to_vec();
-    square_all(&mut powers, count);
+    square_repeatedly(&mut powers, count);
     for (power, factor) in powers.iter_mut().zip(factors) {
         *power = power.times(factor);
     }
@@ -190,10 +195,10 @@ fn powers(numbers: &[Element], count: usize, factors: &[Element]) -> Vec<Element
 }
 
 #[target_feature(enable = "avx2")]
-fn square_all(numbers: &mut [Element], count: usize) {
+fn square_repeatedly(numbers: &mut [SimdFieldElement], count: usize) {
     for _ in 0..count {
         for number in &mut *numbers {
-            *number = reduce(fold(square_columns(number)));
+            *number = reduce_columns(fold_columns(square_columns(number)));
         }
     }
 }
@@ -201,20 +206,20 @@ fn square_all(numbers: &mut [Element], count: usize) {
 /// Inverts all elements in place (batch inversion). Limbs may be negative. Returns `None` if an
 /// element is zero.
 #[target_feature(enable = "avx2")]
-pub(super) fn invert_all(elements: &mut [Element]) -> Option<()> {
-    let zero = Element::all(U256::ZERO);
-    let mut product = Element::all(U256::ONE);
+pub(super) fn batch_invert(elements: &mut [SimdFieldElement]) -> Option<()> {
+    let zero = SimdFieldElement::splat(U256::ZERO);
+    let mut product = SimdFieldElement::splat(U256::ONE);
     let mut before = Vec::with_capacity(elements.len());
     for element in &*elements {
         before.push(product);
         product = product.times_minus(element, &zero);
     }
-    let inverses = FIELD.invert_all(&product.to_numbers())?;
-    let inverse = |lane: usize| FIELD.times(inverses[lane], U256::ONE);
-    let mut inverse = Element::new(std::array::from_fn(inverse));
+    let inverses = FIELD_MODULUS.batch_invert(&product.to_numbers())?;
+    let inverse = |lane: usize| FIELD_MODULUS.multiply(inverses[lane], U256::ONE);
+    let mut inverse = SimdFieldElement::new(std::array::from_fn(inverse));
     for (element, before) in elements.iter_mut().zip(before).rev() {
         let others = inverse.times_minus(element, &zero);
-        element.set_times(&inverse, &before);
+        element.set_product(&inverse, &before);
         inverse = others;
     }
     Some(())
@@ -233,7 +238,10 @@ macro_rules! column {
 /// positive.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn columns<const SIGNED: bool>(Element(a): &Element, Element(b): &Element) -> [__m256i; 17] {
+fn product_columns<const SIGNED: bool>(
+    SimdFieldElement(a): &SimdFieldElement,
+    SimdFieldElement(b): &SimdFieldElement,
+) -> [__m256i; 17] {
     let columns = [
         column!(_mm256_mul_epi32 a b: 0 0),
         column!(_mm256_mul_epi32 a b: 0 1, 1 0),
@@ -253,13 +261,13 @@ fn columns<const SIGNED: bool>(Element(a): &Element, Element(b): &Element) -> [_
         column!(_mm256_mul_epi32 a b: 7 8, 8 7),
         column!(_mm256_mul_epi32 a b: 8 8),
     ];
-    if SIGNED { sum(columns, &constants(&HUGE_ZERO)) } else { columns }
+    if SIGNED { add_columns(columns, &splat_columns(&SIGNED_PRODUCT_BIAS)) } else { columns }
 }
 
 /// Returns the 17 columns of a square, in which each pair of different limbs counts twice.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn square_columns(Element(a): &Element) -> [__m256i; 17] {
+fn square_columns(SimdFieldElement(a): &SimdFieldElement) -> [__m256i; 17] {
     let mut d = *a;
     for word in &mut d {
         *word = _mm256_add_epi32(*word, *word);
@@ -303,12 +311,12 @@ fn square_columns(Element(a): &Element) -> [__m256i; 17] {
 /// Folds 17 columns into nine, using `2^261 = 2^37 + 31264` modulo p.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn fold(t: [__m256i; 17]) -> [__m256i; 9] {
+fn fold_columns(t: [__m256i; 17]) -> [__m256i; 9] {
     // Without a variable that has to be aligned, the compiler spills registers to places that
     // straddle cache lines: the product then takes 50% longer.
     black_box(&MaybeUninit::<__m256i>::uninit());
     let [.., a, b, c, d, e, f, g, h, i] = t;
-    let (h, rest) = digits::<LIMB_BITS>([a, b, c, d, e, f, g, h, i]);
+    let (h, rest) = propagate_carries::<LIMB_BITS>([a, b, c, d, e, f, g, h, i]);
     let factor = _mm256_set1_epi64x(31_264);
     let mut u = [_mm256_mul_epi32(rest, factor); 9];
     for k in 0..8 {
@@ -326,12 +334,12 @@ fn fold(t: [__m256i; 17]) -> [__m256i; 9] {
 /// Reduces nine columns to a field element, using `2^256 = 2^32 + 977` modulo p.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn reduce(columns: [__m256i; 9]) -> Element {
-    let (mut limbs, rest) = digits::<TOP_BITS>(columns);
+fn reduce_columns(columns: [__m256i; 9]) -> SimdFieldElement {
+    let (mut limbs, rest) = propagate_carries::<TOP_LIMB_BITS>(columns);
     let low = _mm256_mul_epi32(rest, _mm256_set1_epi64x(977));
     limbs[0] = _mm256_add_epi64(limbs[0], low);
     limbs[1] = _mm256_add_epi64(limbs[1], _mm256_slli_epi64::<3>(rest));
-    Element(limbs)
+    SimdFieldElement(limbs)
 }
 
 /// Propagates carries through nine columns. Returns their digits, the last of which has `LAST_BITS`
@@ -341,7 +349,7 @@ fn reduce(columns: [__m256i; 9]) -> Element {
 /// may get one bit too many.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn digits<const LAST_BITS: i32>(mut x: [__m256i; 9]) -> ([__m256i; 9], __m256i) {
+fn propagate_carries<const LAST_BITS: i32>(mut x: [__m256i; 9]) -> ([__m256i; 9], __m256i) {
     let mask = _mm256_set1_epi64x((1 << LIMB_BITS) - 1);
     for k in [0, 1, 2, 3, 5, 6, 7] {
         x[k + 1] = _mm256_add_epi64(x[k + 1], _mm256_srli_epi64::<LIMB_BITS>(x[k]));
@@ -358,7 +366,7 @@ fn digits<const LAST_BITS: i32>(mut x: [__m256i; 9]) -> ([__m256i; 9], __m256i) 
 
 #[inline]
 #[target_feature(enable = "avx2")]
-fn sum<const N: usize>(mut a: [__m256i; N], b: &[__m256i; N]) -> [__m256i; N] {
+fn add_columns<const N: usize>(mut a: [__m256i; N], b: &[__m256i; N]) -> [__m256i; N] {
     for k in 0..N {
         a[k] = _mm256_add_epi64(a[k], b[k]);
     }
@@ -367,7 +375,7 @@ fn sum<const N: usize>(mut a: [__m256i; N], b: &[__m256i; N]) -> [__m256i; N] {
 
 #[inline]
 #[target_feature(enable = "avx2")]
-fn difference<const N: usize>(mut a: [__m256i; N], b: &[__m256i; N]) -> [__m256i; N] {
+fn subtract_columns<const N: usize>(mut a: [__m256i; N], b: &[__m256i; N]) -> [__m256i; N] {
     for k in 0..N {
         a[k] = _mm256_sub_epi64(a[k], b[k]);
     }
@@ -376,7 +384,7 @@ fn difference<const N: usize>(mut a: [__m256i; N], b: &[__m256i; N]) -> [__m256i
 
 #[inline]
 #[target_feature(enable = "avx2")]
-fn constants<const N: usize>(numbers: &[i64; N]) -> [__m256i; N] {
+fn splat_columns<const N: usize>(numbers: &[i64; N]) -> [__m256i; N] {
     let mut words = [_mm256_setzero_si256(); N];
     for k in 0..N {
         words[k] = _mm256_set1_epi64x(numbers[k]);
@@ -386,7 +394,7 @@ fn constants<const N: usize>(numbers: &[i64; N]) -> [__m256i; N] {
 
 /// Eight times p, with limbs large enough that the formulas' subtractions cannot make them
 /// negative.
-pub(super) static LARGE_ZERO: [i64; 9] = {
+pub(super) static LIMB_SUBTRACTION_BIAS: [i64; 9] = {
     let mut limbs = prime_limbs();
     let mut k = 0;
     while k < 9 {
@@ -397,7 +405,7 @@ pub(super) static LARGE_ZERO: [i64; 9] = {
 };
 
 /// A multiple of p with columns of about `0.76 * 2^63`, the last one small.
-pub(super) static HUGE_ZERO: [i64; 17] = {
+pub(super) static SIGNED_PRODUCT_BIAS: [i64; 17] = {
     let mut columns = [0; 17];
     let mut k = 0;
     while k < 16 {
@@ -418,7 +426,7 @@ pub(super) static HUGE_ZERO: [i64; 17] = {
 };
 
 const fn prime_limbs() -> [i64; 9] {
-    let limbs = prime::limbs(PRIME);
+    let limbs = prime::to_limbs(FIELD_PRIME);
     let mut wide = [0; 9];
     let mut k = 0;
     while k < 9 {

@@ -1,8 +1,8 @@
 //! Lookup tables of precomputed points. They are stored per lane, because each lane selects a
 //! different point.
 
-use super::{field::Element, load, store};
-use crate::prime::{self, BETA, PRIME};
+use super::{field::SimdFieldElement, load_register, store_register};
+use crate::prime::{self, ENDOMORPHISM_BETA, FIELD_PRIME};
 use alloy_primitives::U256;
 use std::arch::x86_64::{
     __m256i, _mm256_blend_epi32, _mm256_permute2x128_si256, _mm256_set_epi64x, _mm256_sign_epi32,
@@ -12,42 +12,43 @@ use std::arch::x86_64::{
 /// A table entry: a point's `2 y`, its x, and x times each required power of BETA.
 #[derive(Clone, Copy, Debug)]
 #[repr(align(16))]
-pub(super) struct Entry<const COORDINATES: usize> {
+pub(super) struct PointTableEntry<const COORDINATES: usize> {
     /// Limbs 0 to 7 of each coordinate.
     limbs: [[i32; 8]; COORDINATES],
     /// Limb 8 of each coordinate.
-    tops: [i32; 4],
+    top_limbs: [i32; 4],
 }
 
-impl Entry<3> {
+impl PointTableEntry<3> {
     pub(super) fn new([x, y]: [U256; 2]) -> Self {
-        let coordinates = [y.add_mod(y, PRIME), x, x.mul_mod(BETA, PRIME)].map(prime::limbs);
-        let mut tops = [0; 4];
-        tops.iter_mut().zip(coordinates).for_each(|(top, limbs)| *top = limbs[8]);
+        let coordinates = [y.add_mod(y, FIELD_PRIME), x, x.mul_mod(ENDOMORPHISM_BETA, FIELD_PRIME)]
+            .map(prime::to_limbs);
+        let mut top_limbs = [0; 4];
+        top_limbs.iter_mut().zip(coordinates).for_each(|(top, limbs)| *top = limbs[8]);
         let limbs = coordinates.map(|[a, b, c, d, e, f, g, h, _]| [a, b, c, d, e, f, g, h]);
-        Self { limbs, tops }
+        Self { limbs, top_limbs }
     }
 }
 
-impl<const COORDINATES: usize> Entry<COORDINATES> {
-    pub(super) const EMPTY: Self = Self { limbs: [[0; 8]; COORDINATES], tops: [0; 4] };
+impl<const COORDINATES: usize> PointTableEntry<COORDINATES> {
+    pub(super) const EMPTY: Self = Self { limbs: [[0; 8]; COORDINATES], top_limbs: [0; 4] };
 
     /// Writes one entry in each lane.
     #[target_feature(enable = "avx2")]
-    pub(super) fn write(entries: [&mut Self; 4], coordinates: &[Element; COORDINATES]) {
-        for (which, Element(words)) in coordinates.iter().enumerate() {
+    pub(super) fn write(entries: [&mut Self; 4], coordinates: &[SimdFieldElement; COORDINATES]) {
+        for (which, SimdFieldElement(words)) in coordinates.iter().enumerate() {
             let pairs = [
-                pair(words[0], words[1]),
-                pair(words[2], words[3]),
-                pair(words[4], words[5]),
-                pair(words[6], words[7]),
+                pack_low_halves(words[0], words[1]),
+                pack_low_halves(words[2], words[3]),
+                pack_low_halves(words[4], words[5]),
+                pack_low_halves(words[6], words[7]),
             ];
             let lanes = transpose(pairs);
             let mut tops = [0; 8];
-            store(&mut tops, words[8]);
+            store_register(&mut tops, words[8]);
             for lane in 0..4 {
-                store(&mut entries[lane].limbs[which], lanes[lane]);
-                entries[lane].tops[which] = tops[2 * lane];
+                store_register(&mut entries[lane].limbs[which], lanes[lane]);
+                entries[lane].top_limbs[which] = tops[2 * lane];
             }
         }
     }
@@ -56,7 +57,7 @@ impl<const COORDINATES: usize> Entry<COORDINATES> {
 /// Packs the lower 32 bits of `low` and `high` into one 64-bit word, in each lane.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn pair(low: __m256i, high: __m256i) -> __m256i {
+fn pack_low_halves(low: __m256i, high: __m256i) -> __m256i {
     _mm256_blend_epi32::<0b1010_1010>(low, _mm256_slli_epi64::<32>(high))
 }
 
@@ -64,13 +65,18 @@ fn pair(low: __m256i, high: __m256i) -> __m256i {
 /// upper halves of its words are garbage.
 #[inline]
 #[target_feature(enable = "avx2")]
-pub(super) fn read<const COORDINATES: usize>(
-    [a, b, c, d]: [&Entry<COORDINATES>; 4],
+pub(super) fn gather_coordinate<const COORDINATES: usize>(
+    [a, b, c, d]: [&PointTableEntry<COORDINATES>; 4],
     [i, j, k, l]: [usize; 4],
-) -> Element {
-    let rows = [load(&a.limbs[i]), load(&b.limbs[j]), load(&c.limbs[k]), load(&d.limbs[l])];
+) -> SimdFieldElement {
+    let rows = [
+        load_register(&a.limbs[i]),
+        load_register(&b.limbs[j]),
+        load_register(&c.limbs[k]),
+        load_register(&d.limbs[l]),
+    ];
     let [p, q, r, s] = transpose(rows);
-    let tops = [a.tops[i], b.tops[j], c.tops[k], d.tops[l]].map(i64::from);
+    let tops = [a.top_limbs[i], b.top_limbs[j], c.top_limbs[k], d.top_limbs[l]].map(i64::from);
     let top = _mm256_set_epi64x(tops[3], tops[2], tops[1], tops[0]);
     let odd = [
         _mm256_srli_epi64::<32>(p),
@@ -78,18 +84,22 @@ pub(super) fn read<const COORDINATES: usize>(
         _mm256_srli_epi64::<32>(r),
         _mm256_srli_epi64::<32>(s),
     ];
-    Element([p, odd[0], q, odd[1], r, odd[2], s, odd[3], top])
+    SimdFieldElement([p, odd[0], q, odd[1], r, odd[2], s, odd[3], top])
 }
 
-/// Negates an element from [`read`] in the lanes whose sign is -1. The other signs must be 1.
+/// Negates an element from [`gather_coordinate`] in the lanes whose sign is -1. The other signs
+/// must be 1.
 #[inline]
 #[target_feature(enable = "avx2")]
-pub(super) fn with_signs(Element(mut words): Element, [a, b, c, d]: [i64; 4]) -> Element {
+pub(super) fn apply_signs(
+    SimdFieldElement(mut words): SimdFieldElement,
+    [a, b, c, d]: [i64; 4],
+) -> SimdFieldElement {
     let signs = _mm256_set_epi64x(d, c, b, a);
     for word in &mut words {
         *word = _mm256_sign_epi32(*word, signs);
     }
-    Element(words)
+    SimdFieldElement(words)
 }
 
 /// Transposes a 4x4 matrix of 64-bit words.

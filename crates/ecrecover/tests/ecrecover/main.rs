@@ -3,12 +3,12 @@
 mod inputs;
 
 use alloy_primitives::{Address, B256, B512, U256, keccak256};
-use blockraft_ecrecover::{Recoverer, SignedHash};
-use inputs::ORDER;
+use blockraft_ecrecover::{SignatureRecoverer, SignedHash};
+use inputs::GROUP_ORDER;
 use k256::ecdsa::{RecoveryId, Signature, VerifyingKey};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
-fn by_k256(signed: &SignedHash) -> Option<B512> {
+fn recover_with_k256(signed: &SignedHash) -> Option<B512> {
     let [r, s] = [signed.r, signed.s].map(|number| number.to_be_bytes::<32>());
     let signature = Signature::from_scalars(r, s).ok()?;
     // k256 rejects a high s. The low s with the opposite point gives the same key.
@@ -22,7 +22,7 @@ fn by_k256(signed: &SignedHash) -> Option<B512> {
 }
 
 /// Returns a random signature. For about half of them, `r` is not the x coordinate of a point.
-fn random(rng: &mut SmallRng) -> SignedHash {
+fn random_signed_hash(rng: &mut SmallRng) -> SignedHash {
     SignedHash {
         r: U256::from_limbs(rng.random()),
         s: U256::from_limbs(rng.random()),
@@ -31,10 +31,10 @@ fn random(rng: &mut SmallRng) -> SignedHash {
     }
 }
 
-fn assert_recovered(recoverer: &Recoverer, signed: &[SignedHash]) -> Vec<Option<B512>> {
-    let keys = recoverer.keys(signed);
+fn assert_recovered(recoverer: &SignatureRecoverer, signed: &[SignedHash]) -> Vec<Option<B512>> {
+    let keys = recoverer.recover_keys(signed);
     for (signed, key) in signed.iter().zip(&keys) {
-        assert_eq!(*key, signed.recover(), "{signed:?}");
+        assert_eq!(*key, signed.recover_key(), "{signed:?}");
     }
     assert_eq!(keys.len(), signed.len());
     keys
@@ -42,24 +42,26 @@ fn assert_recovered(recoverer: &Recoverer, signed: &[SignedHash]) -> Vec<Option<
 
 #[test]
 fn random_signature_batches_of_every_length_are_recovered() {
-    let recoverer = Recoverer::new(keccak256("any seed"));
+    let recoverer = SignatureRecoverer::new(keccak256("any seed"));
     let mut rng = SmallRng::seed_from_u64(1);
     let count = |len: usize| if len % 64 < 5 { 3 } else { 1 };
     for len in (0..140).flat_map(|len| std::iter::repeat_n(len, count(len))) {
-        let signed: Vec<SignedHash> = (0..len).map(|_| random(&mut rng)).collect();
+        let signed: Vec<SignedHash> = (0..len).map(|_| random_signed_hash(&mut rng)).collect();
         let keys = assert_recovered(&recoverer, &signed);
         if len % 16 == 0 {
-            assert_eq!(keys, signed.iter().map(by_k256).collect::<Vec<_>>());
+            assert_eq!(keys, signed.iter().map(recover_with_k256).collect::<Vec<_>>());
         }
     }
 }
 
 #[test]
 fn signatures_with_boundary_values_are_recovered() {
-    let recoverer = Recoverer::new(B256::ZERO);
+    let recoverer = SignatureRecoverer::new(B256::ZERO);
     let small = |n: u64| U256::from(n);
     let numbers: Vec<U256> = (0..3)
-        .flat_map(|n| [small(n), ORDER - small(n), ORDER + small(n), ORDER >> 1, U256::MAX])
+        .flat_map(|n| {
+            [small(n), GROUP_ORDER - small(n), GROUP_ORDER + small(n), GROUP_ORDER >> 1, U256::MAX]
+        })
         .collect();
     let mut signed = Vec::new();
     for (r, s) in numbers.iter().flat_map(|r| numbers.iter().map(move |s| (*r, *s))) {
@@ -73,24 +75,24 @@ fn signatures_with_boundary_values_are_recovered() {
 
 #[test]
 fn signatures_causing_exceptional_point_additions_are_recovered() {
-    let recoverer = Recoverer::new(keccak256("any seed"));
+    let recoverer = SignatureRecoverer::new(keccak256("any seed"));
     let mut rng = SmallRng::seed_from_u64(3);
     for _ in 0..200 {
         let bytes: Vec<u8> = (0..1_000).map(|_| rng.random()).collect();
-        assert_recovered(&recoverer, &inputs::batch(&bytes));
+        assert_recovered(&recoverer, &inputs::batch_from_bytes(&bytes));
     }
 }
 
 #[test]
 fn recovered_keys_do_not_depend_on_the_random_seed() {
     let mut rng = SmallRng::seed_from_u64(2);
-    let signed: Vec<SignedHash> = (0..32).map(|_| random(&mut rng)).collect();
-    let addresses = |seed: B256| Recoverer::new(seed).addresses(&signed);
+    let signed: Vec<SignedHash> = (0..32).map(|_| random_signed_hash(&mut rng)).collect();
+    let addresses = |seed: B256| SignatureRecoverer::new(seed).recover_addresses(&signed);
     let expected: Vec<Option<Address>> = signed
         .iter()
-        .map(|signed| signed.recover().map(|key| Address::from_raw_public_key(key.as_slice())))
+        .map(|signed| signed.recover_key().map(|key| Address::from_raw_public_key(key.as_slice())))
         .collect();
-    for seed in [B256::ZERO, B256::repeat_byte(0xff), B256::from(ORDER), keccak256("seed")] {
+    for seed in [B256::ZERO, B256::repeat_byte(0xff), B256::from(GROUP_ORDER), keccak256("seed")] {
         assert_eq!(addresses(seed), expected);
     }
 }

@@ -1,21 +1,21 @@
 //! Builds blocks on one thread, and completes headers.
 
 use super::{
-    runner::{BlockOutput, Runner, RunnerOptions},
-    validate::Commitments,
+    runner::{BlockExecutionOutput, SerialBlockRunner, SerialRunnerOptions},
+    validate::HeaderCommitments,
 };
 use crate::{
     evm::{
-        access_list::AccessListBuilder,
-        env::{BlockAttributes, evm_env, next_header},
+        access_list::BlockAccessListBuilder,
+        env::{BlockAttributes, evm_env, next_block_header},
         error::ExecutionError,
-        input::{BuildInput, ExecutionOptions},
-        prefetch::Prefetch,
-        refusal::Refusal,
-        watchdog::Deadline,
+        input::{BlockBuildInput, ExecutionOptions},
+        prefetch::TxPrefetcher,
+        refusal::TxRejection,
+        watchdog::ExecutionDeadline,
     },
     rules::gas::tx_gas_min,
-    state::selection::Selection,
+    state::selection::BlockTxSelection,
 };
 use alloy_consensus::{
     Header, Sealable, Sealed, Transaction as _, TxEnvelope, transaction::Recovered,
@@ -26,8 +26,8 @@ use alloy_eips::{
 };
 use alloy_primitives::{B256, Bytes, U256};
 use blockraft_primitives::{
-    ChainSpec, CommittedBlock, DropReason, Receipt, SealedBlock, StateDiff, StateReader,
-    Transaction,
+    ChainSpec, CommittedBlock, Receipt, SealedBlock, StateDiff, StateReader, Transaction,
+    TransactionDropReason,
 };
 use blockraft_validation::transactions_root;
 use std::sync::Arc;
@@ -38,12 +38,12 @@ pub struct BuiltBlock {
     /// The header. Its state root is zero until [`BuiltBlock::seal`].
     pub header: Header,
     /// Indices of the candidate transactions that are in the block, ascending.
-    pub included: Vec<usize>,
+    pub included_indices: Vec<usize>,
     /// Indices of the candidate transactions that stay in the pool for a later block, ascending.
-    pub skipped: Vec<usize>,
+    pub skipped_indices: Vec<usize>,
     /// Indices of the candidate transactions to drop from the pool, ascending, each with the
     /// reason.
-    pub dropped: Vec<(usize, DropReason)>,
+    pub dropped: Vec<(usize, TransactionDropReason)>,
     /// The included transactions, in block order.
     pub transactions: Vec<Transaction>,
     /// One receipt per included transaction.
@@ -63,7 +63,7 @@ pub struct BuiltBlock {
 
 impl BuiltBlock {
     /// Returns the total priority fees that the fee recipient earns, in wei.
-    pub fn tips(&self) -> U256 {
+    pub fn total_priority_fees(&self) -> U256 {
         let base_fee = self.header.base_fee_per_gas.unwrap_or_default();
         let mut gas_before = 0;
         let tips = self.transactions.iter().zip(&self.receipts).map(|(tx, receipt)| {
@@ -105,24 +105,26 @@ pub fn build_block(
     attributes: &BlockAttributes,
     candidates: &[Transaction],
 ) -> Result<BuiltBlock, ExecutionError> {
-    let input = BuildInput { spec, parent, attributes, candidates };
-    let options = RunnerOptions::fast(candidates.len(), &ExecutionOptions::default());
-    run(&input, state, options, None)
+    let input = BlockBuildInput { spec, parent, attributes, candidates };
+    let options =
+        SerialRunnerOptions::with_fast_paths(candidates.len(), &ExecutionOptions::default());
+    build_serially(&input, state, options, None)
 }
 
 /// Builds a block serially on the calling thread.
-pub(crate) fn run(
-    input: &BuildInput<'_>,
+pub(crate) fn build_serially(
+    input: &BlockBuildInput<'_>,
     state: &dyn StateReader,
-    options: RunnerOptions,
-    deadline: Option<&Deadline>,
+    options: SerialRunnerOptions,
+    deadline: Option<&ExecutionDeadline>,
 ) -> Result<BuiltBlock, ExecutionError> {
     let mut candidate_count = input.candidates.len();
     loop {
-        match try_to_run(input, candidate_count, state, options.clone(), deadline.cloned()) {
+        match try_build_serially(input, candidate_count, state, options.clone(), deadline.cloned())
+        {
             // The access list is too long for the block's gas limit: try again with half of the
             // candidates.
-            Err(ExecutionError::AccessListSize { .. }) if candidate_count > 0 => {
+            Err(ExecutionError::AccessListTooLarge { .. }) if candidate_count > 0 => {
                 candidate_count /= 2
             }
             result => return result,
@@ -131,75 +133,78 @@ pub(crate) fn run(
 }
 
 /// Builds a block from the first `candidate_count` candidate transactions, and skips the others.
-fn try_to_run(
-    input: &BuildInput<'_>,
+fn try_build_serially(
+    input: &BlockBuildInput<'_>,
     candidate_count: usize,
     state: &dyn StateReader,
-    options: RunnerOptions,
-    deadline: Option<Deadline>,
+    options: SerialRunnerOptions,
+    deadline: Option<ExecutionDeadline>,
 ) -> Result<BuiltBlock, ExecutionError> {
-    let BuildInput { spec, parent, attributes, candidates } = *input;
-    check_attributes(spec, parent, attributes)?;
-    let header = next_header(spec, parent, attributes);
+    let BlockBuildInput { spec, parent, attributes, candidates } = *input;
+    validate_block_attributes(spec, parent, attributes)?;
+    let header = next_block_header(spec, parent, attributes);
     let env = evm_env(spec, &header);
     let expected_tx_count =
         candidates.len().min((header.gas_limit / tx_gas_min(spec, header.timestamp)) as usize);
-    let options = RunnerOptions { tx_count: expected_tx_count, ..options };
-    let mut runner = Runner::begin(spec, env, state, &header, options)?;
-    let mut selection = Selection::new(spec, &header, attributes, expected_tx_count, deadline);
-    let prefetch = Prefetch::new(candidates.iter());
+    let options = SerialRunnerOptions { expected_tx_count, ..options };
+    let mut runner = SerialBlockRunner::start_block(spec, env, state, &header, options)?;
+    let mut selection =
+        BlockTxSelection::new(spec, &header, attributes, expected_tx_count, deadline);
+    let prefetch = TxPrefetcher::new(candidates.iter());
     for (index, tx) in candidates.iter().enumerate() {
         if index >= candidate_count
-            || !selection.admits(runner.gas_left(), runner.blob_gas_used(), tx)
+            || !selection.may_include(runner.gas_left(), runner.blob_gas_used(), tx)
         {
             selection.skip(index, tx.signer());
             continue;
         }
         prefetch.prepare(index);
-        match runner.run(tx) {
+        match runner.execute_transaction(tx) {
             Ok(()) => selection.include(index, tx),
-            Err(Refusal::State(error)) => return Err(ExecutionError::State(error)),
+            Err(TxRejection::State(error)) => return Err(ExecutionError::State(error)),
             Err(rejection) => {
-                if matches!(rejection, Refusal::Panicked) {
-                    runner = runner.recover();
+                if matches!(rejection, TxRejection::Panicked) {
+                    runner = runner.reset_evm_after_panic();
                 }
-                selection.leave_out(index, tx, rejection);
+                selection.skip_or_drop(index, tx, rejection);
             }
         }
     }
     let output = runner.finish(&[], &attributes.withdrawals)?;
-    Ok(assemble(spec, header, &attributes.withdrawals, selection, output))
+    Ok(assemble_block(spec, header, &attributes.withdrawals, selection, output))
 }
 
 /// Assembles a block from the selected transactions and their execution output, and fills in the
 /// header fields that execution determines.
-pub(crate) fn assemble(
+pub(crate) fn assemble_block(
     spec: &ChainSpec,
     mut header: Header,
     withdrawals: &[Withdrawal],
-    selection: Selection,
-    mut output: BlockOutput,
+    selection: BlockTxSelection,
+    mut output: BlockExecutionOutput,
 ) -> BuiltBlock {
     let transactions = selection.transactions;
-    let hashed_receipts = std::mem::take(&mut output.hashed);
+    let hashed_receipts = std::mem::take(&mut output.hashed_receipts);
     let envelopes: Vec<&Recovered<TxEnvelope>> = transactions.iter().map(|tx| &**tx).collect();
     let hash_transactions = || transactions_root(&envelopes);
     let hash_receipts = || hashed_receipts.root_and_bloom(&transactions, &output.receipts);
     let bal = output.access_list.take();
     // For at most one transaction, waking a thread costs more than the hashing.
     let (bal, (transactions_root, (receipts_root, logs_bloom))) = match transactions.len() {
-        0 | 1 => (bal.map(AccessListBuilder::seal), (hash_transactions(), hash_receipts())),
-        _ => AccessListBuilder::seal_beside(bal, || rayon::join(hash_transactions, hash_receipts)),
+        0 | 1 => (bal.map(BlockAccessListBuilder::seal), (hash_transactions(), hash_receipts())),
+        _ => BlockAccessListBuilder::seal_in_parallel_with(bal, || {
+            rayon::join(hash_transactions, hash_receipts)
+        }),
     };
     let (access_list, bal_hash) = bal.map(Sealed::into_parts).unzip();
     header.transactions_root = transactions_root;
-    Commitments::new(spec, header.timestamp, &output, receipts_root, logs_bloom, bal_hash)
-        .write(&mut header);
+    HeaderCommitments::new(spec, header.timestamp, &output, receipts_root, logs_bloom, bal_hash)
+        .write_to_header(&mut header);
     BuiltBlock {
         withdrawals: header.withdrawals_root.map(|_| Withdrawals::new(withdrawals.to_vec())),
         header,
-        included: selection.included,
-        skipped: selection.skipped,
+        included_indices: selection.included_indices,
+        skipped_indices: selection.skipped_indices,
         dropped: selection.dropped,
         transactions,
         receipts: output.receipts,
@@ -211,19 +216,19 @@ pub(crate) fn assemble(
 }
 
 /// Validates the timestamp and the extra data that the proposer chose for a new block.
-pub(crate) fn check_attributes(
+pub(crate) fn validate_block_attributes(
     spec: &ChainSpec,
     parent: &Header,
     attributes: &BlockAttributes,
 ) -> Result<(), ExecutionError> {
     if attributes.timestamp < parent.timestamp && !spec.rules().allows_past_timestamps {
-        return Err(ExecutionError::Timestamp {
+        return Err(ExecutionError::TimestampBeforeParent {
             got: attributes.timestamp,
             parent: parent.timestamp,
         });
     }
     if attributes.extra_data.len() > 32 {
-        return Err(ExecutionError::ExtraData { got: attributes.extra_data.len() });
+        return Err(ExecutionError::ExtraDataTooLong { got: attributes.extra_data.len() });
     }
     Ok(())
 }

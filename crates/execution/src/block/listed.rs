@@ -12,15 +12,15 @@ mod state;
 mod steps;
 
 use super::{
-    runner::{BlockOutput, Runner, RunnerOptions},
+    runner::{BlockExecutionOutput, SerialBlockRunner, SerialRunnerOptions},
     serial::{self, ExecutedBlock},
 };
 use crate::{
     evm::{
         access_list::seal_rlp, codes::CodeCache, database::DatabaseError, env::evm_env,
-        error::ExecutionError, input::BlockInput, prefetch::TOGETHER,
+        error::ExecutionError, input::BlockExecutionInput, prefetch::PREFETCH_GROUP_LEN,
     },
-    rules::gas::{BlockGas, GasUsed},
+    rules::gas::{BlockGasTracker, GasUsed},
 };
 use alloy_consensus::{Eip658Value, Transaction as _};
 use alloy_eips::eip7928::{
@@ -31,35 +31,35 @@ use blockraft_primitives::{Receipt, StateDiff, StateReader};
 use blockraft_validation::{HashedReceipts, receipts_root_and_bloom};
 use rayon::prelude::*;
 use revm::primitives::hardfork::SpecId;
-use state::{ListedState, ListedView};
+use state::{BalState, BalStateAtStep};
 use std::sync::Arc;
-use steps::{StepResult, StepRunner};
+use steps::{BalTxResult, BalTxRunner};
 
 /// Maximum number of consecutive transactions that one thread runs.
-const RUN_TOGETHER: usize = 4 * TOGETHER;
+const TX_CHUNK_LEN_MAX: usize = 4 * PREFETCH_GROUP_LEN;
 /// Number of transaction chunks per thread into which a short block is split.
-const PARTS_PER_THREAD: usize = 16;
+const TX_CHUNKS_PER_THREAD: usize = 16;
 
 /// A block prepared for parallel execution by its block access list (BAL). It holds the parent
 /// state's values of all accounts and slots in the BAL.
 #[derive(Debug)]
-pub struct ListedBlock<'a> {
-    input: BlockInput<'a>,
-    list: &'a BlockAccessList,
+pub struct BalBlock<'a> {
+    input: BlockExecutionInput<'a>,
+    bal: &'a BlockAccessList,
     env: EvmEnv,
-    state: ListedState<'a>,
+    state: BalState<'a>,
     diff: Arc<StateDiff>,
 }
 
-impl<'a> ListedBlock<'a> {
+impl<'a> BalBlock<'a> {
     /// Reads the parent state's values of all accounts and slots in the block access list, on all
     /// threads of the current rayon pool. Returns `None` if the list cannot be correct, or if the
     /// block may make changes that an access list cannot express.
     ///
     /// # Errors
     /// The parent state cannot be read.
-    pub fn read(
-        input: BlockInput<'a>,
+    pub fn load_parent_values(
+        input: BlockExecutionInput<'a>,
         bal: &'a BlockAccessList,
         state: &'a dyn StateReader,
         code_cache: Option<CodeCache>,
@@ -71,9 +71,11 @@ impl<'a> ListedBlock<'a> {
         if env.cfg_env.spec < SpecId::AMSTERDAM || !is_canonical || !is_within_size_limit {
             return Ok(None);
         }
-        let Some(state) = ListedState::read(state, bal, code_cache)? else { return Ok(None) };
+        let Some(state) = BalState::load_parent_values(state, bal, code_cache)? else {
+            return Ok(None);
+        };
         let diff = Arc::new(state.diff(bal));
-        Ok(Some(Self { input, list: bal, env, state, diff }))
+        Ok(Some(Self { input, bal, env, state, diff }))
     }
 
     /// Returns the state diff that the block access list implies. It is valid only if the list is
@@ -87,63 +89,74 @@ impl<'a> ListedBlock<'a> {
     /// invalid, or if the block makes changes that an access list cannot express.
     pub fn execute(&self) -> Option<ExecutedBlock> {
         let ((pre_execution_changes, access_list), transactions) = rayon::join(
-            || rayon::join(|| self.run_before(), || seal_rlp(alloy_rlp::encode(self.list))),
+            || {
+                rayon::join(
+                    || self.run_pre_execution_calls(),
+                    || seal_rlp(alloy_rlp::encode(self.bal)),
+                )
+            },
             || self.run_transactions(),
         );
         let pre_execution_changes = pre_execution_changes?;
         let (receipts, gas_used, change_count) = transactions?;
-        let BlockInput { spec, header, transactions, ommers, withdrawals } = self.input;
+        let BlockExecutionInput { spec, header, transactions, ommers, withdrawals } = self.input;
         let receipt_roots = receipts_root_and_bloom(transactions, &receipts);
-        let view = ListedView { state: &self.state, step: transactions.len() as u64 + 1 };
-        let options = RunnerOptions::reference(0);
-        let runner = Runner::without_system_calls(spec, self.env.clone(), &view, header, options);
-        let (runner, requests) = runner.end(&receipts, ommers, withdrawals).ok()?;
-        let post_execution_changes = self.state.confirm_list(&runner.into_access_list()?)?;
-        if !self.state.is_confirmed(pre_execution_changes + change_count + post_execution_changes) {
+        let view = BalStateAtStep { state: &self.state, step: transactions.len() as u64 + 1 };
+        let options = SerialRunnerOptions::reference(0);
+        let runner =
+            SerialBlockRunner::without_system_calls(spec, self.env.clone(), &view, header, options);
+        let (runner, requests) = runner.run_post_execution(&receipts, ommers, withdrawals).ok()?;
+        let post_execution_changes = self.state.verify_step_bal(&runner.into_access_list()?)?;
+        if !self
+            .state
+            .is_fully_verified(pre_execution_changes + change_count + post_execution_changes)
+        {
             return None;
         }
         let blob_gas = transactions.iter().filter_map(|tx| tx.blob_gas_used());
-        let output = BlockOutput {
+        let output = BlockExecutionOutput {
             receipts,
-            hashed: HashedReceipts::default(),
+            hashed_receipts: HashedReceipts::default(),
             requests,
-            gas_used: gas_used.in_header(),
+            gas_used: gas_used.header_gas_used(),
             blob_gas_used: blob_gas.sum(),
             diff: StateDiff::clone(&self.diff),
             access_list: None,
         };
-        serial::check_result(spec, header, output, receipt_roots, Some(access_list)).ok()
+        serial::verify_block_output(spec, header, output, receipt_roots, Some(access_list)).ok()
     }
 
     /// Runs the pre-execution system calls. Returns the number of BAL changes that they made.
-    fn run_before(&self) -> Option<usize> {
-        let BlockInput { spec, header, .. } = self.input;
-        let view = ListedView { state: &self.state, step: 0 };
-        let options = RunnerOptions::reference(0);
-        let runner = Runner::begin(spec, self.env.clone(), &view, header, options).ok()?;
-        self.state.confirm_list(&runner.into_access_list()?)
+    fn run_pre_execution_calls(&self) -> Option<usize> {
+        let BlockExecutionInput { spec, header, .. } = self.input;
+        let view = BalStateAtStep { state: &self.state, step: 0 };
+        let options = SerialRunnerOptions::reference(0);
+        let runner =
+            SerialBlockRunner::start_block(spec, self.env.clone(), &view, header, options).ok()?;
+        self.state.verify_step_bal(&runner.into_access_list()?)
     }
 
     /// Runs all transactions in parallel. Returns the receipts, the gas used, and the number of BAL
     /// changes that they made.
     fn run_transactions(&self) -> Option<(Vec<Receipt>, GasUsed, usize)> {
         let transactions = self.input.transactions;
-        let new_runner = || StepRunner::new(&self.state, &self.env, self.input.header);
+        let new_runner = || BalTxRunner::new(&self.state, &self.env, self.input.header);
         // A block with few, heavy transactions gets small chunks, so that the threads finish
         // together.
-        let chunk_len = (transactions.len() / (PARTS_PER_THREAD * rayon::current_num_threads()))
-            .clamp(1, RUN_TOGETHER);
+        let chunk_len = (transactions.len()
+            / (TX_CHUNKS_PER_THREAD * rayon::current_num_threads()))
+        .clamp(1, TX_CHUNK_LEN_MAX);
         let chunks = transactions.par_chunks(chunk_len).enumerate();
         let results = chunks
             .map_init(new_runner, |runner, (chunk_index, chunk)| {
                 runner.run(chunk_index * chunk_len, chunk)
             })
-            .collect::<Option<Vec<Vec<StepResult>>>>()?;
-        let mut gas = BlockGas::new(&self.env);
+            .collect::<Option<Vec<Vec<BalTxResult>>>>()?;
+        let mut gas = BlockGasTracker::new(&self.env);
         let mut receipts = Vec::with_capacity(transactions.len());
         let mut change_count = 0;
         for (tx, result) in transactions.iter().zip(results.into_iter().flatten()) {
-            gas.check_room(tx.gas_limit()).ok()?;
+            gas.check_transaction_fits(tx.gas_limit()).ok()?;
             gas.used += result.gas_used;
             change_count += result.change_count;
             receipts.push(Receipt {
@@ -159,12 +172,12 @@ impl<'a> ListedBlock<'a> {
 /// Executes a block using its access list. Returns `None` if the caller must fall back to
 /// [`execute_block`](crate::execute_block): the list or the block is invalid, or the block makes
 /// changes that an access list cannot express.
-pub fn execute_listed(
-    input: &BlockInput<'_>,
+pub fn execute_block_with_bal(
+    input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     bal: &BlockAccessList,
     code_cache: Option<CodeCache>,
 ) -> Result<Option<ExecutedBlock>, ExecutionError> {
-    let block = ListedBlock::read(*input, bal, state, code_cache)?;
+    let block = BalBlock::load_parent_values(*input, bal, state, code_cache)?;
     Ok(block.and_then(|block| block.execute()))
 }

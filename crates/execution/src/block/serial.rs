@@ -1,12 +1,12 @@
 //! Executes existing blocks on one thread.
 
 use super::{
-    runner::{BlockOutput, HandlerKind, Runner, RunnerOptions},
-    validate::Commitments,
+    runner::{BlockExecutionOutput, EvmHandlerKind, SerialBlockRunner, SerialRunnerOptions},
+    validate::HeaderCommitments,
 };
 use crate::evm::{
-    access_list::AccessListBuilder, env::evm_env, error::ExecutionError, input::BlockInput,
-    prefetch::Prefetch,
+    access_list::BlockAccessListBuilder, env::evm_env, error::ExecutionError,
+    input::BlockExecutionInput, prefetch::TxPrefetcher,
 };
 use alloy_consensus::Header;
 use alloy_eips::eip7685::Requests;
@@ -33,42 +33,44 @@ pub struct ExecutedBlock {
 }
 
 /// Executes an existing block on this thread.
-pub(crate) fn run(
-    input: &BlockInput<'_>,
+pub(crate) fn execute_serially(
+    input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
-    options: RunnerOptions,
+    options: SerialRunnerOptions,
 ) -> Result<ExecutedBlock, ExecutionError> {
-    let BlockInput { spec, header, transactions, ommers, withdrawals } = *input;
+    let BlockExecutionInput { spec, header, transactions, ommers, withdrawals } = *input;
     let env = evm_env(spec, header);
-    let is_fast = options.handler == HandlerKind::Fast;
-    let mut runner = Runner::begin(spec, env, state, header, options)?;
-    let prefetch = is_fast.then(|| Prefetch::new(transactions.iter()));
+    let is_fast = options.handler == EvmHandlerKind::Fast;
+    let mut runner = SerialBlockRunner::start_block(spec, env, state, header, options)?;
+    let prefetch = is_fast.then(|| TxPrefetcher::new(transactions.iter()));
     for (index, tx) in transactions.iter().enumerate() {
         if let Some(prefetch) = &prefetch {
             prefetch.prepare(index);
         }
-        runner.run(tx).map_err(|rejection| rejection.of_given(index, tx))?;
+        runner
+            .execute_transaction(tx)
+            .map_err(|rejection| rejection.into_execution_error(index, tx))?;
     }
     let mut output = runner.finish(ommers, withdrawals)?;
     let receipt_roots = || receipts_root_and_bloom(transactions, &output.receipts);
     let (bal, receipt_roots) =
-        AccessListBuilder::seal_beside(output.access_list.take(), receipt_roots);
-    check_result(spec, header, output, receipt_roots, bal)
+        BlockAccessListBuilder::seal_in_parallel_with(output.access_list.take(), receipt_roots);
+    verify_block_output(spec, header, output, receipt_roots, bal)
 }
 
 /// Checks the header against the execution output and returns the executed block. `receipt_roots`
 /// are the receipts root and the logs bloom.
-pub(crate) fn check_result(
+pub(crate) fn verify_block_output(
     spec: &ChainSpec,
     header: &Header,
-    output: BlockOutput,
+    output: BlockExecutionOutput,
     receipt_roots: (B256, Bloom),
     access_list: Option<Sealed<Bytes>>,
 ) -> Result<ExecutedBlock, ExecutionError> {
     let (access_list, bal_hash) = access_list.map(Sealed::into_parts).unzip();
     let (receipts_root, logs_bloom) = receipt_roots;
-    Commitments::new(spec, header.timestamp, &output, receipts_root, logs_bloom, bal_hash)
-        .check(spec, header)?;
+    HeaderCommitments::new(spec, header.timestamp, &output, receipts_root, logs_bloom, bal_hash)
+        .verify_header(spec, header)?;
     Ok(ExecutedBlock {
         receipts: output.receipts,
         diff: output.diff,

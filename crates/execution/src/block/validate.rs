@@ -1,6 +1,6 @@
 //! Writes or verifies the header fields that execution determines.
 
-use super::runner::BlockOutput;
+use super::runner::BlockExecutionOutput;
 use crate::evm::error::{ExecutionError, HeaderMismatch};
 use alloy_consensus::Header;
 use alloy_hardforks::EthereumHardforks;
@@ -9,25 +9,25 @@ use blockraft_primitives::ChainSpec;
 
 /// The header fields that execution determines, except the state root.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Commitments {
+pub(crate) struct HeaderCommitments {
     pub(crate) gas_used: u64,
     pub(crate) receipts_root: B256,
     /// Whether every receipt has an intermediate state root. Receipts before Byzantium need one,
     /// but it is not always computed.
-    pub(crate) receipts_complete: bool,
+    pub(crate) receipts_have_state_roots: bool,
     pub(crate) logs_bloom: Bloom,
     pub(crate) blob_gas_used: Option<u64>,
     pub(crate) requests_hash: Option<B256>,
     pub(crate) access_list_hash: Option<B256>,
 }
 
-impl Commitments {
+impl HeaderCommitments {
     /// Collects the fields from the execution output. Fields that the hardfork does not have are
     /// `None`.
     pub(crate) fn new(
         spec: &ChainSpec,
         timestamp: u64,
-        output: &BlockOutput,
+        output: &BlockExecutionOutput,
         receipts_root: B256,
         logs_bloom: Bloom,
         access_list_hash: Option<B256>,
@@ -38,7 +38,7 @@ impl Commitments {
         Self {
             gas_used: output.gas_used,
             receipts_root,
-            receipts_complete: statuses.all(|status| status.is_post_state()),
+            receipts_have_state_roots: statuses.all(|status| status.is_post_state()),
             logs_bloom,
             blob_gas_used: is_cancun.then_some(output.blob_gas_used),
             requests_hash: is_prague.then(|| output.requests.requests_hash()),
@@ -47,7 +47,7 @@ impl Commitments {
     }
 
     /// Writes the fields into a header.
-    pub(crate) fn write(self, header: &mut Header) {
+    pub(crate) fn write_to_header(self, header: &mut Header) {
         header.gas_used = self.gas_used;
         header.receipts_root = self.receipts_root;
         header.logs_bloom = self.logs_bloom;
@@ -58,11 +58,15 @@ impl Commitments {
 
     /// Returns an error for the first field of `header` that differs. The receipts root is unknown
     /// if receipts before Byzantium have no state roots.
-    pub(crate) fn check(self, spec: &ChainSpec, header: &Header) -> Result<(), ExecutionError> {
+    pub(crate) fn verify_header(
+        self,
+        spec: &ChainSpec,
+        header: &Header,
+    ) -> Result<(), ExecutionError> {
         let mismatch = if header.gas_used != self.gas_used {
             HeaderMismatch::GasUsed { got: header.gas_used, expected: self.gas_used }
         } else if header.receipts_root != self.receipts_root
-            && (self.receipts_complete || spec.is_byzantium_active_at_block(header.number))
+            && (self.receipts_have_state_roots || spec.is_byzantium_active_at_block(header.number))
         {
             HeaderMismatch::ReceiptsRoot { got: header.receipts_root, expected: self.receipts_root }
         } else if header.logs_bloom != self.logs_bloom {
@@ -84,6 +88,6 @@ impl Commitments {
         } else {
             return Ok(());
         };
-        Err(mismatch.at(header))
+        Err(mismatch.into_execution_error(header))
     }
 }

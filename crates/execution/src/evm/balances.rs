@@ -6,86 +6,89 @@
 //! and SELFDESTRUCT, and by creations. A call that sends ether only needs a balance that is large
 //! enough. The sender has [rules of its own](super::sender).
 
-use crate::rwset::{BalanceDelta, Read};
+use crate::rwset::{BalanceDelta, StateRead};
 use alloy_primitives::{Address, U256};
 use revm::state::{Account as EvmAccount, EvmState};
 
 /// Tracks which account balances the current transaction depends on.
 #[derive(Debug, Default)]
-pub(crate) struct BalanceReads {
+pub(crate) struct BalanceReadTracker {
     /// Whether the transaction tried to create a contract, which depends on the nonce at its
     /// address.
-    creates: bool,
-    read: Vec<Address>,
-    payments: Vec<Payment>,
+    attempted_creation: bool,
+    exact_reads: Vec<Address>,
+    payments: Vec<CallValuePayment>,
 }
 
 /// A call that sends ether.
 #[derive(Debug)]
-struct Payment {
+struct CallValuePayment {
     from: Address,
     wei: U256,
     /// The paying account's balance before the call.
-    balance: U256,
+    balance_before: U256,
 }
 
-impl BalanceReads {
+impl BalanceReadTracker {
     /// Resets the tracker for the next transaction.
     pub(crate) fn clear(&mut self) {
-        self.creates = false;
-        self.read.clear();
+        self.attempted_creation = false;
+        self.exact_reads.clear();
         self.payments.clear();
     }
 
     /// Records that the transaction depends on the exact balance of `address`.
-    pub(crate) fn read(&mut self, address: Address) {
-        if !self.read.contains(&address) {
-            self.read.push(address);
+    pub(crate) fn record_read(&mut self, address: Address) {
+        if !self.exact_reads.contains(&address) {
+            self.exact_reads.push(address);
         }
     }
 
     /// Records a contract creation, which depends on the creator's balance and nonce.
-    pub(crate) fn create(&mut self, creator: Address) {
-        self.read(creator);
-        self.creates = true;
+    pub(crate) fn record_creation(&mut self, creator: Address) {
+        self.record_read(creator);
+        self.attempted_creation = true;
     }
 
     /// Records a call that sends ether. If the balance is insufficient, it counts as read.
-    pub(crate) fn spend(&mut self, from: Address, wei: U256, balance: U256) {
-        if balance < wei {
-            self.read(from);
+    pub(crate) fn record_payment(&mut self, from: Address, wei: U256, balance_before: U256) {
+        if balance_before < wei {
+            self.record_read(from);
         } else {
-            self.payments.push(Payment { from, wei, balance });
+            self.payments.push(CallValuePayment { from, wei, balance_before });
         }
     }
 
     /// Returns whether the transaction's code read the account's balance, or spent from it.
     pub(crate) fn is_observed(&self, address: Address) -> bool {
-        self.read.contains(&address) || self.payments.iter().any(|payment| payment.from == address)
+        self.exact_reads.contains(&address)
+            || self.payments.iter().any(|payment| payment.from == address)
     }
 
-    /// Weakens the reads of accounts whose balance was not read to [`Read::Shape`], and moves their
-    /// balance changes from `state` to `deltas`.
-    pub(crate) fn release(
+    /// Weakens the reads of accounts whose balance was not read to [`Read::CodeAndMinBalance`], and
+    /// moves their balance changes from `state` to `deltas`.
+    pub(crate) fn relax_unread_balances(
         &self,
         sender: Address,
-        reads: &mut [Read],
+        reads: &mut [StateRead],
         state: &mut EvmState,
         deltas: &mut Vec<BalanceDelta>,
     ) {
         for read in reads {
-            let Read::Account(address, Some(seen)) = read else { continue };
+            let StateRead::Account(address, Some(seen)) = read else { continue };
             let address = *address;
             let seen = *seen;
-            if address == sender || seen.is_empty() || self.read.contains(&address) {
+            if address == sender || seen.is_empty() || self.exact_reads.contains(&address) {
                 continue;
             }
-            if self.creates && !seen.has_code() {
+            if self.attempted_creation && !seen.has_code() {
                 continue;
             }
             let Some(account) = state.get_mut(&address) else { continue };
             let info = &account.info;
-            if info.nonce != seen.nonce || info.code_hash != seen.code_hash || is_replaced(account)
+            if info.nonce != seen.nonce
+                || info.code_hash != seen.code_hash
+                || is_created_or_destroyed(account)
             {
                 continue;
             }
@@ -94,27 +97,32 @@ impl BalanceReads {
                 account.info.balance = seen.balance;
                 deltas.push(BalanceDelta { address, wei });
             }
-            *read =
-                Read::Shape(address, seen.code_hash, self.balance_needed(address, seen.balance));
+            *read = StateRead::CodeAndMinBalance(
+                address,
+                seen.code_hash,
+                self.required_starting_balance(address, seen.balance),
+            );
         }
     }
 
     /// Returns the minimum starting balance with which every recorded payment from `address`
     /// succeeds.
-    fn balance_needed(&self, address: Address, seen: U256) -> U256 {
+    fn required_starting_balance(&self, address: Address, seen: U256) -> U256 {
         let payments = self.payments.iter().filter(|payments| payments.from == address);
         // Ether received before the call reduces the required starting balance. On a stale state a
         // balance may have wrapped below zero to nearly 2^256, so the sum must saturate.
-        let needed = payments.map(|Payment { wei, balance, .. }| match balance.checked_sub(seen) {
-            Some(received) => wei.saturating_sub(received),
-            None => wei.saturating_add(seen - balance),
+        let needed = payments.map(|CallValuePayment { wei, balance_before, .. }| {
+            match balance_before.checked_sub(seen) {
+                Some(received) => wei.saturating_sub(received),
+                None => wei.saturating_add(seen - balance_before),
+            }
         });
         needed.max().unwrap_or_default()
     }
 }
 
 /// Returns whether the account was created or destroyed since it was loaded.
-fn is_replaced(account: &EvmAccount) -> bool {
+fn is_created_or_destroyed(account: &EvmAccount) -> bool {
     account.is_created() || account.is_selfdestructed()
 }
 

@@ -10,26 +10,26 @@ use revm::{bytecode::opcode, inspector::NoOpInspector, interpreter::Instruction}
 /// `COINBASE` returns the account that [`evm_env`](crate::evm_env) has chosen, `EXTCODEHASH`
 /// follows EIP-7610, and `SSTORE` has Constantinople's metering in that hardfork. `inspect` enables
 /// the EVM's inspector.
-pub fn with_block_instructions<DB: Database, I, P>(
+pub fn with_block_execution_opcodes<DB: Database, I, P>(
     evm: EthEvm<DB, I, P>,
     inspect: bool,
 ) -> EthEvm<DB, I, P> {
     let mut evm = evm.into_inner();
     let table = evm.instruction.instruction_table_mut();
     table[usize::from(opcode::EXTCODEHASH)] = Instruction::new(collision::extcodehash);
-    if constantinople::has_prices(&evm.ctx.cfg) {
+    if constantinople::has_eip1283_prices(&evm.ctx.cfg) {
         table[usize::from(opcode::SSTORE)] = Instruction::new(constantinople::sstore);
     }
     if coinbase::is_in_prevrandao(evm.ctx.cfg.spec, evm.ctx.block.prevrandao) {
-        table[usize::from(opcode::COINBASE)] = Instruction::new(coinbase::coinbase);
+        table[usize::from(opcode::COINBASE)] = Instruction::new(coinbase::coinbase_from_prevrandao);
     }
     EthEvm::new(evm, inspect)
 }
 
-/// Creates an EVM that differs from revm's only by [`with_block_instructions`].
+/// Creates an EVM that differs from revm's only by [`with_block_execution_opcodes`].
 pub(crate) fn new_base_evm<DB: Database>(
     db: DB,
     env: EvmEnv,
 ) -> EthEvm<DB, NoOpInspector, PrecompilesMap> {
-    with_block_instructions(EthEvmBuilder::new(db, env).build(), false)
+    with_block_execution_opcodes(EthEvmBuilder::new(db, env).build(), false)
 }

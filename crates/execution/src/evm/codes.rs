@@ -2,7 +2,7 @@
 //! a call, and most blocks call the same contracts as earlier ones.
 
 use super::database::DatabaseError;
-use crate::rwset::bytecode;
+use crate::rwset::analyze_bytecode;
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{StateReader, limits::CODE_CACHE_BYTES_MAX};
 use revm::state::Bytecode;
@@ -11,12 +11,12 @@ use std::sync::{Arc, RwLock};
 /// A cache of analysed bytecode by code hash, valid for all blocks and states. Clones share the
 /// cache. It holds at most [`CODE_CACHE_BYTES_MAX`] and evicts entries that were not used recently.
 #[derive(Clone, Debug, Default)]
-pub struct CodeCache(Arc<RwLock<Generations>>);
+pub struct CodeCache(Arc<RwLock<CodeCacheGenerations>>);
 
 /// The two generations of the bytecode cache. When the young one fills half of the cache, it
 /// replaces the old one, which is dropped.
 #[derive(Debug, Default)]
-struct Generations {
+struct CodeCacheGenerations {
     young: B256Map<Bytecode>,
     old: B256Map<Bytecode>,
     young_bytes: usize,
@@ -25,27 +25,27 @@ struct Generations {
 
 /// Upper bound on the memory overhead of a bytecode cache entry: a jump table and its share of the
 /// two maps.
-const ENTRY_BYTES: usize = 512;
+const CODE_ENTRY_OVERHEAD_BYTES: usize = 512;
 
 impl CodeCache {
     /// Returns analysed code by hash, from the cache or else from `reader`.
-    pub fn code(
+    pub fn get_or_load(
         &self,
         reader: &dyn StateReader,
         code_hash: B256,
     ) -> Result<Bytecode, DatabaseError> {
-        code_of(Some(self), reader, code_hash)
+        load_bytecode(Some(self), reader, code_hash)
     }
 
     /// Returns the estimated memory of the cached code, in bytes.
-    pub fn bytes(&self) -> usize {
-        let generations = self.0.read().expect(UNPOISONED);
+    pub fn memory_usage_bytes(&self) -> usize {
+        let generations = self.0.read().expect(LOCK_NOT_POISONED);
         generations.young_bytes + generations.old_bytes
     }
 
     fn get(&self, code_hash: &B256) -> Option<Bytecode> {
         let code = {
-            let generations = self.0.read().expect(UNPOISONED);
+            let generations = self.0.read().expect(LOCK_NOT_POISONED);
             if let Some(code) = generations.young.get(code_hash) {
                 return Some(code.clone());
             }
@@ -56,21 +56,22 @@ impl CodeCache {
     }
 
     fn put(&self, code_hash: B256, code: Bytecode) {
-        let bytes = code.len() + ENTRY_BYTES;
-        let mut generations = self.0.write().expect(UNPOISONED);
+        let bytes = code.len() + CODE_ENTRY_OVERHEAD_BYTES;
+        let mut generations = self.0.write().expect(LOCK_NOT_POISONED);
         if generations.young.insert(code_hash, code).is_none() {
             generations.young_bytes += bytes;
         }
         if generations.young_bytes > CODE_CACHE_BYTES_MAX / 2 {
             let young = std::mem::take(&mut generations.young);
             let old_bytes = generations.young_bytes;
-            *generations = Generations { old: young, old_bytes, ..Generations::default() };
+            *generations =
+                CodeCacheGenerations { old: young, old_bytes, ..CodeCacheGenerations::default() };
         }
     }
 }
 
 /// Returns analysed bytecode by hash, from the cache if there is one, else from the state.
-pub(crate) fn code_of(
+pub(crate) fn load_bytecode(
     cache: Option<&CodeCache>,
     reader: &dyn StateReader,
     code_hash: B256,
@@ -78,7 +79,7 @@ pub(crate) fn code_of(
     if let Some(code) = cache.and_then(|cache| cache.get(&code_hash)) {
         return Ok(code);
     }
-    let code = bytecode(reader.code(code_hash)?);
+    let code = analyze_bytecode(reader.code(code_hash)?);
     // A state may return an empty code if it does not have it.
     if let Some(cache) = cache.filter(|_| !code.is_empty()) {
         cache.put(code_hash, code.clone());
@@ -86,7 +87,7 @@ pub(crate) fn code_of(
     Ok(code)
 }
 
-const UNPOISONED: &str = "nothing panics under this lock";
+const LOCK_NOT_POISONED: &str = "nothing panics under this lock";
 
 #[cfg(test)]
 mod tests {
@@ -110,7 +111,7 @@ mod tests {
         }
         for number in 0..count {
             for wanted in [0, number] {
-                let code = code_of(Some(&cache), &state, hash(wanted)).unwrap();
+                let code = load_bytecode(Some(&cache), &state, hash(wanted)).unwrap();
                 assert_eq!(code.original_bytes(), state.codes[&hash(wanted)]);
             }
             let generations = cache.0.read().unwrap();
@@ -118,7 +119,7 @@ mod tests {
             assert!(held * CODE_LEN <= CODE_CACHE_BYTES_MAX, "{held} are held");
         }
         state.codes.clear();
-        let known = |number| !code_of(Some(&cache), &state, hash(number)).unwrap().is_empty();
+        let known = |number| !load_bytecode(Some(&cache), &state, hash(number)).unwrap().is_empty();
         assert_eq!([0, 1, count - 1].map(known), [true, false, true]);
     }
 }

@@ -2,10 +2,11 @@
 //! and clears the old storage.
 //!
 //! revm rejects a creation at an address with a nonce or code, but does not check storage. An
-//! account that has only storage is therefore passed to revm with the code hash [`TAKEN`], which is
-//! zero. revm treats zero as "no code" when it checks for an empty account, and as code when it
-//! creates a contract. Only EXTCODEHASH could observe the difference, so we replace that
-//! instruction. Accounts that revm returns are converted back to having no code.
+//! account that has only storage is therefore passed to revm with the code hash
+//! [`STORAGE_ONLY_CODE_HASH`], which is zero. revm treats zero as "no code" when it checks for an
+//! empty account, and as code when it creates a contract. Only EXTCODEHASH could observe the
+//! difference, so we replace that instruction. Accounts that revm returns are converted back to
+//! having no code.
 //!
 //! Such accounts are from before EIP-161 (a constructor that stored something and returned no
 //! code), or from a genesis file.
@@ -22,22 +23,22 @@ use revm::{
 };
 
 /// Sentinel code hash for an account that has storage but no nonce or code.
-pub(crate) const TAKEN: B256 = B256::ZERO;
+pub(crate) const STORAGE_ONLY_CODE_HASH: B256 = B256::ZERO;
 
 /// Returns whether existing storage prevents contract creation in `hardfork` (EIP-7610).
-pub(crate) fn guards_storage(hardfork: SpecId) -> bool {
+pub(crate) fn storage_prevents_creation(hardfork: SpecId) -> bool {
     hardfork < SpecId::AMSTERDAM
 }
 
 /// Returns whether the account has no nonce and no code, so that only storage could prevent a
 /// creation at its address.
-pub(crate) fn is_open(account: &Account) -> bool {
+pub(crate) fn has_no_nonce_or_code(account: &Account) -> bool {
     account.nonce == 0 && !account.has_code()
 }
 
 /// Returns the real code hash of a revm account, mapping the sentinel back to the empty hash.
-pub(crate) fn code_hash(info: &AccountInfo) -> B256 {
-    if info.code_hash == TAKEN { KECCAK256_EMPTY } else { info.code_hash }
+pub(crate) fn real_code_hash(info: &AccountInfo) -> B256 {
+    if info.code_hash == STORAGE_ONLY_CODE_HASH { KECCAK256_EMPTY } else { info.code_hash }
 }
 
 /// EXTCODEHASH that returns zero only for empty accounts, and the empty code hash for the sentinel.

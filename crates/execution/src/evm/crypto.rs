@@ -26,7 +26,7 @@ impl Crypto for WithoutSetup {
 
 /// Installs the blst-based crypto provider for all EVMs in the process. revm fixes the provider
 /// when the first precompile runs.
-pub(super) fn install() {
+pub(super) fn install_crypto_provider() {
     static INSTALLED: Once = Once::new();
     // If installation fails, the default provider stays, and it gives the same results.
     INSTALLED.call_once(|| _ = install_crypto(WithoutSetup));

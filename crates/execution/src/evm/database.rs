@@ -1,10 +1,10 @@
 //! Adapts the flat state to revm's database interface.
 
-use super::collision::{self, TAKEN, is_open};
-use crate::rwset::bytecode;
+use super::collision::{self, STORAGE_ONLY_CODE_HASH, has_no_nonce_or_code};
+use crate::rwset::analyze_bytecode;
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, U256};
-use blockraft_primitives::{Account, StateError, StateReader};
+use blockraft_primitives::{Account, StateReadError, StateReader};
 use revm::{
     context::DBErrorMarker,
     database_interface::DatabaseRef,
@@ -17,31 +17,31 @@ use std::sync::Arc;
 /// database's errors by value while the block's state keeps the first one.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(transparent)]
-pub struct DatabaseError(Cause);
+pub struct DatabaseError(DatabaseErrorKind);
 
 #[derive(Clone, Debug, thiserror::Error)]
-enum Cause {
+enum DatabaseErrorKind {
     #[error(transparent)]
-    State(Arc<StateError>),
+    State(Arc<StateReadError>),
     #[error("ran past its time")]
-    Overdue,
+    TxTimeout,
 }
 
 impl DatabaseError {
     /// The error that aborts a transaction that exceeded its time limit. A database error is the
     /// only typed error that an instruction can raise.
-    pub(super) const OVERDUE: Self = Self(Cause::Overdue);
+    pub(super) const TX_TIMEOUT: Self = Self(DatabaseErrorKind::TxTimeout);
 
-    pub(super) fn is_overdue(&self) -> bool {
-        matches!(self.0, Cause::Overdue)
+    pub(super) fn is_tx_timeout(&self) -> bool {
+        matches!(self.0, DatabaseErrorKind::TxTimeout)
     }
 }
 
 impl DBErrorMarker for DatabaseError {}
 
-impl From<StateError> for DatabaseError {
-    fn from(error: StateError) -> Self {
-        Self(Cause::State(Arc::new(error)))
+impl From<StateReadError> for DatabaseError {
+    fn from(error: StateReadError) -> Self {
+        Self(DatabaseErrorKind::State(Arc::new(error)))
     }
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct ParentBlock {
 
 impl ParentBlock {
     /// Returns the parent of the block with this header.
-    pub(crate) fn of(header: &Header) -> Self {
+    pub(crate) fn from_child_header(header: &Header) -> Self {
         Self { number: header.number.saturating_sub(1), hash: header.parent_hash }
     }
 
@@ -75,13 +75,13 @@ impl ParentBlock {
 pub struct StateDatabase<S> {
     reader: S,
     /// Whether existing storage prevents contract creation (EIP-7610).
-    guards_storage: bool,
+    storage_prevents_creation: bool,
 }
 
 impl<S> StateDatabase<S> {
     /// Creates the database for an EVM that runs `hardfork`.
     pub fn new(reader: S, hardfork: SpecId) -> Self {
-        Self { reader, guards_storage: collision::guards_storage(hardfork) }
+        Self { reader, storage_prevents_creation: collision::storage_prevents_creation(hardfork) }
     }
 
     /// Returns the underlying state reader.
@@ -95,13 +95,14 @@ impl<S: StateReader> DatabaseRef for StateDatabase<S> {
 
     fn basic_ref(&self, address: Address) -> Result<Option<AccountInfo>, Self::Error> {
         let Some(account) = self.reader.account(address)? else { return Ok(None) };
-        let has_storage_only =
-            self.guards_storage && is_open(&account) && self.reader.has_storage(address)?;
-        Ok(Some(account_info(account, has_storage_only)))
+        let has_storage_only = self.storage_prevents_creation
+            && has_no_nonce_or_code(&account)
+            && self.reader.has_storage(address)?;
+        Ok(Some(to_account_info(account, has_storage_only)))
     }
 
     fn code_by_hash_ref(&self, code_hash: B256) -> Result<Bytecode, Self::Error> {
-        Ok(bytecode(self.reader.code(code_hash)?))
+        Ok(analyze_bytecode(self.reader.code(code_hash)?))
     }
 
     fn storage_ref(&self, address: Address, slot: U256) -> Result<U256, Self::Error> {
@@ -115,17 +116,17 @@ impl<S: StateReader> DatabaseRef for StateDatabase<S> {
 
 /// Converts an account to revm's type, without its code, which revm loads by hash.
 /// `has_storage_only` means that storage alone prevents a creation at this address.
-pub(crate) fn account_info(account: Account, has_storage_only: bool) -> AccountInfo {
+pub(crate) fn to_account_info(account: Account, has_storage_only: bool) -> AccountInfo {
     AccountInfo {
         balance: account.balance,
         nonce: account.nonce,
-        code_hash: if has_storage_only { TAKEN } else { account.code_hash },
+        code_hash: if has_storage_only { STORAGE_ONLY_CODE_HASH } else { account.code_hash },
         account_id: None,
         code: None,
     }
 }
 
 /// Converts revm's account to an [`Account`], dropping the code.
-pub(crate) fn account_of(info: &AccountInfo) -> Account {
-    Account { nonce: info.nonce, balance: info.balance, code_hash: collision::code_hash(info) }
+pub(crate) fn from_account_info(info: &AccountInfo) -> Account {
+    Account { nonce: info.nonce, balance: info.balance, code_hash: collision::real_code_hash(info) }
 }

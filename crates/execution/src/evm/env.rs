@@ -10,7 +10,7 @@ use alloy_eips::{
 use alloy_evm::{EvmEnv, ToTxEnv};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_primitives::{ChainSpec, Deviation, Transaction};
+use blockraft_primitives::{ChainSpec, PoaClientDeviation, Transaction};
 use revm::{context::TxEnv, primitives::hardfork::SpecId};
 
 /// The header fields that a block's proposer chooses. The rest follow from the parent and the
@@ -40,7 +40,7 @@ pub struct BlockAttributes {
     /// Base fee override, in wei per gas. If `None`, the base fee is derived from the parent.
     pub base_fee: Option<u64>,
     /// Whether to use `gas_limit` exactly, ignoring the bound on the change from the parent's.
-    pub exact_gas_limit: bool,
+    pub use_exact_gas_limit: bool,
     /// The difficulty of a block before the merge. Defaults to 1.
     pub difficulty: Option<U256>,
 }
@@ -48,33 +48,33 @@ pub struct BlockAttributes {
 /// Returns the EVM environment of the block with this header, for calls, traces and re-execution.
 pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
     // Every EVM gets its environment here, so the provider is installed before any precompile runs.
-    crypto::install();
+    crypto::install_crypto_provider();
     let blob_params = spec.blob_params(header.timestamp);
     let mut env = EvmEnv::for_eth_block(header, spec, spec.chain_id, blob_params);
     env.block_env.beneficiary = spec.fee_recipient(header);
     // A proof-of-authority chain, and one that was taken over, pass from London to later hardforks
     // without Paris.
-    if env.cfg_env.spec == SpecId::LONDON && spec.is_merged(header) {
+    if env.cfg_env.spec == SpecId::LONDON && spec.is_post_merge(header) {
         env.cfg_env.spec = SpecId::MERGE;
     }
     if env.cfg_env.spec >= SpecId::MERGE {
         env.block_env.prevrandao = Some(header.mix_hash);
-    } else if let Some(address) = spec.separate_coinbase(header) {
-        env.block_env.prevrandao = Some(coinbase::encode(address));
+    } else if let Some(address) = spec.coinbase_override(header) {
+        env.block_env.prevrandao = Some(coinbase::encode_as_prevrandao(address));
     }
-    if spec.deviates(header, Deviation::ZeroBlobFee)
+    if spec.has_poa_deviation(header, PoaClientDeviation::ZeroBlobFee)
         && let Some(blob) = &mut env.block_env.blob_excess_gas_and_price
     {
         blob.blob_gasprice = 0;
     }
-    if constantinople::is_in_force(spec, header.number) {
-        constantinople::set_prices(&mut env.cfg_env);
+    if constantinople::is_constantinople_block(spec, header.number) {
+        constantinople::set_eip1283_prices(&mut env.cfg_env);
     }
     env.cfg_env.limit_contract_code_size = spec.code_size_limit(header.number);
     let rules = spec.rules();
-    env.cfg_env.disable_eip3607 = rules.any_sender;
+    env.cfg_env.disable_eip3607 = rules.allows_any_sender;
     // From Amsterdam on the cap bounds execution alone, and not the gas limit.
-    if rules.any_gas_limit && env.cfg_env.spec < SpecId::AMSTERDAM {
+    if rules.ignores_tx_gas_cap && env.cfg_env.spec < SpecId::AMSTERDAM {
         env.cfg_env.tx_gas_limit_cap = Some(u64::MAX);
     }
     env
@@ -108,14 +108,14 @@ pub(crate) fn tx_env(tx: &Transaction) -> TxEnv {
 /// execution. Roots, bloom and gas used have their empty values, and fields that the hardfork lacks
 /// are `None`. If no consensus client supplies slot numbers, the first block that has one uses its
 /// height.
-pub fn next_header(
+pub fn next_block_header(
     spec: &ChainSpec,
     parent: &Sealed<Header>,
     attributes: &BlockAttributes,
 ) -> Header {
     let number = parent.number + 1;
     let timestamp = attributes.timestamp;
-    let is_merged = spec.is_merged_after(parent);
+    let is_merged = spec.is_next_block_post_merge(parent);
     let is_shanghai = spec.is_shanghai_active_at_timestamp(timestamp);
     let is_cancun = spec.is_cancun_active_at_timestamp(timestamp);
     let is_prague = spec.is_prague_active_at_timestamp(timestamp);
@@ -150,7 +150,7 @@ pub fn next_header(
 /// Returns the next block's gas limit: as close to the target as EIP-1559 allows. The London
 /// activation block starts from twice its parent's limit.
 fn next_gas_limit(spec: &ChainSpec, parent: &Header, attributes: &BlockAttributes) -> u64 {
-    if attributes.exact_gas_limit {
+    if attributes.use_exact_gas_limit {
         return attributes.gas_limit;
     }
     let is_london = spec.is_london_active_at_block(parent.number + 1);

@@ -26,7 +26,7 @@ pub enum ExecutionError {
     #[error(
         "transaction {index} ({hash}) does not fit: gas limit {gas_limit}, the block has {available} left"
     )]
-    GasLimit {
+    BlockGasExceeded {
         /// Index of the transaction in the block.
         index: usize,
         /// Transaction hash.
@@ -38,7 +38,7 @@ pub enum ExecutionError {
     },
     /// The EVM itself failed on a transaction of an existing block.
     #[error("transaction {index} ({hash}) made the executor fail: {reason}")]
-    Poison {
+    EvmFailure {
         /// Index of the transaction in the block.
         index: usize,
         /// Transaction hash.
@@ -48,7 +48,7 @@ pub enum ExecutionError {
     },
     /// A system call failed, or a deposit log is invalid under the hardfork's rules.
     #[error("block processing failed: {0}")]
-    System(#[source] BlockExecutionError),
+    SystemCall(#[source] BlockExecutionError),
     /// A header field differs from the result of execution.
     #[error("block {number}: {mismatch}")]
     Header {
@@ -60,7 +60,7 @@ pub enum ExecutionError {
     /// The block access list exceeds its limit of one account or slot per 2,000 gas of the block's
     /// gas limit (EIP-7928).
     #[error("block access list of {got} accounts and slots, at most {limit} are allowed")]
-    AccessListSize {
+    AccessListTooLarge {
         /// Number of accounts and slots that the block loads.
         got: u64,
         /// The maximum number of accounts and slots that the block's gas limit allows.
@@ -68,7 +68,7 @@ pub enum ExecutionError {
     },
     /// The new block's timestamp is before its parent's.
     #[error("timestamp {got} is below the parent's {parent}")]
-    Timestamp {
+    TimestampBeforeParent {
         /// The new block's timestamp.
         got: u64,
         /// The parent block's timestamp.
@@ -76,7 +76,7 @@ pub enum ExecutionError {
     },
     /// The extra data is longer than 32 bytes.
     #[error("extra data of {got} bytes, at most 32 are allowed")]
-    ExtraData {
+    ExtraDataTooLong {
         /// The length of the extra data.
         got: usize,
     },
@@ -139,7 +139,7 @@ pub enum HeaderMismatch {
 }
 
 impl HeaderMismatch {
-    pub(crate) fn at(self, header: &Header) -> ExecutionError {
+    pub(crate) fn into_execution_error(self, header: &Header) -> ExecutionError {
         ExecutionError::Header { number: header.number, mismatch: self }
     }
 }

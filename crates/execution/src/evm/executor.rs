@@ -2,17 +2,20 @@
 
 use super::{
     database::DatabaseError,
-    handler::{self, BlockEvm, CallPrices, EvmResult, TipPayment},
-    refusal::Refusal,
+    handler::{self, BlockEvm, CalldataGasPrices, EvmTxResult, TipPaymentMode},
+    refusal::TxRejection,
     sender::SenderRequirement,
-    source::StateSource,
-    transfer::{TRANSFER_GAS, Transfer, TransferRules},
-    tx_database::TxDatabase,
-    watchdog::{Watch, Watchdog},
+    source::PendingBlockState,
+    transfer::{VALUE_TRANSFER_GAS, ValueTransferAmounts, ValueTransferRules},
+    tx_database::ReadRecordingDatabase,
+    watchdog::{TxTimeoutWatchdog, TxTimer},
 };
 use crate::{
     rules::gas::GasUsed,
-    rwset::{BalanceDelta, Read, TxResult, Writes, outcome::TxOutput, packed::GasReservation},
+    rwset::{
+        BalanceDelta, StateRead, TxReceiptData, TxWriteSet, outcome::UnpackedTxOutcome,
+        packed::TxGasReservation,
+    },
 };
 use alloy_consensus::{Transaction as _, TxEnvelope};
 use alloy_evm::EvmEnv;
@@ -31,42 +34,42 @@ use std::{
 
 /// The kind of state that a transaction executor runs on, which decides how it checks the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ExecutorMode {
+pub(crate) enum TxExecutorMode {
     /// The state is the committed one, so an invalid transaction is rejected.
     Committed,
     /// The state is a worker's, and the [sender's nonce and funds](super::sender) are assumed.
     Speculative,
     /// The state is a worker's, and outcomes match those of release 0.3: see
-    /// [`execute_legacy_share`](crate::execute_legacy_share).
+    /// [`execute_legacy_block_share`](crate::execute_legacy_block_share).
     Legacy,
 }
 
 /// An EVM that records the reads and writes of each transaction.
-pub(crate) struct TxExecutor<'a, S: StateSource> {
+pub(crate) struct TxExecutor<'a, S: PendingBlockState> {
     state: &'a S,
-    mode: ExecutorMode,
+    mode: TxExecutorMode,
     env: EvmEnv,
-    watchdog: Option<Watchdog>,
-    transfers: TransferRules,
-    prices: CallPrices,
-    evm: BlockEvm<TxDatabase<'a, S>>,
+    watchdog: Option<TxTimeoutWatchdog>,
+    transfer_rules: ValueTransferRules,
+    calldata_prices: CalldataGasPrices,
+    evm: BlockEvm<ReadRecordingDatabase<'a, S>>,
 }
 
-impl<'a, S: StateSource> TxExecutor<'a, S> {
+impl<'a, S: PendingBlockState> TxExecutor<'a, S> {
     pub(crate) fn new(
         state: &'a S,
-        mode: ExecutorMode,
+        mode: TxExecutorMode,
         env: EvmEnv,
-        watchdog: Option<Watchdog>,
+        watchdog: Option<TxTimeoutWatchdog>,
     ) -> Self {
-        let transfer_rules = TransferRules::new(&env.cfg_env, &env.block_env);
-        let calldata_prices = CallPrices::new(&env.cfg_env.gas_params);
-        let evm = new_evm(state, &env, watchdog.clone());
-        Self { state, mode, env, watchdog, transfers: transfer_rules, prices: calldata_prices, evm }
+        let transfer_rules = ValueTransferRules::new(&env.cfg_env, &env.block_env);
+        let calldata_prices = CalldataGasPrices::new(&env.cfg_env.gas_params);
+        let evm = new_evm_on_state(state, &env, watchdog.clone());
+        Self { state, mode, env, watchdog, transfer_rules, calldata_prices, evm }
     }
 
     pub(crate) fn fee_recipient(&self) -> Address {
-        self.transfers.fee_recipient()
+        self.transfer_rules.fee_recipient()
     }
 
     /// Returns the state that transactions read.
@@ -76,34 +79,44 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
 
     /// Runs a transaction without modifying the state. Its reads and writes go to `output`, whose
     /// allocations are reused.
-    pub(crate) fn run(&mut self, tx: &Transaction, output: &mut TxOutput) -> Result<(), Refusal> {
+    pub(crate) fn run(
+        &mut self,
+        tx: &Transaction,
+        output: &mut UnpackedTxOutcome,
+    ) -> Result<(), TxRejection> {
         output.writes.clear();
-        output.reservation = GasReservation::of(tx);
-        let is_speculative = self.mode == ExecutorMode::Speculative;
+        output.gas_reservation = TxGasReservation::from_tx(tx);
+        let is_speculative = self.mode == TxExecutorMode::Speculative;
         let database = self.database();
-        database.requirement = is_speculative.then(|| SenderRequirement::of(tx));
-        database.watch.restart();
-        database.balances.clear();
+        database.sender_requirement = is_speculative.then(|| SenderRequirement::from_tx(tx));
+        database.timer.restart();
+        database.balance_reads.clear();
         database.sender = Some(tx.signer());
         database.clear_reads();
         let writes = &mut output.writes;
         // A panic can corrupt only the EVM, because the state is written only after success.
         let result = match catch_unwind(AssertUnwindSafe(|| self.transact(tx, writes))) {
-            Ok(result) => result.map_err(Refusal::from),
+            Ok(result) => result.map_err(TxRejection::from),
             Err(_) => {
-                self.evm = new_evm(self.state, &self.env, self.watchdog.clone());
-                Err(Refusal::Panicked)
+                self.evm = new_evm_on_state(self.state, &self.env, self.watchdog.clone());
+                Err(TxRejection::Panicked)
             }
         };
-        let TxDatabase { reads, block_reads, balances, requirement, .. } = self.database();
-        if let Some(requirement) = requirement
+        let ReadRecordingDatabase {
+            reads,
+            intra_block_reads,
+            balance_reads,
+            sender_requirement,
+            ..
+        } = self.database();
+        if let Some(sender_requirement) = sender_requirement
             && !tx.is_create()
-            && !balances.is_observed(tx.signer())
+            && !balance_reads.is_observed(tx.signer())
         {
-            requirement.relax(tx.signer(), reads);
+            sender_requirement.relax_sender_read(tx.signer(), reads);
         }
         swap(reads, &mut output.reads);
-        swap(block_reads, &mut output.block_reads);
+        swap(intra_block_reads, &mut output.intra_block_reads);
         output.result = None;
         match result {
             Ok(result) => output.result = Some(result),
@@ -115,27 +128,31 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         Ok(())
     }
 
-    fn database(&mut self) -> &mut TxDatabase<'a, S> {
+    fn database(&mut self) -> &mut ReadRecordingDatabase<'a, S> {
         self.evm.ctx.journal_mut().db_mut()
     }
 
     fn transact(
         &mut self,
         tx: &Transaction,
-        writes: &mut Writes,
-    ) -> Result<TxResult, EVMError<DatabaseError>> {
-        if let Some(logs) = self.transfer(tx, writes)? {
-            let gas_used = GasUsed::before_amsterdam(TRANSFER_GAS);
-            return Ok(TxResult { success: true, gas_used, logs });
+        writes: &mut TxWriteSet,
+    ) -> Result<TxReceiptData, EVMError<DatabaseError>> {
+        if let Some(logs) = self.try_value_transfer(tx, writes)? {
+            let gas_used = GasUsed::before_amsterdam(VALUE_TRANSFER_GAS);
+            return Ok(TxReceiptData { success: true, gas_used, logs });
         }
         // Discard the reads that ruled out the value transfer fast path, because the EVM repeats
         // them.
         self.database().clear_reads();
-        let EvmResult { success, gas_used, logs, mut state } =
-            handler::transact(&mut self.evm, tx, &self.prices, TipPayment::ByCaller)?;
+        let EvmTxResult { success, gas_used, logs, mut state } = handler::transact(
+            &mut self.evm,
+            tx,
+            &self.calldata_prices,
+            TipPaymentMode::AsBalanceDelta,
+        )?;
         self.collect_writes(tx, gas_used.paid, &mut state, writes);
         handler::recycle_state(&mut self.evm, state);
-        Ok(TxResult { success, gas_used, logs })
+        Ok(TxReceiptData { success, gas_used, logs })
     }
 
     /// Adds a transaction's writes to `writes`, from revm's post-transaction `state`.
@@ -144,52 +161,58 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         tx: &Transaction,
         gas_used: u64,
         state: &mut EvmState,
-        writes: &mut Writes,
+        writes: &mut TxWriteSet,
     ) {
-        let is_legacy = self.mode == ExecutorMode::Legacy;
+        let is_legacy = self.mode == TxExecutorMode::Legacy;
         if !(is_legacy && tx.is_eip7702()) {
-            self.record_authorities();
-            let TxDatabase { balances, reads, .. } = self.database();
-            balances.release(tx.signer(), reads, state, &mut writes.deltas);
+            self.record_authority_reads();
+            let ReadRecordingDatabase { balance_reads, reads, .. } = self.database();
+            balance_reads.relax_unread_balances(
+                tx.signer(),
+                reads,
+                state,
+                &mut writes.balance_deltas,
+            );
         }
         let fee_recipient = self.fee_recipient();
         // If the fee recipient self-destructs in this transaction, the tip is destroyed too; not
         // from Amsterdam on (EIP-8246).
         let is_destroyed = self.env.cfg_env.spec < SpecId::AMSTERDAM
             && state.get(&fee_recipient).is_some_and(|a| a.is_selfdestructed());
-        self.record_new_slots(state);
-        writes.add_evm(state);
+        self.record_created_slot_reads(state);
+        writes.add_evm_state(state);
         if !is_legacy {
-            remove_empty_deletions(&self.database().reads, writes);
+            remove_deletions_of_absent_accounts(&self.database().reads, writes);
         }
         let tip = self.tip(tx, gas_used);
         if !tip.is_zero() && !is_destroyed {
-            writes.deltas.reserve_exact(1);
-            writes.deltas.push(BalanceDelta { address: fee_recipient, wei: tip });
+            writes.balance_deltas.reserve_exact(1);
+            writes.balance_deltas.push(BalanceDelta { address: fee_recipient, wei: tip });
         }
     }
 
     /// Keeps the reads of the transaction's authorities exact (EIP-7702): an authorization reads a
     /// nonce, possibly without any visible change.
-    fn record_authorities(&mut self) {
+    fn record_authority_reads(&mut self) {
         let context = &mut self.evm.ctx;
         for authority in context.tx.authorization_list.iter().filter_map(AuthorizationTr::authority)
         {
-            context.journaled_state.database.balances.read(authority);
+            context.journaled_state.database.balance_reads.record_read(authority);
         }
     }
 
     /// Records reads for the slots of a contract whose creation was attempted. revm does not read
     /// them, because no contract can be created at an address that has storage.
-    fn record_new_slots(&mut self, state: &EvmState) {
+    fn record_created_slot_reads(&mut self, state: &EvmState) {
         let database = self.database();
-        let read = database.reads.iter().filter(|read| matches!(read, Read::Slot(..))).count();
+        let read = database.reads.iter().filter(|read| matches!(read, StateRead::Slot(..))).count();
         if read == state.values().map(|account| account.storage.len()).sum::<usize>() {
             return;
         }
         let is_read = |address, slot| {
             let mut reads = database.reads.iter();
-            reads.any(|read| matches!(read, Read::Slot(a, s, _) if *a == address && *s == slot))
+            reads
+                .any(|read| matches!(read, StateRead::Slot(a, s, _) if *a == address && *s == slot))
         };
         let mut unread: Vec<(Address, U256)> = Vec::new();
         for (address, account) in state {
@@ -199,27 +222,28 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         // Sort, so that members with the same outcome send the same bytes.
         unread.sort_unstable();
         for (address, slot) in unread {
-            database.record(Read::Slot(address, slot, U256::ZERO), false);
+            database.record_read(StateRead::Slot(address, slot, U256::ZERO), false);
         }
     }
 
     /// Runs a value transfer without the EVM and returns its logs. Returns `None` and writes
     /// nothing if the fast path does not apply.
-    fn transfer(
+    fn try_value_transfer(
         &mut self,
         tx: &Transaction,
-        writes: &mut Writes,
+        writes: &mut TxWriteSet,
     ) -> Result<Option<Vec<Log>>, EVMError<DatabaseError>> {
-        let rules = self.transfers;
-        let Some(receiver) = rules.receiver_of(tx).filter(|_| !tx.value().is_zero()) else {
+        let rules = self.transfer_rules;
+        let Some(receiver) = rules.eligible_receiver(tx).filter(|_| !tx.value().is_zero()) else {
             return Ok(None);
         };
         let database = self.database();
         let Some(sender) = database.account(tx.signer())? else { return Ok(None) };
-        if !database.is_codeless(receiver, rules.needs_receiver())? {
+        if !database.is_codeless(receiver, rules.requires_existing_receiver())? {
             return Ok(None);
         }
-        let Some(Transfer { value, fee, tip }) = rules.resolve(tx, &sender) else {
+        let Some(ValueTransferAmounts { value, fee, tip }) = rules.compute_amounts(tx, &sender)
+        else {
             return Ok(None);
         };
         let balance = sender.balance - value - fee;
@@ -230,9 +254,9 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
             storage_wiped: false,
             storage: Vec::new(),
         });
-        writes.deltas.push(BalanceDelta { address: receiver, wei: value });
+        writes.balance_deltas.push(BalanceDelta { address: receiver, wei: value });
         if !tip.is_zero() {
-            writes.deltas.push(BalanceDelta { address: rules.fee_recipient(), wei: tip });
+            writes.balance_deltas.push(BalanceDelta { address: rules.fee_recipient(), wei: tip });
         }
         Ok(Some(rules.logs(tx.signer(), receiver, value)))
     }
@@ -249,24 +273,24 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
 
 /// Removes the deletions of accounts that did not exist, such as a precompile that was called. They
 /// change nothing, and the read of the absent account is still validated.
-fn remove_empty_deletions(reads: &[Read], writes: &mut Writes) {
+fn remove_deletions_of_absent_accounts(reads: &[StateRead], writes: &mut TxWriteSet) {
     let is_deletion = |write: &AccountDiff| write.change == AccountChange::Deleted;
     if !writes.accounts.iter().any(is_deletion) {
         return;
     }
-    let absent = reads.iter().filter(|read| matches!(read, Read::Account(_, None)));
-    let mut absent: Vec<Address> = absent.map(Read::address).collect();
+    let absent = reads.iter().filter(|read| matches!(read, StateRead::Account(_, None)));
+    let mut absent: Vec<Address> = absent.map(StateRead::address).collect();
     absent.sort_unstable();
     writes
         .accounts
         .retain(|write| !is_deletion(write) || absent.binary_search(&write.address).is_err());
 }
 
-fn new_evm<'a, S: StateSource>(
+fn new_evm_on_state<'a, S: PendingBlockState>(
     state: &'a S,
     env: &EvmEnv,
-    watchdog: Option<Watchdog>,
-) -> BlockEvm<TxDatabase<'a, S>> {
-    let database = TxDatabase::new(state, env.cfg_env.spec, Watch::new(watchdog));
-    handler::new_evm(database, env.clone())
+    watchdog: Option<TxTimeoutWatchdog>,
+) -> BlockEvm<ReadRecordingDatabase<'a, S>> {
+    let database = ReadRecordingDatabase::new(state, env.cfg_env.spec, TxTimer::new(watchdog));
+    handler::new_recording_evm(database, env.clone())
 }

@@ -3,11 +3,11 @@
 use super::{
     database::DatabaseError,
     env::tx_env,
-    instructions::{self, BlockDatabase},
-    prefetch::learn,
+    instructions::{self, InstrumentedDatabase},
+    prefetch::learn_mapping_accesses,
     prologue,
-    source::StateSource,
-    tx_database::TxDatabase,
+    source::PendingBlockState,
+    tx_database::ReadRecordingDatabase,
 };
 use crate::rules::gas::GasUsed;
 use alloy_evm::{EvmEnv, eth::EthEvmContext, precompiles::PrecompilesMap};
@@ -40,7 +40,7 @@ use std::marker::PhantomData;
 
 /// Maximum capacity of a state map that is reused for the next transaction. Clearing a map takes
 /// time proportional to its capacity.
-const STATE_CAPACITY_KEPT: usize = 112;
+const RECYCLED_STATE_CAPACITY_MAX: usize = 112;
 
 /// An EVM over the state of a block.
 pub(crate) type BlockEvm<DB> = RevmEvm<
@@ -52,22 +52,22 @@ pub(crate) type BlockEvm<DB> = RevmEvm<
 >;
 
 /// Creates an EVM that records what transactions read.
-pub(crate) fn new_evm<S: StateSource>(
-    database: TxDatabase<'_, S>,
+pub(crate) fn new_recording_evm<S: PendingBlockState>(
+    database: ReadRecordingDatabase<'_, S>,
     env: EvmEnv,
-) -> BlockEvm<TxDatabase<'_, S>> {
-    let mut evm = instructions::new_evm(database, env).into_inner();
+) -> BlockEvm<ReadRecordingDatabase<'_, S>> {
+    let mut evm = instructions::new_instrumented_evm(database, env).into_inner();
     let table = evm.instruction.instruction_table_mut();
-    table[usize::from(opcode::RETURN)] = Instruction::new(return_from_call);
+    table[usize::from(opcode::RETURN)] = Instruction::new(return_without_unused_output);
     evm
 }
 
 /// The RETURN instruction, except that it copies nothing at the end of a transaction's outermost
 /// call, whose return data is not used.
-fn return_from_call<S: StateSource>(
+fn return_without_unused_output<S: PendingBlockState>(
     InstructionContext { interpreter, host }: InstructionContext<
         '_,
-        EthEvmContext<TxDatabase<'_, S>>,
+        EthEvmContext<ReadRecordingDatabase<'_, S>>,
         EthInterpreter,
     >,
 ) -> InstructionExecResult {
@@ -84,7 +84,7 @@ fn return_from_call<S: StateSource>(
 }
 
 /// The result of running a transaction in the EVM: its receipt data and uncommitted state.
-pub(crate) struct EvmResult {
+pub(crate) struct EvmTxResult {
     pub(crate) success: bool,
     pub(crate) gas_used: GasUsed,
     pub(crate) logs: Vec<Log>,
@@ -94,30 +94,31 @@ pub(crate) struct EvmResult {
 
 /// How the tip is credited to the fee recipient.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TipPayment {
+pub(crate) enum TipPaymentMode {
     /// The EVM credits the tip to the fee recipient's account.
     ByEvm,
     /// The caller credits the tip as a balance delta. Otherwise each transaction would depend on
     /// the balance that the previous one wrote.
-    ByCaller,
+    AsBalanceDelta,
 }
 
 /// Runs a transaction. A rejected transaction changes nothing.
-pub(crate) fn transact<DB: BlockDatabase>(
+pub(crate) fn transact<DB: InstrumentedDatabase>(
     evm: &mut BlockEvm<DB>,
     tx: &Transaction,
-    prices: &CallPrices,
-    tip_payment: TipPayment,
-) -> Result<EvmResult, EVMError<DatabaseError>> {
+    calldata_prices: &CalldataGasPrices,
+    tip_payment: TipPaymentMode,
+) -> Result<EvmTxResult, EVMError<DatabaseError>> {
     evm.ctx.set_tx(tx_env(tx));
-    let result = TxHandler { prices, tip: tip_payment, evm: PhantomData }.run_for_receipt(evm);
-    learn(tx);
+    let result =
+        FastPathHandler { calldata_prices, tip_payment, evm: PhantomData }.run_for_receipt(evm);
+    learn_mapping_accesses(tx);
     evm.ctx.local_mut().clear();
     evm.frame_stack().clear();
     let logs = take_logs(evm);
     let state = evm.finalize();
     match result {
-        Ok((success, gas_used)) => Ok(EvmResult { success, gas_used, logs, state }),
+        Ok((success, gas_used)) => Ok(EvmTxResult { success, gas_used, logs, state }),
         Err(error) => {
             recycle_state(evm, state);
             Err(error)
@@ -127,7 +128,7 @@ pub(crate) fn transact<DB: BlockDatabase>(
 
 /// Moves the logs into a list of their own length, so that the journal keeps its allocation for the
 /// next transaction.
-fn take_logs<DB: BlockDatabase>(evm: &mut BlockEvm<DB>) -> Vec<Log> {
+fn take_logs<DB: InstrumentedDatabase>(evm: &mut BlockEvm<DB>) -> Vec<Log> {
     let journal = &mut evm.ctx.journaled_state.inner;
     // As revm does before it returns the logs.
     journal.eip8246_clear_selfdestructed_accounts();
@@ -138,24 +139,24 @@ fn take_logs<DB: BlockDatabase>(evm: &mut BlockEvm<DB>) -> Vec<Log> {
 }
 
 /// Returns [`EvmResult::state`] to the EVM, which reuses the allocation.
-pub(crate) fn recycle_state<DB: BlockDatabase>(evm: &mut BlockEvm<DB>, mut state: EvmState) {
-    if state.capacity() <= STATE_CAPACITY_KEPT {
+pub(crate) fn recycle_state<DB: InstrumentedDatabase>(evm: &mut BlockEvm<DB>, mut state: EvmState) {
+    if state.capacity() <= RECYCLED_STATE_CAPACITY_MAX {
         state.clear();
         evm.ctx.journaled_state.inner.state = state;
     }
 }
 
 /// revm's unmodified mainnet handler.
-type Revm<DB> = MainnetHandler<BlockEvm<DB>, EVMError<DatabaseError>, EthFrame>;
+type StockRevmHandler<DB> = MainnetHandler<BlockEvm<DB>, EVMError<DatabaseError>, EthFrame>;
 
 /// revm's handler with fast paths that give the same result.
-struct TxHandler<'p, DB> {
-    prices: &'p CallPrices,
-    tip: TipPayment,
+struct FastPathHandler<'p, DB> {
+    calldata_prices: &'p CalldataGasPrices,
+    tip_payment: TipPaymentMode,
     evm: PhantomData<DB>,
 }
 
-impl<DB: BlockDatabase> TxHandler<'_, DB> {
+impl<DB: InstrumentedDatabase> FastPathHandler<'_, DB> {
     /// Runs the steps of [`Handler::run`] without the last one, which collects return data and the
     /// reason of a failure. Returns whether the transaction succeeded, and the gas that it used.
     fn run_for_receipt(
@@ -176,12 +177,12 @@ impl<DB: BlockDatabase> TxHandler<'_, DB> {
         };
         let gas = self.post_execution(evm, &mut result, intrinsic, refund)?;
         take_error::<EVMError<_>, _>(evm.ctx.error())?;
-        let gas_used = GasUsed::of(&gas, evm.ctx.cfg.spec);
+        let gas_used = GasUsed::from_result_gas(&gas, evm.ctx.cfg.spec);
         Ok((result.instruction_result().is_ok(), gas_used))
     }
 }
 
-impl<DB: BlockDatabase> Handler for TxHandler<'_, DB> {
+impl<DB: InstrumentedDatabase> Handler for FastPathHandler<'_, DB> {
     type Evm = BlockEvm<DB>;
     type Error = EVMError<DatabaseError>;
     type HaltReason = HaltReason;
@@ -195,12 +196,12 @@ impl<DB: BlockDatabase> Handler for TxHandler<'_, DB> {
         let tx = &evm.ctx.tx;
         let has_no_lists = tx.access_list.is_empty() && tx.authorization_list.is_empty();
         if evm.ctx.cfg.spec < SpecId::AMSTERDAM && tx.kind.is_call() && has_no_lists {
-            let gas = self.prices.of(&tx.data);
+            let gas = self.calldata_prices.initial_gas(&tx.data);
             if gas.initial_total_gas().max(gas.floor_gas()) <= tx.gas_limit {
                 return Ok(gas);
             }
         }
-        Revm::default().validate_initial_tx_gas(evm)
+        StockRevmHandler::default().validate_initial_tx_gas(evm)
     }
 
     /// Runs revm's frame loop, except that calls start after their cached prologue.
@@ -209,13 +210,13 @@ impl<DB: BlockDatabase> Handler for TxHandler<'_, DB> {
         evm: &mut Self::Evm,
         first_frame: FrameInit,
     ) -> Result<FrameResult, Self::Error> {
-        if let Some(result) = begin(evm, first_frame)? {
+        if let Some(result) = start_frame(evm, first_frame)? {
             return Ok(result);
         }
         loop {
             let result = match evm.frame_run()? {
                 ItemOrResult::Result(result) => result,
-                ItemOrResult::Item(call) => match begin(evm, call)? {
+                ItemOrResult::Item(call) => match start_frame(evm, call)? {
                     Some(result) => result,
                     None => continue,
                 },
@@ -231,39 +232,40 @@ impl<DB: BlockDatabase> Handler for TxHandler<'_, DB> {
         evm: &mut Self::Evm,
         result: &mut FrameResult,
     ) -> Result<(), Self::Error> {
-        match self.tip {
-            TipPayment::ByEvm => Revm::default().reward_beneficiary(evm, result),
-            TipPayment::ByCaller => Ok(()),
+        match self.tip_payment {
+            TipPaymentMode::ByEvm => StockRevmHandler::default().reward_beneficiary(evm, result),
+            TipPaymentMode::AsBalanceDelta => Ok(()),
         }
     }
 }
 
 /// Calldata prices: the intrinsic gas and the EIP-7623 floor.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CallPrices {
+pub(crate) struct CalldataGasPrices {
     without_input: InitialAndFloorGas,
-    with_zero: InitialAndFloorGas,
-    with_other: InitialAndFloorGas,
+    with_zero_byte: InitialAndFloorGas,
+    with_nonzero_byte: InitialAndFloorGas,
 }
 
-impl CallPrices {
+impl CalldataGasPrices {
     pub(crate) fn new(prices: &GasParams) -> Self {
         let initial_gas = |input| prices.initial_tx_gas(input, false, 0, 0, 0, None);
         Self {
             without_input: initial_gas(&[]),
-            with_zero: initial_gas(&[0]),
-            with_other: initial_gas(&[1]),
+            with_zero_byte: initial_gas(&[0]),
+            with_nonzero_byte: initial_gas(&[1]),
         }
     }
 
     /// Returns the intrinsic gas and the gas floor of a call with this calldata. All non-zero bytes
     /// cost the same.
-    fn of(&self, input: &[u8]) -> InitialAndFloorGas {
-        let zeros = count_zeros(input);
+    fn initial_gas(&self, input: &[u8]) -> InitialAndFloorGas {
+        let zeros = count_zero_bytes(input);
         let nonzeros = input.len() as u64 - zeros;
         let sum = |gas: fn(&InitialAndFloorGas) -> u64| {
             let base = gas(&self.without_input);
-            base + zeros * (gas(&self.with_zero) - base) + nonzeros * (gas(&self.with_other) - base)
+            base + zeros * (gas(&self.with_zero_byte) - base)
+                + nonzeros * (gas(&self.with_nonzero_byte) - base)
         };
         InitialAndFloorGas::new(
             sum(InitialAndFloorGas::initial_regular_gas),
@@ -273,21 +275,21 @@ impl CallPrices {
 }
 
 /// Counts the zero bytes. It sums in `u8`, so that the compiler can vectorise the loop.
-fn count_zeros(input: &[u8]) -> u64 {
+fn count_zero_bytes(input: &[u8]) -> u64 {
     let count = |bytes: &[u8]| bytes.iter().map(|byte| u8::from(*byte == 0)).sum::<u8>();
     input.chunks(u8::MAX.into()).map(|bytes| u64::from(count(bytes))).sum()
 }
 
 /// Initialises a call frame and skips its cached prologue. Returns the call's result if it has no
 /// code to run.
-fn begin<DB: BlockDatabase>(
+fn start_frame<DB: InstrumentedDatabase>(
     evm: &mut BlockEvm<DB>,
     call: FrameInit,
 ) -> Result<Option<FrameResult>, EVMError<DatabaseError>> {
     if let ItemOrResult::Result(result) = evm.frame_init(call)? {
         return Ok(Some(result));
     }
-    prologue::skip(&mut evm.frame_stack.get().interpreter, &mut evm.ctx);
+    prologue::skip_cached_prologue(&mut evm.frame_stack.get().interpreter, &mut evm.ctx);
     Ok(None)
 }
 
@@ -303,7 +305,11 @@ mod tests {
                 for every in 1..4 {
                     let input: Vec<u8> = (0..len).map(|at| (at % every) as u8).collect();
                     let expected = prices.initial_tx_gas(&input, false, 0, 0, 0, None);
-                    assert_eq!(CallPrices::new(&prices).of(&input), expected, "{len} bytes");
+                    assert_eq!(
+                        CalldataGasPrices::new(&prices).initial_gas(&input),
+                        expected,
+                        "{len} bytes"
+                    );
                 }
             }
         }

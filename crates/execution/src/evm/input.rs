@@ -3,9 +3,9 @@
 use super::{
     codes::CodeCache,
     env::BlockAttributes,
-    watchdog::{Deadline, Watchdog},
+    watchdog::{ExecutionDeadline, TxTimeoutWatchdog},
 };
-use crate::rwset::outcome::Outcome;
+use crate::rwset::outcome::SpeculativeTxOutcome;
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::eip4895::Withdrawal;
 use blockraft_primitives::{ChainSpec, Hardfork, Transaction};
@@ -14,16 +14,17 @@ use std::{fmt, ops::RangeInclusive};
 
 /// Hardforks in which blocks may run in parallel. Earlier hardforks keep empty accounts (before
 /// EIP-161).
-pub(crate) const PARALLEL_FORKS: RangeInclusive<SpecId> =
+pub(crate) const PARALLEL_EXECUTION_HARDFORKS: RangeInclusive<SpecId> =
     SpecId::SPURIOUS_DRAGON..=SpecId::AMSTERDAM;
 
-// A new hardfork runs serially and without fast paths until it is added to `PARALLEL_FORKS`. Its
-// system calls and header fields belong in `pre_post_execution.rs` and `env.rs`.
+// A new hardfork runs serially and without fast paths until it is added to
+// `PARALLEL_EXECUTION_HARDFORKS`. Its system calls and header fields belong in
+// `pre_post_execution.rs` and `env.rs`.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
 /// An existing block to execute, with its chain specification.
 #[derive(Clone, Copy, Debug)]
-pub struct BlockInput<'a> {
+pub struct BlockExecutionInput<'a> {
     /// The chain specification.
     pub spec: &'a ChainSpec,
     /// The block's header.
@@ -39,7 +40,7 @@ pub struct BlockInput<'a> {
 /// The parent, attributes and candidate transactions of a block to build: see
 /// [`build_block`](crate::build_block).
 #[derive(Clone, Copy, Debug)]
-pub struct BuildInput<'a> {
+pub struct BlockBuildInput<'a> {
     /// The chain specification.
     pub spec: &'a ChainSpec,
     /// The parent block's header.
@@ -57,28 +58,29 @@ pub struct ExecutionOptions {
     pub threads: usize,
     /// Outcomes that other members computed on the same parent state, by the index of their
     /// transaction. Missing, stale and duplicate ones only cost time.
-    pub remote_outcomes: Vec<(usize, Outcome)>,
-    /// Outcomes of the block's first transactions, from [`execute_prefix`](crate::execute_prefix).
-    /// They take precedence over remote ones.
-    pub early_outcomes: Vec<(usize, Outcome)>,
+    pub remote_outcomes: Vec<(usize, SpeculativeTxOutcome)>,
+    /// Outcomes of the block's first transactions, from
+    /// [`execute_block_prefix`](crate::execute_block_prefix). They take precedence over remote
+    /// ones.
+    pub prefix_outcomes: Vec<(usize, SpeculativeTxOutcome)>,
     /// The thread that should run each transaction. The engine chooses one for a transaction
     /// without an entry.
     pub planned_threads: Vec<Option<usize>>,
     /// Whether to collect the accounts and slots that each transaction writes, in
-    /// [`BlockResult::writes`](crate::BlockResult::writes).
+    /// [`BlockResult::written_locations`](crate::ParallelBlockResult::written_locations).
     pub record_writes: bool,
     /// Aborts transactions that run for too long.
-    pub watchdog: Option<Watchdog>,
+    pub watchdog: Option<TxTimeoutWatchdog>,
     /// The deadline after which a block being built takes no more transactions, and a member stops
     /// executing its share of a block.
-    pub deadline: Option<Deadline>,
+    pub deadline: Option<ExecutionDeadline>,
     /// The cache of analysed bytecode that is shared across blocks.
     pub code_cache: Option<CodeCache>,
 }
 
 impl ExecutionOptions {
     /// Returns the default options with the given number of threads.
-    pub fn threads(threads: usize) -> Self {
+    pub fn with_threads(threads: usize) -> Self {
         Self { threads, ..Self::default() }
     }
 }
@@ -94,6 +96,8 @@ impl fmt::Debug for ExecutionOptions {
 
 /// Estimates how many accounts the transactions touch: their senders, and the receivers of value
 /// transfers.
-pub(crate) fn account_count<'a>(transactions: impl IntoIterator<Item = &'a Transaction>) -> usize {
+pub(crate) fn estimate_account_count<'a>(
+    transactions: impl IntoIterator<Item = &'a Transaction>,
+) -> usize {
     transactions.into_iter().map(|tx| if tx.input().is_empty() { 2 } else { 1 }).sum()
 }

@@ -5,8 +5,8 @@ mod chains;
 pub(crate) mod mappings;
 
 use super::{
-    balances::BalanceReads, block_instructions::new_base_evm, database::DatabaseError, signatures,
-    watchdog::Watch,
+    balances::BalanceReadTracker, block_instructions::new_base_evm, database::DatabaseError,
+    signatures, watchdog::TxTimer,
 };
 use alloy_evm::{EthEvm, EvmEnv, eth::EthEvmContext, precompiles::PrecompilesMap};
 use alloy_primitives::{Address, U256};
@@ -26,30 +26,30 @@ use revm::{
 use std::fmt;
 
 /// The database interface that the custom instructions require.
-pub(crate) trait BlockDatabase: Database<Error = DatabaseError> + fmt::Debug {
+pub(crate) trait InstrumentedDatabase: Database<Error = DatabaseError> + fmt::Debug {
     /// Returns the timer of the current transaction.
-    fn watch(&self) -> &Watch;
+    fn timer(&self) -> &TxTimer;
     /// Returns the tracker of balance reads, or `None` if they are not recorded.
-    fn balances(&mut self) -> Option<&mut BalanceReads>;
+    fn balance_reads(&mut self) -> Option<&mut BalanceReadTracker>;
 }
 
-type Context<'a, DB> = InstructionContext<'a, EthEvmContext<DB>, EthInterpreter>;
+type BlockInstructionContext<'a, DB> = InstructionContext<'a, EthEvmContext<DB>, EthInterpreter>;
 
 /// Creates an EVM with this module's instructions and the batched `ecrecover` precompile.
-pub(crate) fn new_evm<DB: BlockDatabase>(
+pub(crate) fn new_instrumented_evm<DB: InstrumentedDatabase>(
     db: DB,
     env: EvmEnv,
 ) -> EthEvm<DB, NoOpInspector, PrecompilesMap> {
-    let precompiles = signatures::precompiles(env.cfg_env.spec);
+    let precompiles = signatures::precompiles_with_batched_ecrecover(env.cfg_env.spec);
     let mut evm = new_base_evm(db, env).into_inner();
     evm.precompiles = precompiles;
     let database = &mut evm.ctx.journaled_state.database;
-    let has_timeout = database.watch().is_set();
-    let records_balances = database.balances().is_some();
+    let has_timeout = database.timer().has_timeout();
+    let records_balances = database.balance_reads().is_some();
     let table = evm.instruction.instruction_table_mut();
-    chains::install(table);
+    chains::install_superinstructions(table);
     let mut put = |code: u8, instruction| table[usize::from(code)] = instruction;
-    put(opcode::KECCAK256, Instruction::new(mappings::keccak::<DB>));
+    put(opcode::KECCAK256, Instruction::new(mappings::keccak_with_cache::<DB>));
     if has_timeout {
         put(opcode::DELEGATECALL, Instruction::new(call::<{ opcode::DELEGATECALL }, DB>));
         put(opcode::STATICCALL, Instruction::new(call::<{ opcode::STATICCALL }, DB>));
@@ -68,67 +68,84 @@ pub(crate) fn new_evm<DB: BlockDatabase>(
     EthEvm::new(evm, false)
 }
 
-fn call<const KIND: u8, DB: BlockDatabase>(context: Context<'_, DB>) -> InstructionExecResult {
-    check(context.host)?;
+fn call<const KIND: u8, DB: InstrumentedDatabase>(
+    context: BlockInstructionContext<'_, DB>,
+) -> InstructionExecResult {
+    check_tx_timeout(context.host)?;
     if matches!(KIND, opcode::CALL | opcode::CALLCODE)
         && let Ok(wei) = context.interpreter.stack.peek(2)
         && !wei.is_zero()
     {
-        spend(context.host, context.interpreter.input.target_address(), wei);
+        record_call_value(context.host, context.interpreter.input.target_address(), wei);
     }
     contract::call::<KIND, _, _>(context)
 }
 
 /// Records that the running contract sends ether.
-fn spend<DB: BlockDatabase>(host: &mut EthEvmContext<DB>, from: Address, wei: U256) {
+fn record_call_value<DB: InstrumentedDatabase>(
+    host: &mut EthEvmContext<DB>,
+    from: Address,
+    wei: U256,
+) {
     let Journal { database, inner } = &mut host.journaled_state;
-    if let Some(balances) = database.balances() {
+    if let Some(balances) = database.balance_reads() {
         match inner.state.get(&from) {
-            Some(account) => balances.spend(from, wei, account.info.balance),
-            None => balances.read(from),
+            Some(account) => balances.record_payment(from, wei, account.info.balance),
+            None => balances.record_read(from),
         }
     }
 }
 
-fn read_balance<DB: BlockDatabase>(context: &mut Context<'_, DB>, address: Address) {
-    if let Some(balances) = context.host.journaled_state.database.balances() {
-        balances.read(address);
+fn record_balance_read<DB: InstrumentedDatabase>(
+    context: &mut BlockInstructionContext<'_, DB>,
+    address: Address,
+) {
+    if let Some(balances) = context.host.journaled_state.database.balance_reads() {
+        balances.record_read(address);
     }
 }
 
-fn balance<DB: BlockDatabase>(mut context: Context<'_, DB>) -> InstructionExecResult {
+fn balance<DB: InstrumentedDatabase>(
+    mut context: BlockInstructionContext<'_, DB>,
+) -> InstructionExecResult {
     if let Ok(top) = context.interpreter.stack.peek(0) {
-        read_balance(&mut context, Address::from_word(top.into()));
+        record_balance_read(&mut context, Address::from_word(top.into()));
     }
     host::balance(context)
 }
 
-fn self_balance<DB: BlockDatabase>(mut context: Context<'_, DB>) -> InstructionExecResult {
+fn self_balance<DB: InstrumentedDatabase>(
+    mut context: BlockInstructionContext<'_, DB>,
+) -> InstructionExecResult {
     let address = context.interpreter.input.target_address();
-    read_balance(&mut context, address);
+    record_balance_read(&mut context, address);
     host::selfbalance(context)
 }
 
 /// The CREATE and CREATE2 instructions, which record a read of the creator's balance and nonce.
-fn create<const SALTED: bool, DB: BlockDatabase>(
-    context: Context<'_, DB>,
+fn create<const SALTED: bool, DB: InstrumentedDatabase>(
+    context: BlockInstructionContext<'_, DB>,
 ) -> InstructionExecResult {
     let address = context.interpreter.input.target_address();
-    if let Some(balances) = context.host.journaled_state.database.balances() {
-        balances.create(address);
+    if let Some(balances) = context.host.journaled_state.database.balance_reads() {
+        balances.record_creation(address);
     }
     contract::create::<SALTED, _, _>(context)
 }
 
-fn self_destruct<DB: BlockDatabase>(mut context: Context<'_, DB>) -> InstructionExecResult {
+fn self_destruct<DB: InstrumentedDatabase>(
+    mut context: BlockInstructionContext<'_, DB>,
+) -> InstructionExecResult {
     let address = context.interpreter.input.target_address();
-    read_balance(&mut context, address);
+    record_balance_read(&mut context, address);
     host::selfdestruct(context)
 }
 
 #[inline(always)]
-fn check<DB: BlockDatabase>(host: &mut EthEvmContext<DB>) -> InstructionExecResult {
-    if host.journaled_state.database.watch().is_over() {
+fn check_tx_timeout<DB: InstrumentedDatabase>(
+    host: &mut EthEvmContext<DB>,
+) -> InstructionExecResult {
+    if host.journaled_state.database.timer().has_expired() {
         return Err(halt_on_timeout(host));
     }
     Ok(())
@@ -136,8 +153,8 @@ fn check<DB: BlockDatabase>(host: &mut EthEvmContext<DB>) -> InstructionExecResu
 
 /// Aborts the whole transaction, from any call depth.
 #[cold]
-fn halt_on_timeout<DB: BlockDatabase>(host: &mut EthEvmContext<DB>) -> InstructionResult {
-    host.error = Err(ContextError::Db(DatabaseError::OVERDUE));
+fn halt_on_timeout<DB: InstrumentedDatabase>(host: &mut EthEvmContext<DB>) -> InstructionResult {
+    host.error = Err(ContextError::Db(DatabaseError::TX_TIMEOUT));
     InstructionResult::FatalExternalError
 }
 

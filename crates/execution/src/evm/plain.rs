@@ -1,7 +1,7 @@
 //! The benchmark baseline: serial revm over its own in-memory database. It makes no system calls,
 //! pays no rewards and checks no header.
 
-use super::{block_instructions::with_block_instructions, error::ExecutionError};
+use super::{block_instructions::with_block_execution_opcodes, error::ExecutionError};
 use alloy_consensus::Eip658Value;
 use alloy_evm::{EvmEnv, ToTxEnv, eth::EthEvmBuilder};
 use alloy_primitives::{Address, KECCAK256_EMPTY, U256};
@@ -17,20 +17,20 @@ use revm::{
 /// A complete state in revm's in-memory database, with all bytecode analysed. Benchmarks run serial
 /// revm on it as their baseline.
 #[derive(Clone, Debug)]
-pub struct PlainState(CacheDB<EmptyDB>);
+pub struct RevmBaselineState(CacheDB<EmptyDB>);
 
 /// The result of a block on the baseline executor.
 #[derive(Debug)]
-pub struct PlainBlock {
+pub struct RevmBaselineOutput {
     /// One receipt per transaction.
     pub receipts: Vec<Receipt>,
     /// Addresses of the accounts that the block touched, sorted.
-    pub accounts: Vec<Address>,
+    pub touched_accounts: Vec<Address>,
     /// Slots that were changed, sorted, with their new values.
-    pub slots: Vec<(Address, U256, U256)>,
+    pub changed_slots: Vec<(Address, U256, U256)>,
 }
 
-impl PlainState {
+impl RevmBaselineState {
     /// Copies an in-memory state into revm's database.
     pub fn new(state: &MemoryState) -> Self {
         let mut database = CacheDB::new(EmptyDB::default());
@@ -62,55 +62,58 @@ impl PlainState {
         env: &EvmEnv,
         transactions: &[Transaction],
     ) -> Result<Vec<Receipt>, ExecutionError> {
-        self.run_noting(env, transactions, |_| {})
+        self.run_with_state_hook(env, transactions, |_| {})
     }
 
     /// Runs the transactions like [`Self::run`], and also collects the changes that a trie and a
     /// store would need.
-    pub fn run_block(
+    pub fn run_collecting_changes(
         &mut self,
         env: &EvmEnv,
         transactions: &[Transaction],
-    ) -> Result<PlainBlock, ExecutionError> {
-        let mut accounts = Vec::new();
-        let mut slots = Vec::new();
-        let receipts = self.run_noting(env, transactions, |state| {
+    ) -> Result<RevmBaselineOutput, ExecutionError> {
+        let mut touched_accounts = Vec::new();
+        let mut changed_slots = Vec::new();
+        let receipts = self.run_with_state_hook(env, transactions, |state| {
             for (address, account) in state.iter().filter(|(_, account)| account.is_touched()) {
-                accounts.push(*address);
-                slots.extend(account.changed_storage_slots().map(|(slot, _)| (*address, *slot)));
+                touched_accounts.push(*address);
+                changed_slots
+                    .extend(account.changed_storage_slots().map(|(slot, _)| (*address, *slot)));
             }
         })?;
-        accounts.sort_unstable();
-        accounts.dedup();
-        slots.sort_unstable();
-        slots.dedup();
+        touched_accounts.sort_unstable();
+        touched_accounts.dedup();
+        changed_slots.sort_unstable();
+        changed_slots.dedup();
         // A deleted account has no slots.
         let value = |address, slot| {
             let storage = self.0.cache.accounts.get(&address).map(|account| &account.storage);
             storage.and_then(|storage| storage.get(&slot)).copied().unwrap_or_default()
         };
-        let slots = slots
+        let changed_slots = changed_slots
             .into_iter()
             .map(|(address, slot)| (address, slot, value(address, slot)))
             .collect();
-        Ok(PlainBlock { receipts, accounts, slots })
+        Ok(RevmBaselineOutput { receipts, touched_accounts, changed_slots })
     }
 
-    fn run_noting(
+    fn run_with_state_hook(
         &mut self,
         env: &EvmEnv,
         transactions: &[Transaction],
         mut state_hook: impl FnMut(&EvmState),
     ) -> Result<Vec<Receipt>, ExecutionError> {
-        let mut evm =
-            with_block_instructions(EthEvmBuilder::new(&mut self.0, env.clone()).build(), false)
-                .into_inner();
+        let mut evm = with_block_execution_opcodes(
+            EthEvmBuilder::new(&mut self.0, env.clone()).build(),
+            false,
+        )
+        .into_inner();
         let mut receipts = Vec::with_capacity(transactions.len());
         let mut cumulative_gas_used = 0;
         for (index, tx) in transactions.iter().enumerate() {
             let ResultAndState { result, state } = evm
                 .transact(ToTxEnv::<TxEnv>::to_tx_env(tx.as_ref()))
-                .map_err(|error| failure(index, tx, error))?;
+                .map_err(|error| to_execution_error(index, tx, error))?;
             state_hook(&state);
             evm.commit(state);
             cumulative_gas_used += result.gas().tx_gas_used();
@@ -124,7 +127,7 @@ impl PlainState {
     }
 }
 
-fn failure<E: std::fmt::Display>(
+fn to_execution_error<E: std::fmt::Display>(
     index: usize,
     tx: &Transaction,
     error: EVMError<E>,
@@ -132,6 +135,6 @@ fn failure<E: std::fmt::Display>(
     let hash = *tx.tx_hash();
     match error {
         EVMError::Transaction(error) => ExecutionError::Transaction { index, hash, error },
-        error => ExecutionError::Poison { index, hash, reason: error.to_string() },
+        error => ExecutionError::EvmFailure { index, hash, reason: error.to_string() },
     }
 }

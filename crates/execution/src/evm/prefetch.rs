@@ -7,51 +7,51 @@
 //! several transactions at once halves the cost. A wrong prediction only costs time.
 
 use super::{
-    instructions::mappings::{EntryKey, cache_hashes, drain_misses},
+    instructions::mappings::{MappingPreimage, cache_predicted_hashes, drain_cache_misses},
     signatures,
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, B256, U256};
-use blockraft_keccak::hash_short;
+use blockraft_keccak::keccak256_short_batch;
 use blockraft_primitives::Transaction;
 use std::cell::{OnceCell, RefCell};
 
 /// Number of transactions whose hashes are computed together. Most token transfers need two hashes,
 /// and four are computed at once.
-pub(crate) const TOGETHER: usize = 8;
+pub(crate) const PREFETCH_GROUP_LEN: usize = 8;
 
 /// Size of a thread's function cache, a power of two.
-const FUNCTIONS: usize = 64;
+const FUNCTION_CACHE_LEN: usize = 64;
 
 /// Maximum number of mapping entries remembered per function.
-const ENTRIES_MAX: usize = 4;
+const MAPPING_ACCESSES_PER_FUNCTION_MAX: usize = 4;
 
 /// Number of leading arguments that are considered as mapping keys.
-const ARGUMENTS_MAX: u8 = 4;
+const KEY_ARGUMENTS_MAX: u8 = 4;
 
 thread_local! {
-    static FUNCTION_PROFILES: RefCell<Box<[Function]>> =
-        RefCell::new(vec![Function::default(); FUNCTIONS].into());
+    static FUNCTION_PROFILES: RefCell<Box<[FunctionAccessProfile]>> =
+        RefCell::new(vec![FunctionAccessProfile::default(); FUNCTION_CACHE_LEN].into());
 }
 
 /// A function of a contract, and the mapping entries that it reads.
 #[derive(Clone, Debug, Default)]
-struct Function {
+struct FunctionAccessProfile {
     contract: Address,
     selector: [u8; 4],
-    entries: [Option<Entry>; ENTRIES_MAX],
+    accesses: [Option<MappingAccess>; MAPPING_ACCESSES_PER_FUNCTION_MAX],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Entry {
-    key: KeySource,
+struct MappingAccess {
+    key_source: MappingKeySource,
     /// The mapping's storage slot number.
-    mapping: u64,
+    mapping_slot: u64,
 }
 
 /// The part of a transaction that supplies the key of a mapping entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum KeySource {
+enum MappingKeySource {
     Sender,
     Argument(u8),
 }
@@ -59,90 +59,98 @@ enum KeySource {
 /// Predicts the mapping hashes and `ecrecover` inputs of the transactions that a thread runs, in
 /// execution order.
 #[derive(Debug)]
-pub(crate) struct Prefetch<'a> {
+pub(crate) struct TxPrefetcher<'a> {
     transactions: Vec<&'a Transaction>,
-    /// The predicted hashes for each group of [`TOGETHER`] transactions.
-    groups: Box<[OnceCell<Vec<PredictedHash>>]>,
+    /// The predicted hashes for each group of [`PREFETCH_GROUP_LEN`] transactions.
+    hashes_by_group: Box<[OnceCell<Vec<PredictedSlotHash>>]>,
 }
 
 /// The hash of a mapping entry that a transaction will probably compute.
 #[derive(Debug)]
-struct PredictedHash {
-    index: usize,
-    key: EntryKey,
+struct PredictedSlotHash {
+    tx_index: usize,
+    preimage: MappingPreimage,
     hash: B256,
 }
 
-impl<'a> Prefetch<'a> {
+impl<'a> TxPrefetcher<'a> {
     pub(crate) fn new(transactions: impl Iterator<Item = &'a Transaction>) -> Self {
         let transactions: Vec<_> = transactions.collect();
-        let groups = transactions.chunks(TOGETHER).map(|_| OnceCell::new()).collect();
-        Self { transactions, groups }
+        let hashes_by_group =
+            transactions.chunks(PREFETCH_GROUP_LEN).map(|_| OnceCell::new()).collect();
+        Self { transactions, hashes_by_group }
     }
 
     /// Puts the hashes for the transaction at `index` into this thread's cache. The first
     /// transaction of a group also registers the group's `ecrecover` inputs.
     pub(crate) fn prepare(&self, index: usize) {
-        if index.is_multiple_of(TOGETHER) {
+        if index.is_multiple_of(PREFETCH_GROUP_LEN) {
             let rest = &self.transactions[index..];
-            signatures::expect(&rest[..rest.len().min(TOGETHER)]);
+            signatures::predict_ecrecover_inputs(&rest[..rest.len().min(PREFETCH_GROUP_LEN)]);
         }
-        let hashes = self.group(index).iter().filter(|predicted| predicted.index == index);
-        cache_hashes(hashes.map(|predicted| (&predicted.key, predicted.hash)));
+        let hashes =
+            self.group_hashes(index).iter().filter(|predicted| predicted.tx_index == index);
+        cache_predicted_hashes(hashes.map(|predicted| (&predicted.preimage, predicted.hash)));
     }
 
     /// Returns the storage slots that the transactions in the group of `index` will probably read
     /// in the contracts that they call.
-    pub(crate) fn slots(&self, index: usize) -> impl Iterator<Item = (Address, U256)> {
-        self.group(index).iter().filter_map(|predicted| {
-            let contract = self.transactions[predicted.index].to()?;
+    pub(crate) fn predicted_slots(&self, index: usize) -> impl Iterator<Item = (Address, U256)> {
+        self.group_hashes(index).iter().filter_map(|predicted| {
+            let contract = self.transactions[predicted.tx_index].to()?;
             Some((contract, predicted.hash.into()))
         })
     }
 
-    fn group(&self, index: usize) -> &[PredictedHash] {
-        self.groups[index / TOGETHER].get_or_init(|| self.predict(index - index % TOGETHER))
+    fn group_hashes(&self, index: usize) -> &[PredictedSlotHash] {
+        self.hashes_by_group[index / PREFETCH_GROUP_LEN]
+            .get_or_init(|| self.predict_group(index - index % PREFETCH_GROUP_LEN))
     }
 
     /// Computes the hashes of the group that begins at `first_index`.
-    fn predict(&self, first_index: usize) -> Vec<PredictedHash> {
-        let mut predicted = Vec::with_capacity(2 * TOGETHER);
+    fn predict_group(&self, first_index: usize) -> Vec<PredictedSlotHash> {
+        let mut predicted = Vec::with_capacity(2 * PREFETCH_GROUP_LEN);
         FUNCTION_PROFILES.with_borrow(|functions| {
-            for (index, tx) in self.transactions.iter().enumerate().skip(first_index).take(TOGETHER)
+            for (tx_index, tx) in
+                self.transactions.iter().enumerate().skip(first_index).take(PREFETCH_GROUP_LEN)
             {
-                let Some(function) = Function::called_by(tx) else { continue };
-                let known = &functions[function.position()];
-                if known.is(&function) {
-                    let keys = known.entries.iter().flatten().filter_map(|entry| entry.key(tx));
-                    predicted.extend(keys.map(|key| PredictedHash {
-                        index,
-                        key,
+                let Some(function) = FunctionAccessProfile::called_by(tx) else { continue };
+                let known = &functions[function.cache_position()];
+                if known.is_same_function(&function) {
+                    let keys =
+                        known.accesses.iter().flatten().filter_map(|entry| entry.preimage(tx));
+                    predicted.extend(keys.map(|preimage| PredictedSlotHash {
+                        tx_index,
+                        preimage,
                         hash: B256::ZERO,
                     }));
                 }
             }
         });
-        hash_short(&mut predicted, |predicted| (&predicted.key, &mut predicted.hash));
+        keccak256_short_batch(&mut predicted, |predicted| {
+            (&predicted.preimage, &mut predicted.hash)
+        });
         predicted
     }
 }
 
 /// Records the mapping entries that a transaction hashed without a prediction, so that later calls
 /// of the same function can be predicted.
-pub(crate) fn learn(tx: &Transaction) {
+pub(crate) fn learn_mapping_accesses(tx: &Transaction) {
     let mut function = None;
-    drain_misses(|preimage| {
-        let Some(entry) = Entry::find(preimage, tx) else { return };
+    drain_cache_misses(|preimage| {
+        let Some(entry) = MappingAccess::from_preimage(preimage, tx) else { return };
         if function.is_none() {
-            function = Function::called_by(tx);
+            function = FunctionAccessProfile::called_by(tx);
         }
         let Some(function) = &function else { return };
-        FUNCTION_PROFILES
-            .with_borrow_mut(|functions| functions[function.position()].learn(function, entry));
+        FUNCTION_PROFILES.with_borrow_mut(|functions| {
+            functions[function.cache_position()].record_access(function, entry)
+        });
     });
 }
 
-impl Function {
+impl FunctionAccessProfile {
     /// Returns the function that a transaction calls, with no mapping entries recorded.
     fn called_by(tx: &Transaction) -> Option<Self> {
         let contract = tx.to()?;
@@ -150,55 +158,55 @@ impl Function {
         Some(Self { contract, selector, ..Self::default() })
     }
 
-    fn is(&self, other: &Self) -> bool {
+    fn is_same_function(&self, other: &Self) -> bool {
         self.contract == other.contract && self.selector == other.selector
     }
 
     /// Returns this function's index in the thread's function cache.
-    fn position(&self) -> usize {
+    fn cache_position(&self) -> usize {
         let [a, b, c, d] = self.selector;
         let mixed = [a, b, c, d].into_iter().zip(self.contract.0.0);
-        mixed.fold(0, |position, (a, b)| position * 7 + usize::from(a ^ b)) % FUNCTIONS
+        mixed.fold(0, |position, (a, b)| position * 7 + usize::from(a ^ b)) % FUNCTION_CACHE_LEN
     }
 
     /// Adds `entry` if there is room, first evicting any other function that occupies this cache
     /// index.
-    fn learn(&mut self, function: &Self, entry: Entry) {
-        if !self.is(function) {
+    fn record_access(&mut self, function: &Self, entry: MappingAccess) {
+        if !self.is_same_function(function) {
             *self = function.clone();
         }
-        let mut entries = self.entries.iter_mut();
+        let mut entries = self.accesses.iter_mut();
         if let Some(free) = entries.find(|known| known.is_none_or(|known| known == entry)) {
             *free = Some(entry);
         }
     }
 }
 
-impl Entry {
+impl MappingAccess {
     /// Returns the mapping entry that `preimage` addresses, if its mapping key is the sender or an
     /// argument. Nested mappings, which have a hash in place of the slot number, are not
     /// recognised.
-    fn find(preimage: &EntryKey, tx: &Transaction) -> Option<Self> {
-        let (word, mapping) = preimage.split_at(32);
-        let (zeros, mapping) = mapping.split_last_chunk()?;
-        let mapping = u64::from_be_bytes(*mapping);
-        let arguments = (0..ARGUMENTS_MAX).map(KeySource::Argument);
-        let mut sources = std::iter::once(KeySource::Sender).chain(arguments);
+    fn from_preimage(preimage: &MappingPreimage, tx: &Transaction) -> Option<Self> {
+        let (word, mapping_slot) = preimage.split_at(32);
+        let (zeros, mapping_slot) = mapping_slot.split_last_chunk()?;
+        let mapping_slot = u64::from_be_bytes(*mapping_slot);
+        let arguments = (0..KEY_ARGUMENTS_MAX).map(MappingKeySource::Argument);
+        let mut sources = std::iter::once(MappingKeySource::Sender).chain(arguments);
         let key_source =
-            sources.find(|source| source.word(tx).is_some_and(|found| found == word))?;
-        zeros.iter().all(|byte| *byte == 0).then_some(Self { key: key_source, mapping })
+            sources.find(|source| source.key_word(tx).is_some_and(|found| found == word))?;
+        zeros.iter().all(|byte| *byte == 0).then_some(Self { key_source, mapping_slot })
     }
 
-    fn key(&self, tx: &Transaction) -> Option<EntryKey> {
-        let mut preimage = [0; size_of::<EntryKey>()];
-        preimage[..32].copy_from_slice(&self.key.word(tx)?);
-        preimage[56..].copy_from_slice(&self.mapping.to_be_bytes());
+    fn preimage(&self, tx: &Transaction) -> Option<MappingPreimage> {
+        let mut preimage = [0; size_of::<MappingPreimage>()];
+        preimage[..32].copy_from_slice(&self.key_source.key_word(tx)?);
+        preimage[56..].copy_from_slice(&self.mapping_slot.to_be_bytes());
         Some(preimage)
     }
 }
 
-impl KeySource {
-    fn word(self, tx: &Transaction) -> Option<[u8; 32]> {
+impl MappingKeySource {
+    fn key_word(self, tx: &Transaction) -> Option<[u8; 32]> {
         match self {
             Self::Sender => Some(tx.signer().into_word().0),
             Self::Argument(number) => {
@@ -211,7 +219,9 @@ impl KeySource {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::evm::{instructions::mappings::hash_of, testing::unsigned};
+    use crate::evm::{
+        instructions::mappings::hash_preimage_cached, testing::tx_with_dummy_signature,
+    };
     use alloy_consensus::TxEip1559;
     use alloy_primitives::{TxKind, keccak256};
 
@@ -225,10 +235,13 @@ mod tests {
     fn token_transfer(sender: u8, receiver: u8) -> Transaction {
         let input = [&[0xa9, 5, 9, 0xcb][..], &word(receiver), &[1; 32]].concat().into();
         let to = TxKind::Call(Address::repeat_byte(0xcc));
-        unsigned(Address::repeat_byte(sender), TxEip1559 { to, input, ..Default::default() })
+        tx_with_dummy_signature(
+            Address::repeat_byte(sender),
+            TxEip1559 { to, input, ..Default::default() },
+        )
     }
 
-    fn balance(holder: u8) -> EntryKey {
+    fn balance(holder: u8) -> MappingPreimage {
         let mut key = [0; 64];
         key[..32].copy_from_slice(&word(holder));
         key[63] = BALANCES;
@@ -237,31 +250,32 @@ mod tests {
 
     #[test]
     fn storage_slots_of_token_transfers_are_predicted_from_an_earlier_transfer() {
-        let next = TOGETHER as u8;
+        let next = PREFETCH_GROUP_LEN as u8;
         let transfers: Vec<_> = (1..next + 2).map(|n| token_transfer(n, n + 100)).collect();
-        let prefetch = Prefetch::new(transfers.iter());
-        assert!(prefetch.predict(0).is_empty(), "nothing is known yet");
+        let prefetch = TxPrefetcher::new(transfers.iter());
+        assert!(prefetch.predict_group(0).is_empty(), "nothing is known yet");
 
-        hash_of(&balance(1));
-        hash_of(&balance(101));
-        let allowance: EntryKey = std::array::from_fn(|at| if at < 32 { 1 } else { 0xff });
-        hash_of(&allowance);
-        learn(&transfers[0]);
-        let predicted = prefetch.predict(0);
-        let predicted =
-            predicted.into_iter().map(|PredictedHash { index, key, hash }| (index, key, hash));
-        let expected = (0..next).flat_map(|index| {
-            let holders = [index + 1, index + 101].map(balance);
-            holders.map(|key| (usize::from(index), key, keccak256(key)))
+        hash_preimage_cached(&balance(1));
+        hash_preimage_cached(&balance(101));
+        let allowance: MappingPreimage = std::array::from_fn(|at| if at < 32 { 1 } else { 0xff });
+        hash_preimage_cached(&allowance);
+        learn_mapping_accesses(&transfers[0]);
+        let predicted = prefetch.predict_group(0);
+        let predicted = predicted
+            .into_iter()
+            .map(|PredictedSlotHash { tx_index, preimage, hash }| (tx_index, preimage, hash));
+        let expected = (0..next).flat_map(|tx_index| {
+            let holders = [tx_index + 1, tx_index + 101].map(balance);
+            holders.map(|preimage| (usize::from(tx_index), preimage, keccak256(preimage)))
         });
         assert_eq!(predicted.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
 
         // A prepared transfer finds its hashes in the cache.
-        prefetch.prepare(TOGETHER);
-        let hashes = [next + 1, next + 101].map(|holder| hash_of(&balance(holder)));
+        prefetch.prepare(PREFETCH_GROUP_LEN);
+        let hashes = [next + 1, next + 101].map(|holder| hash_preimage_cached(&balance(holder)));
         assert_eq!(hashes, [next + 1, next + 101].map(|holder| keccak256(balance(holder))));
-        drain_misses(|key| panic!("{key:?} was not there"));
-        let slots = prefetch.slots(TOGETHER).collect::<Vec<_>>();
+        drain_cache_misses(|preimage| panic!("{preimage:?} was not there"));
+        let slots = prefetch.predicted_slots(PREFETCH_GROUP_LEN).collect::<Vec<_>>();
         assert_eq!(slots, hashes.map(|hash| (Address::repeat_byte(0xcc), hash.into())));
     }
 }

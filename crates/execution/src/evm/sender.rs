@@ -5,7 +5,7 @@
 //! assumption is recorded as a [`Read::Sender`], which the committer compares with the actual
 //! account. If the transaction observes the account, the read stays exact.
 
-use crate::rwset::{Read, needs_serial};
+use crate::rwset::{StateRead, requires_serial_execution};
 use alloy_consensus::{Transaction as _, TxEnvelope};
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::Account;
@@ -23,7 +23,7 @@ pub(crate) struct SenderRequirement {
 }
 
 impl SenderRequirement {
-    pub(crate) fn of(tx: &TxEnvelope) -> Self {
+    pub(crate) fn from_tx(tx: &TxEnvelope) -> Self {
         let fee = U256::from(tx.gas_limit()) * U256::from(tx.max_fee_per_gas());
         let blob_fee = U256::from(tx.blob_gas_used().unwrap_or_default())
             * U256::from(tx.max_fee_per_blob_gas().unwrap_or_default());
@@ -32,23 +32,23 @@ impl SenderRequirement {
 
     /// Returns the sender's account with its nonce and balance raised to the requirement, or
     /// `None` if the transaction should run on `account` as it is.
-    pub(crate) fn assume(&self, account: Option<Account>) -> Option<Account> {
+    pub(crate) fn assumed_account(&self, account: Option<Account>) -> Option<Account> {
         let known = account.unwrap_or_default();
         let nonce = known.nonce.max(self.nonce);
         let assumed = Account { nonce, balance: known.balance.max(self.upfront_cost), ..known };
         let is_allowed = self.upfront_cost.bit_len() <= ASSUMED_BALANCE_BITS_MAX
-            && !account.is_some_and(needs_serial);
+            && !account.is_some_and(requires_serial_execution);
         (is_allowed && assumed != known).then_some(assumed)
     }
 
     /// Weakens the exact read of a sender that the transaction did not observe.
-    pub(crate) fn relax(&self, sender: Address, reads: &mut [Read]) {
+    pub(crate) fn relax_sender_read(&self, sender: Address, reads: &mut [StateRead]) {
         for read in reads {
-            if let Read::Account(address, Some(seen)) = *read
+            if let StateRead::Account(address, Some(seen)) = *read
                 && address == sender
             {
-                if !needs_serial(seen) {
-                    *read = Read::Sender(sender, seen, self.upfront_cost);
+                if !requires_serial_execution(seen) {
+                    *read = StateRead::Sender(sender, seen, self.upfront_cost);
                 }
                 return;
             }

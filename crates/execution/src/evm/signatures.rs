@@ -11,7 +11,7 @@ use alloy_primitives::{
     Address, B256, Bytes, FixedBytes, U256,
     map::{Entry, FbMap},
 };
-use blockraft_ecrecover::{Recoverer, SignedHash};
+use blockraft_ecrecover::{SignatureRecoverer, SignedHash};
 use blockraft_primitives::Transaction;
 use revm::{
     precompile::{
@@ -27,42 +27,44 @@ use std::{
 };
 
 /// Length of an `ecrecover` input in bytes.
-const INPUT_LEN: usize = 128;
+const ECRECOVER_INPUT_LEN: usize = 128;
 
 /// Gas cost of `ecrecover` in every hardfork.
-const GAS: u64 = 3_000;
+const ECRECOVER_GAS: u64 = 3_000;
 
 /// Maximum number of signatures that are recovered in one batch. Larger batches gain little, and
 /// waste more work if the results are not requested.
-const BATCH_LEN_MAX: usize = 16;
+const ECRECOVER_BATCH_LEN_MAX: usize = 16;
 
 /// The batch recoverer. Its seed is public, so a crafted signature can force the fallback from the
 /// SIMD path, which takes a third longer than recovering it individually.
-static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| Recoverer::new(B256::ZERO));
+static RECOVERER: LazyLock<SignatureRecoverer> =
+    LazyLock::new(|| SignatureRecoverer::new(B256::ZERO));
 
 thread_local! {
-    static PREDICTED_INPUTS: RefCell<Expected> = RefCell::default();
+    static PREDICTED_INPUTS: RefCell<PredictedEcrecoverInputs> = RefCell::default();
 }
 
 /// The `ecrecover` inputs found in the calldata of a thread's next transactions.
 #[derive(Debug, Default)]
-struct Expected {
-    /// The position of each input in `signed`.
-    positions: FbMap<INPUT_LEN, usize>,
-    signed: Vec<SignedHash>,
-    /// The signers recovered so far, for a prefix of `signed`.
+struct PredictedEcrecoverInputs {
+    /// The position of each input in `signed_hashes`.
+    positions: FbMap<ECRECOVER_INPUT_LEN, usize>,
+    signed_hashes: Vec<SignedHash>,
+    /// The signers recovered so far, for a prefix of `signed_hashes`.
     signers: Vec<Option<Address>>,
 }
 
 /// Returns revm's precompiles of a hardfork, with `ecrecover` replaced by the batched one.
-pub(crate) fn precompiles(hardfork: SpecId) -> PrecompilesMap {
+pub(crate) fn precompiles_with_batched_ecrecover(hardfork: SpecId) -> PrecompilesMap {
     static SETS: [OnceLock<Precompiles>; PrecompileSpecId::NEXT as usize + 1] =
         [const { OnceLock::new() }; _];
     let hardfork = PrecompileSpecId::from_spec_id(hardfork);
     PrecompilesMap::from_static(SETS[hardfork as usize].get_or_init(|| {
         let mut set = Precompiles::new(hardfork).clone();
-        let run =
-            |input: &_, gas, reservoir| Ok(call_eth_precompile(recover, input, gas, reservoir));
+        let run = |input: &_, gas, reservoir| {
+            Ok(call_eth_precompile(run_ecrecover, input, gas, reservoir))
+        };
         set.extend([Precompile::new(PrecompileId::EcRec, *ECRECOVER.address(), run)]);
         set
     }))
@@ -70,39 +72,39 @@ pub(crate) fn precompiles(hardfork: SpecId) -> PrecompilesMap {
 
 /// Scans the transactions that this thread runs next for `ecrecover` inputs, and discards earlier
 /// ones.
-pub(crate) fn expect(transactions: &[&Transaction]) {
+pub(crate) fn predict_ecrecover_inputs(transactions: &[&Transaction]) {
     PREDICTED_INPUTS.with_borrow_mut(|expected| {
-        if !expected.signed.is_empty() {
-            *expected = Expected::default();
+        if !expected.signed_hashes.is_empty() {
+            *expected = PredictedEcrecoverInputs::default();
         }
-        transactions.iter().for_each(|tx| expected.add(tx.input()));
+        transactions.iter().for_each(|tx| expected.scan_calldata(tx.input()));
     });
 }
 
 /// The `ecrecover` precompile, which uses a batched result if the input was predicted.
-fn recover(input: &[u8], gas_limit: u64) -> EthPrecompileResult {
-    let full_input = input.first_chunk().filter(|_| gas_limit >= GAS);
-    let signer =
-        full_input.and_then(|input| PREDICTED_INPUTS.with_borrow_mut(|all| all.signer(input)));
+fn run_ecrecover(input: &[u8], gas_limit: u64) -> EthPrecompileResult {
+    let full_input = input.first_chunk().filter(|_| gas_limit >= ECRECOVER_GAS);
+    let signer = full_input
+        .and_then(|input| PREDICTED_INPUTS.with_borrow_mut(|all| all.recover_signer(input)));
     let Some(signer) = signer else { return ec_recover_run(input, gas_limit) };
     let output = signer.map_or_else(Bytes::new, |signer| signer.into_word().into());
-    Ok(EthPrecompileOutput::new(GAS, output))
+    Ok(EthPrecompileOutput::new(ECRECOVER_GAS, output))
 }
 
-impl Expected {
+impl PredictedEcrecoverInputs {
     /// Adds the `ecrecover` inputs found in calldata. They do not overlap, so the calldata gas pays
     /// for each one.
-    fn add(&mut self, data: &[u8]) {
+    fn scan_calldata(&mut self, data: &[u8]) {
         // Align words to the end of the data, which works with or without a leading selector.
         let mut rest = &data[data.len() % 32..];
         while let Some((input, after)) = rest.split_first_chunk() {
-            let Some(signed) = parse(input) else {
+            let Some(signed) = parse_ecrecover_input(input) else {
                 rest = &rest[32..];
                 continue;
             };
             if let Entry::Vacant(entry) = self.positions.entry(FixedBytes(*input)) {
-                entry.insert(self.signed.len());
-                self.signed.push(signed);
+                entry.insert(self.signed_hashes.len());
+                self.signed_hashes.push(signed);
             }
             rest = after;
         }
@@ -110,18 +112,19 @@ impl Expected {
 
     /// Returns the signer of `input`, or `Some(None)` if the signature is invalid. Returns `None`
     /// if the input was not predicted or lies beyond the next batch.
-    fn signer(&mut self, input: &[u8; INPUT_LEN]) -> Option<Option<Address>> {
+    fn recover_signer(&mut self, input: &[u8; ECRECOVER_INPUT_LEN]) -> Option<Option<Address>> {
         let position = *self.positions.get(&FixedBytes(*input))?;
-        let next = self.signers.len()..self.signed.len().min(self.signers.len() + BATCH_LEN_MAX);
+        let next = self.signers.len()
+            ..self.signed_hashes.len().min(self.signers.len() + ECRECOVER_BATCH_LEN_MAX);
         if next.contains(&position) {
-            self.signers.extend(RECOVERER.addresses(&self.signed[next]));
+            self.signers.extend(RECOVERER.recover_addresses(&self.signed_hashes[next]));
         }
         self.signers.get(position).copied()
     }
 }
 
 /// Parses the hash and signature of an `ecrecover` input. Returns `None` unless v is 27 or 28.
-fn parse(input: &[u8; INPUT_LEN]) -> Option<SignedHash> {
+fn parse_ecrecover_input(input: &[u8; ECRECOVER_INPUT_LEN]) -> Option<SignedHash> {
     let [hash, [zeros @ .., v @ (27 | 28)], r, s] = input.as_chunks::<32>().0 else { return None };
     let [r, s] = [*r, *s].map(U256::from_be_bytes);
     (*zeros == [0; 31]).then(|| SignedHash { r, s, recovery_id: v - 27, hash: hash.into() })
@@ -131,8 +134,8 @@ fn parse(input: &[u8; INPUT_LEN]) -> Option<SignedHash> {
 mod tests {
     use super::*;
     use crate::evm::{
-        prefetch::{Prefetch, TOGETHER},
-        testing::unsigned,
+        prefetch::{PREFETCH_GROUP_LEN, TxPrefetcher},
+        testing::tx_with_dummy_signature,
     };
     use alloy_consensus::TxEip1559;
     use alloy_primitives::keccak256;
@@ -150,15 +153,19 @@ mod tests {
     }
 
     fn call(data: Vec<u8>) -> Transaction {
-        unsigned(Address::ZERO, TxEip1559 { input: data.into(), ..Default::default() })
+        tx_with_dummy_signature(
+            Address::ZERO,
+            TxEip1559 { input: data.into(), ..Default::default() },
+        )
     }
 
     fn expect_call(data: Vec<u8>) {
-        expect(&[&call(data)]);
+        predict_ecrecover_inputs(&[&call(data)]);
     }
 
     fn counts() -> (usize, usize) {
-        PREDICTED_INPUTS.with_borrow(|expected| (expected.signed.len(), expected.signers.len()))
+        PREDICTED_INPUTS
+            .with_borrow(|expected| (expected.signed_hashes.len(), expected.signers.len()))
     }
 
     #[test]
@@ -167,17 +174,23 @@ mod tests {
         // A selector, another argument, and the inputs.
         expect_call([vec![9; 4 + 32], inputs.concat()].concat());
         assert_eq!(counts(), (40, 0), "nothing is recovered before it is asked for");
-        assert_eq!(recover(&inputs[39], GAS), ec_recover_run(&inputs[39], GAS));
+        assert_eq!(
+            run_ecrecover(&inputs[39], ECRECOVER_GAS),
+            ec_recover_run(&inputs[39], ECRECOVER_GAS)
+        );
         assert_eq!(counts(), (40, 0), "that one is too far ahead");
-        recover(&inputs[0], GAS).unwrap();
-        assert_eq!(counts(), (40, BATCH_LEN_MAX));
+        run_ecrecover(&inputs[0], ECRECOVER_GAS).unwrap();
+        assert_eq!(counts(), (40, ECRECOVER_BATCH_LEN_MAX));
         for input in &inputs {
             let longer = [&input[..], &[1]].concat();
-            let shorter = &input[..INPUT_LEN - 1];
-            for (input, gas) in
-                [(&input[..], GAS), (input, GAS - 1), (&longer, GAS), (shorter, GAS)]
-            {
-                assert_eq!(recover(input, gas), ec_recover_run(input, gas));
+            let shorter = &input[..ECRECOVER_INPUT_LEN - 1];
+            for (input, gas) in [
+                (&input[..], ECRECOVER_GAS),
+                (input, ECRECOVER_GAS - 1),
+                (&longer, ECRECOVER_GAS),
+                (shorter, ECRECOVER_GAS),
+            ] {
+                assert_eq!(run_ecrecover(input, gas), ec_recover_run(input, gas));
             }
         }
         assert_eq!(counts(), (40, 40));
@@ -188,9 +201,12 @@ mod tests {
 
     #[test]
     fn ecrecover_inputs_are_queued_for_prefetch_once_per_batch_of_transactions() {
-        let calls: Vec<Transaction> = (0..TOGETHER as u8 + 3).map(input).map(call).collect();
-        let prefetch = Prefetch::new(calls.iter());
-        for (index, count) in [(0, TOGETHER), (1, TOGETHER), (TOGETHER, 3)] {
+        let calls: Vec<Transaction> =
+            (0..PREFETCH_GROUP_LEN as u8 + 3).map(input).map(call).collect();
+        let prefetch = TxPrefetcher::new(calls.iter());
+        for (index, count) in
+            [(0, PREFETCH_GROUP_LEN), (1, PREFETCH_GROUP_LEN), (PREFETCH_GROUP_LEN, 3)]
+        {
             prefetch.prepare(index);
             assert_eq!(counts(), (count, 0), "before transaction {index}");
         }

@@ -1,7 +1,7 @@
 //! The state of a running block, as transactions read it.
 
 use super::database::DatabaseError;
-use crate::rwset::Writes;
+use crate::rwset::TxWriteSet;
 use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::Account;
 use revm::state::Bytecode;
@@ -9,7 +9,7 @@ use revm::state::Bytecode;
 /// The parent state plus the block's changes so far, as seen by a worker or by the committer.
 ///
 /// A read also returns whether the value is still that of the parent state.
-pub(crate) trait StateSource {
+pub(crate) trait PendingBlockState {
     fn account(&self, address: Address) -> Result<(Option<Account>, bool), DatabaseError>;
     fn slot(&self, address: Address, slot: U256) -> Result<(U256, bool), DatabaseError>;
     /// Returns whether an account without nonce and code has storage.
@@ -17,5 +17,5 @@ pub(crate) trait StateSource {
     fn code(&self, code_hash: B256) -> Result<Bytecode, DatabaseError>;
     fn block_hash(&self, number: u64) -> Result<B256, DatabaseError>;
     /// Applies the writes of a transaction or a system call.
-    fn write(&self, writes: &Writes);
+    fn write(&self, writes: &TxWriteSet);
 }

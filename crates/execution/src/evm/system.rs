@@ -1,7 +1,7 @@
 //! The pre- and post-execution steps of a block: system calls, irregular state changes, requests,
 //! rewards and withdrawals.
 
-use crate::rules::deposits;
+use crate::rules::parse_deposit_requests;
 use alloy_consensus::Header;
 use alloy_eips::{
     eip2935, eip4788,
@@ -26,7 +26,7 @@ use alloy_evm::{
 };
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks};
 use alloy_primitives::{Address, Bytes, map::AddressMap};
-use blockraft_primitives::{ChainSpec, Deviation, Receipt};
+use blockraft_primitives::{ChainSpec, PoaClientDeviation, Receipt};
 use revm::{
     DatabaseCommit,
     context::BlockEnv,
@@ -40,19 +40,19 @@ const SYSTEM_CALL_GAS_MAX: u64 = 30_000_000;
 
 /// The rules of a block's post-execution steps (rewards and requests), derived from its header.
 #[derive(Clone, Copy, Debug)]
-pub struct PostBlockRules {
-    /// The block reward in wei, if the chain has a [`ChainSpec::fixed_reward`].
-    reward: Option<u128>,
+pub struct PostExecutionRules {
+    /// The block reward in wei, if the chain has a [`ChainSpec::fixed_block_reward`].
+    fixed_reward: Option<u128>,
     /// Whether the block has requests (EIP-7685).
     has_requests: bool,
 }
 
-impl PostBlockRules {
+impl PostExecutionRules {
     /// Returns the post-execution rules of the block with this header.
-    pub fn of(spec: &ChainSpec, header: &Header) -> Self {
+    pub fn for_header(spec: &ChainSpec, header: &Header) -> Self {
         let has_requests = spec.is_prague_active_at_timestamp(header.timestamp)
-            && !spec.deviates(header, Deviation::NoSystemCalls);
-        Self { reward: spec.fixed_reward(header), has_requests }
+            && !spec.has_poa_deviation(header, PoaClientDeviation::NoSystemCalls);
+        Self { fixed_reward: spec.fixed_block_reward(header), has_requests }
     }
 }
 
@@ -60,7 +60,7 @@ impl PostBlockRules {
 /// contracts that an operator has scheduled for installation, and the calls of EIP-2935 and
 /// EIP-4788. Errors when the state cannot be read, or a header lacks a field that its hardfork
 /// requires.
-pub fn before_transactions<E>(
+pub fn apply_pre_execution_changes<E>(
     spec: &ChainSpec,
     evm: &mut E,
     header: &Header,
@@ -73,15 +73,15 @@ where
         move_dao_balances(evm.db_mut())
             .map_err(|_| BlockValidationError::IncrementBalanceFailed)?;
     }
-    if spec.installs_contracts_at(header.number) && spec.foreign_engine(header).is_none() {
-        install_contracts(evm.db_mut())
+    if spec.installs_system_contracts_at(header.number) && spec.poa_engine(header).is_none() {
+        install_system_contracts(evm.db_mut())
             .map_err(|error| BlockExecutionError::msg(error.to_string()))?;
     }
-    if spec.deviates(header, Deviation::NoSystemCalls) {
+    if spec.has_poa_deviation(header, PoaClientDeviation::NoSystemCalls) {
         return Ok(());
     }
     if header.parent_beacon_block_root.is_none()
-        && spec.deviates(header, Deviation::OptionalBeaconRoot)
+        && spec.has_poa_deviation(header, PoaClientDeviation::OptionalBeaconRoot)
     {
         return SystemCaller::new(spec).apply_blockhashes_contract_call(header.parent_hash, evm);
     }
@@ -91,10 +91,10 @@ where
 /// Applies a block's post-execution changes: requests (EIP-6110, EIP-7002, EIP-7251, EIP-8282),
 /// then rewards and withdrawals. Errors when the state cannot be read, a deposit's log is
 /// malformed, or a request contract fails.
-pub fn after_transactions<E>(
+pub fn apply_post_execution_changes<E>(
     spec: &ChainSpec,
     evm: &mut E,
-    rules: PostBlockRules,
+    rules: PostExecutionRules,
     receipts: &[Receipt],
     ommers: &[Header],
     withdrawals: &[Withdrawal],
@@ -102,30 +102,33 @@ pub fn after_transactions<E>(
 where
     E: Evm<DB: Database + DatabaseCommit, BlockEnv = BlockEnv>,
 {
-    let mut requests = deposit_requests(spec, rules, receipts)?;
-    requests.extend(after_deposits(spec, evm, rules, ommers, withdrawals)?);
+    let mut requests = collect_deposit_requests(spec, rules, receipts)?;
+    requests.extend(apply_post_execution_state_changes(spec, evm, rules, ommers, withdrawals)?);
     Ok(requests)
 }
 
 /// Returns a block's deposit requests, which are derived from its receipts (EIP-6110).
-pub(crate) fn deposit_requests(
+pub(crate) fn collect_deposit_requests(
     spec: &ChainSpec,
-    rules: PostBlockRules,
+    rules: PostExecutionRules,
     receipts: &[Receipt],
 ) -> Result<Requests, BlockExecutionError> {
     let mut requests = Requests::default();
     if rules.has_requests {
-        requests.push_request_with_type(eip6110::DEPOSIT_REQUEST_TYPE, deposits(spec, receipts)?);
+        requests.push_request_with_type(
+            eip6110::DEPOSIT_REQUEST_TYPE,
+            parse_deposit_requests(spec, receipts)?,
+        );
     }
     Ok(requests)
 }
 
 /// Runs the post-execution steps that do not need the receipts: calls of request contracts, rewards
 /// and withdrawals.
-pub(crate) fn after_deposits<E>(
+pub(crate) fn apply_post_execution_state_changes<E>(
     spec: &ChainSpec,
     evm: &mut E,
-    PostBlockRules { reward, has_requests }: PostBlockRules,
+    PostExecutionRules { fixed_reward, has_requests }: PostExecutionRules,
     ommers: &[Header],
     withdrawals: &[Withdrawal],
 ) -> Result<Requests, BlockExecutionError>
@@ -136,33 +139,33 @@ where
     let timestamp = evm.block().timestamp.saturating_to();
     if has_requests {
         let withdrawals =
-            call_for_requests(evm, WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS, |message| {
+            call_request_contract(evm, WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS, |message| {
                 BlockValidationError::WithdrawalRequestsContractCall { message }
             })?;
         let consolidations =
-            call_for_requests(evm, CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS, |message| {
+            call_request_contract(evm, CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS, |message| {
                 BlockValidationError::ConsolidationRequestsContractCall { message }
             })?;
         requests.push_request_with_type(WITHDRAWAL_REQUEST_TYPE, withdrawals);
         requests.push_request_with_type(CONSOLIDATION_REQUEST_TYPE, consolidations);
     }
     if has_requests && spec.is_amsterdam_active_at_timestamp(timestamp) {
-        let deposits = call_for_requests(evm, BUILDER_DEPOSIT_CONTRACT_ADDRESS, |message| {
+        let deposits = call_request_contract(evm, BUILDER_DEPOSIT_CONTRACT_ADDRESS, |message| {
             BlockValidationError::BuilderDepositRequestsContractCall { message }
         })?;
-        let exits = call_for_requests(evm, BUILDER_EXIT_CONTRACT_ADDRESS, |message| {
+        let exits = call_request_contract(evm, BUILDER_EXIT_CONTRACT_ADDRESS, |message| {
             BlockValidationError::BuilderExitRequestsContractCall { message }
         })?;
         requests.push_request_with_type(BUILDER_DEPOSIT_REQUEST_TYPE, deposits);
         requests.push_request_with_type(BUILDER_EXIT_REQUEST_TYPE, exits);
     }
-    let mut credits = match reward {
+    let mut credits = match fixed_reward {
         Some(_) => post_block_withdrawals_balance_increments(spec, timestamp, withdrawals),
         None => post_block_balance_increments(spec, evm.block(), ommers, Some(withdrawals)),
     };
-    if let Some(reward) = reward.filter(|reward| *reward > 0) {
+    if let Some(fixed_reward) = fixed_reward.filter(|fixed_reward| *fixed_reward > 0) {
         let credit = credits.entry(evm.block().beneficiary).or_default();
-        *credit = credit.saturating_add(reward);
+        *credit = credit.saturating_add(fixed_reward);
     }
     evm.db_mut()
         .increment_balances(credits)
@@ -172,7 +175,7 @@ where
 
 /// Returns the system contracts that a block at `timestamp` calls for execution requests
 /// (EIP-7685). The block is invalid if one of them has no code.
-pub fn request_contracts(spec: &ChainSpec, timestamp: u64) -> &'static [Address] {
+pub fn request_contract_addresses(spec: &ChainSpec, timestamp: u64) -> &'static [Address] {
     const ALL: [Address; 4] = [
         WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS,
         CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS,
@@ -208,7 +211,7 @@ fn move_dao_balances<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), 
 
 /// Installs each system contract that has no code yet, with nonce 1 as after a deployment. Existing
 /// balances are kept.
-fn install_contracts<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), D::Error> {
+fn install_system_contracts<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), D::Error> {
     for (address, code) in [
         (eip4788::BEACON_ROOTS_ADDRESS, &eip4788::BEACON_ROOTS_CODE),
         (eip2935::HISTORY_STORAGE_ADDRESS, &eip2935::HISTORY_STORAGE_CODE),
@@ -232,7 +235,7 @@ fn install_contracts<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), 
 /// Calls the request contract of EIP-7002, EIP-7251 or EIP-8282 and returns its requests, which are
 /// empty if there is no contract. The call must not fail. The gas limit is checked here because
 /// revm's includes room for a later hardfork's charges.
-fn call_for_requests<E>(
+fn call_request_contract<E>(
     evm: &mut E,
     contract: Address,
     make_error: fn(String) -> BlockValidationError,

@@ -1,63 +1,65 @@
 //! Runs a block's pre- and post-execution steps on a worker's or the committer's state.
 
 use super::{
-    access_list::AccessListBuilder,
+    access_list::BlockAccessListBuilder,
     error::ExecutionError,
-    input::BlockInput,
-    instructions::new_evm,
-    source::StateSource,
-    system::{PostBlockRules, after_deposits, before_transactions},
-    tx_database::TxDatabase,
-    watchdog::Watch,
+    input::BlockExecutionInput,
+    instructions::new_instrumented_evm,
+    source::PendingBlockState,
+    system::{PostExecutionRules, apply_post_execution_state_changes, apply_pre_execution_changes},
+    tx_database::ReadRecordingDatabase,
+    watchdog::TxTimer,
 };
 use alloy_eips::eip7685::Requests;
 use alloy_evm::{EthEvm, Evm, EvmEnv, block::BlockExecutionError, precompiles::PrecompilesMap};
 use revm::inspector::NoOpInspector;
 
-type SystemEvm<'a, S> = EthEvm<TxDatabase<'a, S>, NoOpInspector, PrecompilesMap>;
+type SystemCallEvm<'a, S> = EthEvm<ReadRecordingDatabase<'a, S>, NoOpInspector, PrecompilesMap>;
 
 /// Makes the system calls that precede a block's transactions.
-pub(crate) fn calls_before<S: StateSource>(
-    input: &BlockInput<'_>,
+pub(crate) fn run_pre_execution_calls<S: PendingBlockState>(
+    input: &BlockExecutionInput<'_>,
     env: &EvmEnv,
     state: &S,
-    access_list: &mut Option<AccessListBuilder>,
+    access_list: &mut Option<BlockAccessListBuilder>,
 ) -> Result<(), ExecutionError> {
     // Tips are added without a read, so the fee recipient's account is read here.
     state.account(env.block_env.beneficiary)?;
-    system_calls(state, env, access_list, |evm| before_transactions(input.spec, evm, input.header))
+    run_system_calls(state, env, access_list, |evm| {
+        apply_pre_execution_changes(input.spec, evm, input.header)
+    })
 }
 
 /// Makes the system calls that follow a block's transactions, and returns their requests (EIP-7002,
 /// EIP-7251, EIP-8282).
-pub(crate) fn calls_after<S: StateSource>(
-    input: &BlockInput<'_>,
+pub(crate) fn run_post_execution_calls<S: PendingBlockState>(
+    input: &BlockExecutionInput<'_>,
     env: &EvmEnv,
     state: &S,
-    access_list: &mut Option<AccessListBuilder>,
+    access_list: &mut Option<BlockAccessListBuilder>,
 ) -> Result<Requests, ExecutionError> {
-    let BlockInput { spec, header, ommers, withdrawals, .. } = *input;
-    let rules = PostBlockRules::of(spec, header);
-    system_calls(state, env, access_list, |evm| {
-        after_deposits(spec, evm, rules, ommers, withdrawals)
+    let BlockExecutionInput { spec, header, ommers, withdrawals, .. } = *input;
+    let rules = PostExecutionRules::for_header(spec, header);
+    run_system_calls(state, env, access_list, |evm| {
+        apply_post_execution_state_changes(spec, evm, rules, ommers, withdrawals)
     })
 }
 
 /// Makes system calls, which write to `state` and `access_list`.
-fn system_calls<'a, S: StateSource, T>(
+fn run_system_calls<'a, S: PendingBlockState, T>(
     state: &'a S,
     env: &EvmEnv,
-    access_list: &mut Option<AccessListBuilder>,
-    calls: impl FnOnce(&mut SystemEvm<'a, S>) -> Result<T, BlockExecutionError>,
+    access_list: &mut Option<BlockAccessListBuilder>,
+    calls: impl FnOnce(&mut SystemCallEvm<'a, S>) -> Result<T, BlockExecutionError>,
 ) -> Result<T, ExecutionError> {
-    let mut database = TxDatabase::new(state, env.cfg_env.spec, Watch::default());
+    let mut database = ReadRecordingDatabase::new(state, env.cfg_env.spec, TxTimer::default());
     database.access_list = access_list.take();
-    let mut evm = new_evm(database, env.clone());
+    let mut evm = new_instrumented_evm(database, env.clone());
     let result = calls(&mut evm);
     let database = evm.db_mut();
     *access_list = database.access_list.take();
-    match database.failure.take() {
+    match database.first_error.take() {
         Some(error) => Err(ExecutionError::State(error)),
-        None => result.map_err(ExecutionError::System),
+        None => result.map_err(ExecutionError::SystemCall),
     }
 }

@@ -6,7 +6,7 @@ use blockraft_primitives::Transaction;
 use std::sync::Arc;
 
 /// Returns a transaction from `sender` with a dummy signature.
-pub(crate) fn unsigned(sender: Address, tx: TxEip1559) -> Transaction {
+pub(crate) fn tx_with_dummy_signature(sender: Address, tx: TxEip1559) -> Transaction {
     let signed = TxEnvelope::from(tx.into_signed(Signature::test_signature()));
     Arc::new(Recovered::new_unchecked(signed, sender))
 }

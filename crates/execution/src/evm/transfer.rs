@@ -1,10 +1,10 @@
 //! The fast path that executes value transfers without the EVM.
 //!
 //! A transaction that only moves ether to an account without code amounts to a few additions.
-//! [`TransferRules`] recognises such transactions and computes the amounts. All others, rejected
-//! ones included, run in the EVM, so that no rule and no error is stated twice.
+//! [`ValueTransferRules`] recognises such transactions and computes the amounts. All others,
+//! rejected ones included, run in the EVM, so that no rule and no error is stated twice.
 
-use super::input::PARALLEL_FORKS;
+use super::input::PARALLEL_EXECUTION_HARDFORKS;
 use alloy_consensus::{Transaction as _, TxEnvelope, transaction::Recovered};
 use alloy_primitives::{Address, Log, U256};
 use blockraft_primitives::Account;
@@ -19,13 +19,13 @@ use revm::{
 /// Gas used by every value transfer on the fast path: the intrinsic 21,000, which is also the
 /// EIP-7623 floor. From Amsterdam on it is the gas of a transfer of ether to another account that
 /// exists.
-pub(crate) const TRANSFER_GAS: u64 = 21_000;
+pub(crate) const VALUE_TRANSFER_GAS: u64 = 21_000;
 
 /// The parameters of one block that decide whether a value transfer can bypass the EVM, and what it
 /// costs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct TransferRules {
-    /// Whether the fast path is enabled, which it is only in [`PARALLEL_FORKS`].
+pub(crate) struct ValueTransferRules {
+    /// Whether the fast path is enabled, which it is only in [`PARALLEL_EXECUTION_HARDFORKS`].
     enabled: bool,
     /// Whether Amsterdam is active: ether transfers emit a log (EIP-7708), and one that creates its
     /// receiver costs more (EIP-2780).
@@ -43,7 +43,7 @@ pub(crate) struct TransferRules {
 
 /// The value, fee and tip of a value transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Transfer {
+pub(crate) struct ValueTransferAmounts {
     /// Wei that the receiver gets.
     pub(crate) value: U256,
     /// Wei that the sender pays for gas.
@@ -54,16 +54,16 @@ pub(crate) struct Transfer {
 
 /// The result of a value transfer: the new accounts of the sender, the receiver and the fee
 /// recipient, and the logs.
-pub(crate) struct TransferResult {
+pub(crate) struct ValueTransferResult {
     pub(crate) accounts: [(Address, Option<Account>); 3],
     pub(crate) logs: Vec<Log>,
 }
 
-impl TransferRules {
+impl ValueTransferRules {
     /// Derives the value transfer rules from a block's EVM environment.
     pub(crate) fn new(cfg: &CfgEnv, block: &BlockEnv) -> Self {
         Self {
-            enabled: PARALLEL_FORKS.contains(&cfg.spec),
+            enabled: PARALLEL_EXECUTION_HARDFORKS.contains(&cfg.spec),
             is_amsterdam: cfg.spec >= SpecId::AMSTERDAM,
             has_access_lists: cfg.spec >= SpecId::BERLIN,
             has_base_fee: cfg.spec >= SpecId::LONDON,
@@ -80,7 +80,7 @@ impl TransferRules {
     }
 
     /// Returns whether the fast path requires the receiver to exist.
-    pub(crate) fn needs_receiver(&self) -> bool {
+    pub(crate) fn requires_existing_receiver(&self) -> bool {
         self.is_amsterdam
     }
 
@@ -96,20 +96,23 @@ impl TransferRules {
 
     /// Runs a value transfer on the accounts that `read_account` returns. Returns `None` if the
     /// fast path does not apply.
-    pub(crate) fn run<E>(
+    pub(crate) fn try_execute<E>(
         &self,
         tx: &Recovered<TxEnvelope>,
         mut read_account: impl FnMut(Address) -> Result<Option<Account>, E>,
-    ) -> Result<Option<TransferResult>, E> {
+    ) -> Result<Option<ValueTransferResult>, E> {
         let sender = tx.signer();
         let fee_recipient = self.fee_recipient;
         let is_distinct = |receiver: &Address| *receiver != sender && *receiver != fee_recipient;
-        let receiver = self.receiver_of(tx).filter(is_distinct);
+        let receiver = self.eligible_receiver(tx).filter(is_distinct);
         let Some(receiver) = receiver.filter(|_| sender != fee_recipient) else { return Ok(None) };
         let Some(mut payer) = read_account(sender)? else { return Ok(None) };
         let payee = read_account(receiver)?;
         let fee_recipient_account = read_account(fee_recipient)?;
-        let Some(Transfer { value, fee, tip }) = self.resolve(tx, &payer) else { return Ok(None) };
+        let Some(ValueTransferAmounts { value, fee, tip }) = self.compute_amounts(tx, &payer)
+        else {
+            return Ok(None);
+        };
         let has_code = payee.is_some_and(|account| account.has_code());
         let is_missing = payee.is_none_or(|account| account.is_empty());
         if has_code || self.is_amsterdam && is_missing {
@@ -123,12 +126,12 @@ impl TransferRules {
         payer.balance -= value + fee;
         let accounts =
             [(sender, Some(payer)), (receiver, payee), (fee_recipient, fee_recipient_account)];
-        Ok(Some(TransferResult { accounts, logs: self.logs(sender, receiver, value) }))
+        Ok(Some(ValueTransferResult { accounts, logs: self.logs(sender, receiver, value) }))
     }
 
     /// Returns the receiver if the transaction's own fields qualify it for the value transfer fast
     /// path.
-    pub(crate) fn receiver_of(&self, tx: &Recovered<TxEnvelope>) -> Option<Address> {
+    pub(crate) fn eligible_receiver(&self, tx: &Recovered<TxEnvelope>) -> Option<Address> {
         if !tx.input().is_empty() {
             return None;
         }
@@ -142,7 +145,8 @@ impl TransferRules {
             Some(chain_id) => chain_id == self.chain_id,
             None => tx.is_legacy(),
         };
-        let has_valid_gas_limit = (TRANSFER_GAS..=self.tx_gas_limit_max).contains(&tx.gas_limit());
+        let has_valid_gas_limit =
+            (VALUE_TRANSFER_GAS..=self.tx_gas_limit_max).contains(&tx.gas_limit());
         let max_fee = tx.max_fee_per_gas();
         let has_valid_fees = max_fee >= self.base_fee
             && tx.max_priority_fee_per_gas().is_none_or(|priority| priority <= max_fee);
@@ -153,13 +157,17 @@ impl TransferRules {
             && has_valid_fees;
         let moves_ether = |to: &Address| !tx.value().is_zero() && *to != tx.signer();
         let has_fixed_gas = |to: &Address| !self.is_amsterdam || moves_ether(to);
-        tx.to().filter(|to| is_eligible && !is_reserved(to) && has_fixed_gas(to))
+        tx.to().filter(|to| is_eligible && !is_in_precompile_range(to) && has_fixed_gas(to))
     }
 
     /// Computes the value, fee and tip if the sender has no code, the right nonce and enough funds.
     /// The caller checks that the receiver has no code and that no empty account is touched
     /// (EIP-161).
-    pub(crate) fn resolve(&self, tx: &TxEnvelope, sender: &Account) -> Option<Transfer> {
+    pub(crate) fn compute_amounts(
+        &self,
+        tx: &TxEnvelope,
+        sender: &Account,
+    ) -> Option<ValueTransferAmounts> {
         let value = tx.value();
         let fee_max = U256::from(tx.max_fee_per_gas()) * U256::from(tx.gas_limit());
         let is_valid_sender = sender.nonce == tx.nonce()
@@ -170,8 +178,8 @@ impl TransferRules {
             return None;
         }
         let price = tx.effective_gas_price(Some(self.base_fee as u64));
-        let gas = U256::from(TRANSFER_GAS);
-        Some(Transfer {
+        let gas = U256::from(VALUE_TRANSFER_GAS);
+        Some(ValueTransferAmounts {
             value,
             fee: U256::from(price) * gas,
             tip: U256::from(price - self.base_fee) * gas,
@@ -191,6 +199,6 @@ fn add_balance(account: Option<Account>, wei: U256) -> Option<Option<Account>> {
 }
 
 /// Returns whether the address is in the low range that current and future precompiles use.
-fn is_reserved(address: &Address) -> bool {
+fn is_in_precompile_range(address: &Address) -> bool {
     address.0[..18].iter().all(|byte| *byte == 0)
 }

@@ -12,9 +12,9 @@ use std::{
 /// candidates are skipped. It is checked between transactions, and only after the first one is
 /// included.
 #[derive(Clone)]
-pub struct Deadline(Arc<dyn Fn() -> bool + Send + Sync>);
+pub struct ExecutionDeadline(Arc<dyn Fn() -> bool + Send + Sync>);
 
-impl Deadline {
+impl ExecutionDeadline {
     /// Creates a deadline that has passed once `has_passed` returns `true`.
     pub fn new(has_passed: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self(Arc::new(has_passed))
@@ -25,9 +25,9 @@ impl Deadline {
     }
 }
 
-impl fmt::Debug for Deadline {
+impl fmt::Debug for ExecutionDeadline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Deadline").finish_non_exhaustive()
+        f.debug_struct("ExecutionDeadline").finish_non_exhaustive()
     }
 }
 
@@ -36,12 +36,12 @@ impl fmt::Debug for Deadline {
 /// A transaction during which [`Watchdog::tick`] is called more often than the limit is aborted at
 /// its next jump or call. A block being built drops it as poison; an existing block fails.
 #[derive(Clone, Debug)]
-pub struct Watchdog {
+pub struct TxTimeoutWatchdog {
     ticks: Arc<AtomicU32>,
     tick_count_max: u32,
 }
 
-impl Watchdog {
+impl TxTimeoutWatchdog {
     /// Creates a watchdog that lets a transaction run for `tick_count_max` full ticks.
     pub fn new(tick_count_max: u32) -> Self {
         Self { ticks: Arc::default(), tick_count_max }
@@ -55,36 +55,36 @@ impl Watchdog {
 
 /// The timer of one thread's current transaction.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Watch {
-    dog: Option<Watchdog>,
-    started: u32,
+pub(crate) struct TxTimer {
+    watchdog: Option<TxTimeoutWatchdog>,
+    started_at_tick: u32,
 }
 
-impl Watch {
+impl TxTimer {
     /// Creates and starts the timer.
-    pub(crate) fn new(watchdog: Option<Watchdog>) -> Self {
-        let mut timer = Self { dog: watchdog, started: 0 };
+    pub(crate) fn new(watchdog: Option<TxTimeoutWatchdog>) -> Self {
+        let mut timer = Self { watchdog, started_at_tick: 0 };
         timer.restart();
         timer
     }
 
     /// Returns whether transactions have a time limit.
-    pub(crate) fn is_set(&self) -> bool {
-        self.dog.is_some()
+    pub(crate) fn has_timeout(&self) -> bool {
+        self.watchdog.is_some()
     }
 
     /// Restarts the timer for a new transaction.
     pub(crate) fn restart(&mut self) {
-        if let Some(watchdog) = &self.dog {
-            self.started = watchdog.ticks.load(Ordering::Relaxed);
+        if let Some(watchdog) = &self.watchdog {
+            self.started_at_tick = watchdog.ticks.load(Ordering::Relaxed);
         }
     }
 
     /// Returns whether the current transaction has exceeded its time limit.
     #[inline]
-    pub(crate) fn is_over(&self) -> bool {
-        self.dog.as_ref().is_some_and(|watchdog| {
-            watchdog.ticks.load(Ordering::Relaxed).wrapping_sub(self.started)
+    pub(crate) fn has_expired(&self) -> bool {
+        self.watchdog.as_ref().is_some_and(|watchdog| {
+            watchdog.ticks.load(Ordering::Relaxed).wrapping_sub(self.started_at_tick)
                 > watchdog.tick_count_max
         })
     }

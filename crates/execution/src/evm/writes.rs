@@ -1,27 +1,27 @@
 //! Extracts a transaction's writes from revm's post-transaction state.
 
 use super::collision;
-use crate::rwset::Writes;
+use crate::rwset::TxWriteSet;
 use alloy_primitives::Address;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange};
 use revm::state::{Account as EvmAccount, EvmState};
 
 /// Maximum number of an account's loaded slots for which room is allocated without first counting
 /// the changed ones.
-const SLOTS_NOT_COUNTED: usize = 4;
+const UNCOUNTED_SLOTS_MAX: usize = 4;
 
-impl Writes {
+impl TxWriteSet {
     /// Adds the writes in revm's state after a transaction or a system call; a touched empty
     /// account is deleted (EIP-161). Moves new bytecode out of `state`.
-    pub(crate) fn add_evm(&mut self, state: &mut EvmState) {
+    pub(crate) fn add_evm_state(&mut self, state: &mut EvmState) {
         let count = state.values().filter(|account| account.is_touched()).count();
         self.accounts.reserve_exact(count);
         for (address, account) in state {
-            self.add(*address, account);
+            self.add_evm_account(*address, account);
         }
     }
 
-    fn add(&mut self, address: Address, account: &mut EvmAccount) {
+    fn add_evm_account(&mut self, address: Address, account: &mut EvmAccount) {
         if !account.is_touched() {
             return;
         }
@@ -34,7 +34,7 @@ impl Writes {
         let is_changed = is_created || account.is_changed();
         let slots = || account.storage.iter().filter(|(_, slot)| slot.is_changed());
         let mut storage = Vec::with_capacity(match account.storage.len() {
-            slot_count @ 0..=SLOTS_NOT_COUNTED => slot_count,
+            slot_count @ 0..=UNCOUNTED_SLOTS_MAX => slot_count,
             _ => slots().count(),
         });
         storage.extend(
@@ -44,7 +44,7 @@ impl Writes {
             return;
         }
         let info = &mut account.info;
-        let code_hash = collision::code_hash(info);
+        let code_hash = collision::real_code_hash(info);
         let present = Account { nonce: info.nonce, balance: info.balance, code_hash };
         if is_changed && let Some(code) = info.code.take_if(|code| !code.is_empty()) {
             self.codes.push((code_hash, code));

@@ -10,39 +10,42 @@ use prefetch_index::prefetch_index;
 use std::{cmp::Reverse, collections::VecDeque};
 
 /// Maximum number of transactions that a worker takes at once.
-const BATCH_LEN_MAX: usize = 32;
+const WORKER_BATCH_LEN_MAX: usize = 32;
 
 /// Sum of gas limits at which a batch is closed. A worker finishes its batch even if the block has
 /// ended.
-const BATCH_GAS: u64 = 30_000_000;
+const WORKER_BATCH_GAS_TARGET: u64 = 30_000_000;
 
 /// Prefetch distance for calldata, in transactions: a memory access takes about as long as
 /// assigning this many.
-const PREFETCHED: usize = 8;
+const CALLDATA_PREFETCH_DISTANCE: usize = 8;
 
 /// Number of leading arguments that are scanned for addresses, enough for most calls.
-const ARGUMENTS_MAX: usize = 12;
+const SCANNED_ARGUMENTS_MAX: usize = 12;
 
-/// Queue length up to which a [hint](Assigner::hints) may send transactions to a worker. Without a
-/// limit, a wrong hint would leave the other workers idle.
-const HINTED_QUEUE_MAX: usize = 16;
+/// Queue length up to which a [hint](Assigner::worker_hints) may send transactions to a worker.
+/// Without a limit, a wrong hint would leave the other workers idle.
+const HINTED_QUEUE_LEN_MAX: usize = 16;
 
 /// Average number of state locations that a transaction changes.
 const LOCATIONS_PER_TX: usize = 2;
 
-/// Minimum gas limit of a [long](take_long) transaction.
-const LONG_GAS_MIN: u64 = 1_000_000;
-/// A long transaction has at least `1 / LONG_PART` of the sum of all gas limits.
-const LONG_PART: u64 = 16;
+/// Minimum gas limit of a [long](take_long_transactions) transaction.
+const LONG_TX_GAS_MIN: u64 = 1_000_000;
+/// A long transaction has at least `1 / LONG_TX_GAS_DIVISOR` of the sum of all gas limits.
+const LONG_TX_GAS_DIVISOR: u64 = 16;
 
 /// Removes from `indices` the transactions that may take a large part of the block's time, and
 /// returns them, the largest first. They start before all others, so that the block does not end
 /// with one busy worker. A transaction that shares its sender or its recipient with another one
 /// stays in order.
-pub(crate) fn take_long(transactions: &[Transaction], indices: &mut Vec<usize>) -> Vec<usize> {
+pub(crate) fn take_long_transactions(
+    transactions: &[Transaction],
+    indices: &mut Vec<usize>,
+) -> Vec<usize> {
     let gas_limit = |index: &usize| transactions[*index].gas_limit();
     let total_gas = indices.iter().map(gas_limit).fold(0, u64::saturating_add);
-    let gas_min = LONG_GAS_MIN.max(total_gas / LONG_PART);
+    let gas_min = LONG_TX_GAS_MIN.max(total_gas / LONG_TX_GAS_DIVISOR);
     let is_independent = |index: &usize| {
         let sender = transactions[*index].signer();
         let to = transactions[*index].to();
@@ -65,17 +68,17 @@ pub(crate) fn take_long(transactions: &[Transaction], indices: &mut Vec<usize>) 
 /// These rules need no preparation. A [plan](Self::with_plan), which sees the whole block, takes
 /// precedence over them.
 #[derive(Debug)]
-pub(crate) struct Assigner<'a> {
+pub(crate) struct TxWorkerAssigner<'a> {
     transactions: &'a [Transaction],
     /// Indices of the transactions to assign, ascending.
     indices: Vec<usize>,
     /// Position in `indices` of the next transaction to assign.
-    next: usize,
+    next_position: usize,
     /// The worker whose transactions change a state location, by the location's hash.
-    owners: HashMap<u32, u16>,
+    location_owners: HashMap<u32, u16>,
     /// The worker that last got a token pair, a contract called without address arguments, or a
     /// sender.
-    hints: HashMap<u32, u16>,
+    worker_hints: HashMap<u32, u16>,
     /// Assigned transactions that the worker has not taken, each with whether it is tied to that
     /// worker by a location.
     queues: Vec<VecDeque<(usize, bool)>>,
@@ -84,7 +87,7 @@ pub(crate) struct Assigner<'a> {
     planned_workers: &'a [Option<usize>],
 }
 
-impl<'a> Assigner<'a> {
+impl<'a> TxWorkerAssigner<'a> {
     pub(crate) fn new(
         transactions: &'a [Transaction],
         indices: Vec<usize>,
@@ -94,9 +97,9 @@ impl<'a> Assigner<'a> {
         Self {
             transactions,
             indices,
-            next: 0,
-            owners: HashMap::with_capacity_and_hasher(capacity, Default::default()),
-            hints: HashMap::with_capacity_and_hasher(capacity / 2, Default::default()),
+            next_position: 0,
+            location_owners: HashMap::with_capacity_and_hasher(capacity, Default::default()),
+            worker_hints: HashMap::with_capacity_and_hasher(capacity / 2, Default::default()),
             queues: vec![VecDeque::new(); workers],
             hot_contracts: AddressSet::default(),
             planned_workers: &[],
@@ -114,14 +117,14 @@ impl<'a> Assigner<'a> {
         self.hot_contracts.extend(contracts);
     }
 
-    fn is_hot(&self, index: usize) -> bool {
+    fn calls_hot_contract(&self, index: usize) -> bool {
         let to = || self.transactions[index].to();
         !self.hot_contracts.is_empty() && to().is_some_and(|to| self.hot_contracts.contains(&to))
     }
 
     /// Appends the worker's next transactions to `batch`, which stays empty if none remain. Calls
     /// to hot contracts go to `hot_calls`, for the committer to run.
-    pub(crate) fn take(
+    pub(crate) fn take_batch(
         &mut self,
         worker: usize,
         batch: &mut Vec<usize>,
@@ -129,12 +132,12 @@ impl<'a> Assigner<'a> {
     ) {
         // Use small batches at the start, when conflicts are still unknown, and at the end, when
         // other workers would be idle.
-        let distance_to_edge = self.next.min(self.indices.len() - self.next);
-        let len = (distance_to_edge / 8).clamp(1, BATCH_LEN_MAX);
+        let distance_to_edge = self.next_position.min(self.indices.len() - self.next_position);
+        let len = (distance_to_edge / 8).clamp(1, WORKER_BATCH_LEN_MAX);
         let mut gas = 0_u64;
-        while batch.len() < len && gas < BATCH_GAS {
+        while batch.len() < len && gas < WORKER_BATCH_GAS_TARGET {
             if let Some((index, _)) = self.queues[worker].pop_front() {
-                if self.is_hot(index) {
+                if self.calls_hot_contract(index) {
                     hot_calls.push(index)
                 } else {
                     gas = gas.saturating_add(self.transactions[index].gas_limit());
@@ -142,26 +145,26 @@ impl<'a> Assigner<'a> {
                 }
                 continue;
             }
-            let Some(index) = self.indices.get(self.next).copied() else {
+            let Some(index) = self.indices.get(self.next_position).copied() else {
                 if batch.is_empty() && self.steal(worker) {
                     continue;
                 }
                 break;
             };
-            if self.is_hot(index) {
+            if self.calls_hot_contract(index) {
                 hot_calls.push(index);
-                self.next += 1;
+                self.next_position += 1;
                 continue;
             }
-            if let Some(later) = self.indices.get(self.next + PREFETCHED) {
+            if let Some(later) = self.indices.get(self.next_position + CALLDATA_PREFETCH_DISTANCE) {
                 prefetch_index(self.transactions[*later].input(), 0);
             }
             let (owner, is_tied) = match self.planned_workers.get(index) {
                 Some(Some(planned)) => (planned % self.queues.len(), true),
-                _ => self.owner(&self.transactions[index], worker),
+                _ => self.choose_worker(&self.transactions[index], worker),
             };
             self.queues[owner].push_back((index, is_tied));
-            self.next += 1;
+            self.next_position += 1;
         }
     }
 
@@ -178,11 +181,11 @@ impl<'a> Assigner<'a> {
 
     /// Chooses a worker for `tx`: the owner of one of its locations, else a hinted worker, else
     /// `worker`. Also returns whether it is such an owner.
-    fn owner(&mut self, tx: &Transaction, worker: usize) -> (usize, bool) {
-        let sender = short_id(tx.signer());
-        let to = tx.to().map(short_id);
+    fn choose_worker(&mut self, tx: &Transaction, worker: usize) -> (usize, bool) {
+        let sender = short_address_hash(tx.signer());
+        let to = tx.to().map(short_address_hash);
         let contract = to.filter(|_| !tx.input().is_empty());
-        let accounts = account_arguments(tx);
+        let accounts = address_argument_hashes(tx);
         let creator = to.is_none().then_some(sender);
         let locations = [
             // A creation reads its sender's account exactly.
@@ -200,36 +203,37 @@ impl<'a> Assigner<'a> {
             .chain(token_pairs)
             .chain(creator.or_else(|| contract.map(|_| sender)));
         let has_short_queue =
-            |owner: &&u16| self.queues[usize::from(**owner)].len() < HINTED_QUEUE_MAX;
-        let location_owner = locations.clone().find_map(|location| self.owners.get(&location));
+            |owner: &&u16| self.queues[usize::from(**owner)].len() < HINTED_QUEUE_LEN_MAX;
+        let location_owner =
+            locations.clone().find_map(|location| self.location_owners.get(&location));
         let hinted =
-            || hints.clone().find_map(|hint| self.hints.get(&hint)).filter(has_short_queue);
+            || hints.clone().find_map(|hint| self.worker_hints.get(&hint)).filter(has_short_queue);
         let owner = location_owner.or_else(hinted).copied().unwrap_or(worker as u16);
         let is_tied = location_owner.is_some();
         for location in locations {
-            self.owners.entry(location).or_insert(owner);
+            self.location_owners.entry(location).or_insert(owner);
         }
-        self.hints.extend(hints.map(|hint| (hint, owner)));
+        self.worker_hints.extend(hints.map(|hint| (hint, owner)));
         (owner.into(), is_tied)
     }
 }
 
 /// Returns a 32-bit hash of an address. The XOR of two hashes identifies a contract's storage for
 /// an account. A collision only sends two transactions to the same worker.
-fn short_id(account: Address) -> u32 {
+fn short_address_hash(account: Address) -> u32 {
     let [a, b, c, d, .., e, f, g, h] = account.0.0;
     u32::from_le_bytes([a, b, c, d]).rotate_left(5) ^ u32::from_le_bytes([e, f, g, h])
 }
 
 /// Returns the 32-bit hash of each call argument that looks like an address.
-fn account_arguments(tx: &Transaction) -> [Option<u32>; ARGUMENTS_MAX] {
-    let mut accounts = [None; ARGUMENTS_MAX];
+fn address_argument_hashes(tx: &Transaction) -> [Option<u32>; SCANNED_ARGUMENTS_MAX] {
+    let mut accounts = [None; SCANNED_ARGUMENTS_MAX];
     let arguments = tx.input().get(4..).unwrap_or_default().chunks_exact(32);
     for (account, argument) in accounts.iter_mut().zip(arguments) {
         let (zeros, address) = argument.split_at(12);
         // A number has the same form as an address, but is rarely this large.
         let is_address = zeros.iter().all(|byte| *byte == 0) && address[..4] != [0; 4];
-        *account = is_address.then(|| short_id(Address::from_slice(address)));
+        *account = is_address.then(|| short_address_hash(Address::from_slice(address)));
     }
     accounts
 }

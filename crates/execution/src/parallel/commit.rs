@@ -6,25 +6,25 @@
 //! outcome, it runs the transaction on the committed state and continues.
 
 use super::{
-    lookahead::{Lookahead, Task},
-    progress::Progress,
+    lookahead::{StaleOutcomeLookahead, WorkerTxTask},
+    progress::BlockCommitProgress,
 };
 use crate::{
     evm::{
-        access_list::AccessListBuilder,
+        access_list::BlockAccessListBuilder,
         database::DatabaseError,
         error::ExecutionError,
-        executor::{ExecutorMode, TxExecutor},
-        refusal::Refusal,
-        transfer::TRANSFER_GAS,
-        watchdog::Watchdog,
+        executor::{TxExecutor, TxExecutorMode},
+        refusal::TxRejection,
+        transfer::VALUE_TRANSFER_GAS,
+        watchdog::TxTimeoutWatchdog,
     },
-    rules::gas::BlockGas,
+    rules::gas::BlockGasTracker,
     rwset::{
-        outcome::{Outcome, TxOutput},
-        packed::{GasReservation, Packer, ReadWriteSet},
+        outcome::{SpeculativeTxOutcome, UnpackedTxOutcome},
+        packed::{PackedReadWriteSet, ReadWriteSetPacker, TxGasReservation},
     },
-    state::{commit_state::CommitState, selection::Selection},
+    state::{commit_state::CommittedBlockState, selection::BlockTxSelection},
 };
 use alloy_consensus::Transaction as _;
 use alloy_evm::EvmEnv;
@@ -34,34 +34,35 @@ use prefetch_index::prefetch_index;
 use std::{iter::repeat_with, mem::take, slice};
 
 /// Prefetch distance, in outcomes: a memory access takes about as long as committing this many.
-const PREFETCHED: usize = 8;
+const OUTCOME_PREFETCH_DISTANCE: usize = 8;
 
-/// Minimum number of stale transactions for [detecting a dependency chain](Committer::is_chain).
-const CHAIN_STALE_MIN: usize = 4;
+/// Minimum number of stale transactions for
+/// [detecting a dependency chain](Committer::is_dependency_chain).
+const DEPENDENCY_CHAIN_STALE_TXS_MIN: usize = 4;
 
 /// Minimum number of stale calls for [marking a contract as hot](Committer::take_hot_contracts).
-const HOT_STALE_MIN: usize = 4;
+const HOT_CONTRACT_STALE_CALLS_MIN: usize = 4;
 
 /// Number of uncommitted outcomes at which the committer
 /// [checks the speculation](Committer::limit_speculation).
-const UNCHECKED_MAX: usize = 64;
+const UNCHECKED_OUTCOMES_MAX: usize = 64;
 
 /// Maximum number of outcomes that one search for stale transactions visits.
 const LOOKAHEAD_LEN_MAX: usize = 256;
 
 /// Validates the speculative outcomes of one block's transactions, and commits them in block order.
-pub(crate) struct Committer<'a> {
+pub(crate) struct TxOutcomeCommitter<'a> {
     pub(crate) transactions: &'a [Transaction],
     pub(super) env: &'a EvmEnv,
-    pub(super) watchdog: Option<Watchdog>,
-    pub(crate) progress: Progress,
+    pub(super) watchdog: Option<TxTimeoutWatchdog>,
+    pub(crate) progress: BlockCommitProgress,
     /// The block access list being built; `None` before Amsterdam.
-    pub(crate) access_list: Option<AccessListBuilder>,
+    pub(crate) access_list: Option<BlockAccessListBuilder>,
     /// Uncommitted speculative outcomes, by transaction index.
-    outcomes: Vec<Option<Outcome>>,
-    attempts: Vec<Attempt>,
+    outcomes: Vec<Option<SpeculativeTxOutcome>>,
+    statuses: Vec<TxExecutionStatus>,
     /// Ascending indices of the transactions whose remote outcomes were valid.
-    pub(crate) remote_kept: Vec<usize>,
+    pub(crate) valid_remote_indices: Vec<usize>,
     /// Number of transactions that ran again because their outcome was stale.
     pub(crate) executed_again: usize,
     /// Number of transactions that a worker ran again, and whose new outcome was committed.
@@ -70,10 +71,10 @@ pub(crate) struct Committer<'a> {
     pub(crate) planned_threads: &'a [Option<usize>],
     /// The locations that the successful transactions wrote, each with the transaction's index;
     /// `None` unless they are recorded.
-    pub(crate) writes: Option<Vec<(usize, Address, Option<U256>)>>,
-    round: Round,
+    pub(crate) written_locations: Option<Vec<(usize, Address, Option<U256>)>>,
+    round_stats: WorkerRoundStats,
     /// The index before which no further search for stale transactions starts.
-    lookahead_from: usize,
+    next_lookahead_index: usize,
     /// Number of outcomes to skip after the next search that finds no tasks.
     lookahead_backoff: usize,
     hot_contracts: Vec<Address>,
@@ -81,27 +82,27 @@ pub(crate) struct Committer<'a> {
 
 /// Statistics of the current round of workers, counted since they started.
 #[derive(Debug, Default)]
-struct Round {
+struct WorkerRoundStats {
     /// Index of the first transaction that was uncommitted when the round started.
-    start: usize,
+    first_index: usize,
     /// Number of stale transactions that the committer ran again.
-    stale: usize,
+    stale_count: usize,
     /// The number of stale transactions by called contract.
-    stale_calls: AddressMap<usize>,
+    stale_calls_by_contract: AddressMap<usize>,
     /// Number of transactions that workers have returned to the committer.
-    added: usize,
+    returned_count: usize,
     /// Number of uncommitted outcomes at the last check of the speculation.
-    checked: usize,
+    pending_at_last_check: usize,
 }
 
 /// Whether and where a transaction has been executed speculatively.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Attempt {
-    None,
-    Local,
-    Remote,
-    /// The transaction's outcome is predicted to be stale, and a [`Task`] will replace it.
-    Queued,
+enum TxExecutionStatus {
+    NotExecuted,
+    ExecutedLocally,
+    ExecutedRemotely,
+    /// The transaction's outcome is predicted to be stale, and a [`WorkerTxTask`] will replace it.
+    QueuedForRetry,
     /// A worker has run the transaction again in a task. If it is still stale, the committer runs
     /// it.
     Retried,
@@ -109,91 +110,95 @@ enum Attempt {
 
 /// The committer's policy for a transaction that has not been executed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MissingOutcome {
+pub(crate) enum MissingOutcomePolicy {
     /// Stop committing: a worker will execute the transaction. Workers also get stale transactions.
-    Wait,
+    WaitForWorker,
     /// Execute the transaction on the committing thread if its index is below this bound.
-    RunBelow(usize),
+    ExecuteBelowIndex(usize),
 }
 
-impl<'a> Committer<'a> {
+impl<'a> TxOutcomeCommitter<'a> {
     /// Creates a committer. `remote_outcomes` come with the index of their transaction. An index
     /// beyond the block and a second outcome for the same transaction are ignored.
     pub(crate) fn new(
         transactions: &'a [Transaction],
         env: &'a EvmEnv,
-        watchdog: Option<Watchdog>,
-        selection: Option<Selection>,
-        remote_outcomes: Vec<(usize, Outcome)>,
-        access_list: Option<AccessListBuilder>,
+        watchdog: Option<TxTimeoutWatchdog>,
+        selection: Option<BlockTxSelection>,
+        remote_outcomes: Vec<(usize, SpeculativeTxOutcome)>,
+        access_list: Option<BlockAccessListBuilder>,
     ) -> Self {
         let count = transactions.len();
         let remote_count = remote_outcomes.len();
-        let mut outcomes: Vec<Option<Outcome>> = repeat_with(|| None).take(count).collect();
-        let mut statuses = vec![Attempt::None; count];
+        let mut outcomes: Vec<Option<SpeculativeTxOutcome>> =
+            repeat_with(|| None).take(count).collect();
+        let mut statuses = vec![TxExecutionStatus::NotExecuted; count];
         for (index, outcome) in remote_outcomes {
             if let Some(entry @ None) = outcomes.get_mut(index) {
                 *entry = Some(outcome);
-                statuses[index] = Attempt::Remote;
+                statuses[index] = TxExecutionStatus::ExecutedRemotely;
             }
         }
         Self {
             transactions,
             env,
             watchdog,
-            progress: Progress::new(BlockGas::new(env), count, selection),
+            progress: BlockCommitProgress::new(BlockGasTracker::new(env), count, selection),
             access_list,
             outcomes,
-            attempts: statuses,
-            remote_kept: Vec::with_capacity(remote_count),
+            statuses,
+            valid_remote_indices: Vec::with_capacity(remote_count),
             executed_again: 0,
             retried_by_workers: 0,
             planned_threads: &[],
-            writes: None,
-            round: Round::default(),
-            lookahead_from: 0,
+            written_locations: None,
+            round_stats: WorkerRoundStats::default(),
+            next_lookahead_index: 0,
             lookahead_backoff: 0,
             hot_contracts: Vec::new(),
         }
     }
 
     /// Adds outcomes from local workers. A rejected transaction has none.
-    pub(crate) fn add(&mut self, outcomes: Vec<(usize, Option<Outcome>)>) {
+    pub(crate) fn add_outcomes(&mut self, outcomes: Vec<(usize, Option<SpeculativeTxOutcome>)>) {
         for (index, outcome) in outcomes {
             self.outcomes[index] = outcome;
-            if self.attempts[index] == Attempt::Queued {
-                self.attempts[index] = Attempt::Retried;
+            if self.statuses[index] == TxExecutionStatus::QueuedForRetry {
+                self.statuses[index] = TxExecutionStatus::Retried;
                 self.executed_again += 1;
             } else {
-                self.attempts[index] = Attempt::Local;
-                self.round.added += 1;
+                self.statuses[index] = TxExecutionStatus::ExecutedLocally;
+                self.round_stats.returned_count += 1;
             }
         }
     }
 
     /// Cancels a task that no worker will run, so that the committer runs its transactions.
-    pub(super) fn cancel(&mut self, task: &Task) {
+    pub(super) fn cancel_task(&mut self, task: &WorkerTxTask) {
         for (index, _) in &task.steps {
-            if self.attempts[*index] == Attempt::Queued {
-                self.attempts[*index] = Attempt::Local;
+            if self.statuses[*index] == TxExecutionStatus::QueuedForRetry {
+                self.statuses[*index] = TxExecutionStatus::ExecutedLocally;
             }
         }
     }
 
     /// Returns the indices of the transactions that have not been executed, ascending.
-    pub(crate) fn missing(&self) -> Vec<usize> {
-        let is_missing = |index: &usize| self.attempts[*index] == Attempt::None;
-        (self.progress.index..self.transactions.len()).filter(is_missing).collect()
+    pub(crate) fn unexecuted_indices(&self) -> Vec<usize> {
+        let is_missing = |index: &usize| self.statuses[*index] == TxExecutionStatus::NotExecuted;
+        (self.progress.next_index..self.transactions.len()).filter(is_missing).collect()
     }
 
     /// Returns whether all transactions have been processed, or the block has failed.
     pub(crate) fn is_finished(&self) -> bool {
-        self.progress.failure.is_some() || self.progress.index == self.transactions.len()
+        self.progress.error.is_some() || self.progress.next_index == self.transactions.len()
     }
 
     /// Records that a new round of workers starts from the current committed state.
-    pub(super) fn start_workers(&mut self) {
-        self.round = Round { start: self.progress.index, ..Round::default() };
+    pub(super) fn start_round(&mut self) {
+        self.round_stats = WorkerRoundStats {
+            first_index: self.progress.next_index,
+            ..WorkerRoundStats::default()
+        };
     }
 
     /// Takes the contracts that have become hot since the last call. A contract is hot if most of
@@ -202,20 +207,24 @@ impl<'a> Committer<'a> {
         take(&mut self.hot_contracts)
     }
 
-    /// Bounds the speculation. Once workers are [`UNCHECKED_MAX`] outcomes ahead of the committer,
-    /// and whenever that number has doubled, the outcomes are checked in advance. If most are
-    /// stale, the contracts that they call become hot.
+    /// Bounds the speculation. Once workers are [`UNCHECKED_OUTCOMES_MAX`] outcomes ahead of the
+    /// committer, and whenever that number has doubled, the outcomes are checked in advance. If
+    /// most are stale, the contracts that they call become hot.
     ///
     /// Workers with valid outcomes continue: a fixed bound would leave them idle during every long
     /// transaction.
-    pub(super) fn limit_speculation(&mut self, state: &CommitState<'_>) {
-        let first_index = self.progress.index;
-        let pending = self.round.added.saturating_sub(first_index - self.round.start);
-        if pending < UNCHECKED_MAX.max(2 * self.round.checked) {
+    pub(super) fn limit_speculation(&mut self, state: &CommittedBlockState<'_>) {
+        let first_index = self.progress.next_index;
+        let pending = self
+            .round_stats
+            .returned_count
+            .saturating_sub(first_index - self.round_stats.first_index);
+        if pending < UNCHECKED_OUTCOMES_MAX.max(2 * self.round_stats.pending_at_last_check) {
             return;
         }
-        self.round.checked = pending;
-        let mut lookahead = Lookahead::new(state, self.env.block_env.beneficiary, pending);
+        self.round_stats.pending_at_last_check = pending;
+        let mut lookahead =
+            StaleOutcomeLookahead::new(state, self.env.block_env.beneficiary, pending);
         let mut visited = 0;
         let mut stale = Vec::new();
         for (index, outcome) in self.outcomes.iter().enumerate().skip(first_index) {
@@ -225,7 +234,7 @@ impl<'a> Committer<'a> {
                 stale.extend(self.transactions[index].to());
             }
         }
-        if 2 * stale.len() > visited.max(UNCHECKED_MAX / 2) {
+        if 2 * stale.len() > visited.max(UNCHECKED_OUTCOMES_MAX / 2) {
             self.hot_contracts.append(&mut stale);
         }
     }
@@ -233,49 +242,55 @@ impl<'a> Committer<'a> {
     /// Returns tasks that run stale transactions again, or none if they cannot run in parallel. The
     /// search starts at the next outcome, which is stale, and ends at the first one that is not
     /// available yet.
-    fn find_tasks(&mut self, state: &CommitState<'_>) -> Vec<Task> {
-        let first_index = self.progress.index;
-        let is_call = |outcome: &Outcome| outcome.result.gas_used.paid > TRANSFER_GAS;
-        if first_index < self.lookahead_from
+    fn find_retry_tasks(&mut self, state: &CommittedBlockState<'_>) -> Vec<WorkerTxTask> {
+        let first_index = self.progress.next_index;
+        let is_call =
+            |outcome: &SpeculativeTxOutcome| outcome.result.gas_used.paid > VALUE_TRANSFER_GAS;
+        if first_index < self.next_lookahead_index
             || !self.outcomes[first_index].as_ref().is_some_and(is_call)
         {
             return Vec::new();
         }
-        let statuses = self.attempts[first_index..].iter().take(LOOKAHEAD_LEN_MAX);
+        let statuses = self.statuses[first_index..].iter().take(LOOKAHEAD_LEN_MAX);
         let len = statuses
-            .take_while(|status| !matches!(status, Attempt::None | Attempt::Queued))
+            .take_while(|status| {
+                !matches!(
+                    status,
+                    TxExecutionStatus::NotExecuted | TxExecutionStatus::QueuedForRetry
+                )
+            })
             .count();
-        let mut lookahead = Lookahead::new(state, self.env.block_env.beneficiary, len);
+        let mut lookahead = StaleOutcomeLookahead::new(state, self.env.block_env.beneficiary, len);
         for index in first_index..first_index + len {
             if let Some(outcome) = &self.outcomes[index] {
-                lookahead.visit(index, outcome, self.attempts[index] != Attempt::Retried);
+                lookahead.visit(index, outcome, self.statuses[index] != TxExecutionStatus::Retried);
             }
         }
         let tasks = lookahead.into_tasks();
-        self.lookahead_from = first_index + len;
+        self.next_lookahead_index = first_index + len;
         if tasks.len() < 2 {
-            self.lookahead_from += self.lookahead_backoff;
+            self.next_lookahead_index += self.lookahead_backoff;
             self.lookahead_backoff = 2 * self.lookahead_backoff + len;
             return Vec::new();
         }
         self.lookahead_backoff = 0;
         for (index, _) in tasks.iter().flat_map(|task| &task.steps) {
-            self.attempts[*index] = Attempt::Queued;
+            self.statuses[*index] = TxExecutionStatus::QueuedForRetry;
         }
         tasks
     }
 
     /// Counts the next transaction as stale.
-    fn note_stale(&mut self) {
-        let start = self.round.start;
-        let index = self.progress.index;
-        self.executed_again += usize::from(self.attempts[index] != Attempt::Retried);
-        self.round.stale += 1;
+    fn record_stale_transaction(&mut self) {
+        let start = self.round_stats.first_index;
+        let index = self.progress.next_index;
+        self.executed_again += usize::from(self.statuses[index] != TxExecutionStatus::Retried);
+        self.round_stats.stale_count += 1;
         let Some(contract) = self.transactions[index].to() else { return };
-        let stale = self.round.stale_calls.entry(contract).or_default();
+        let stale = self.round_stats.stale_calls_by_contract.entry(contract).or_default();
         *stale += 1;
         // Check only at powers of two, because each scan is longer than the last.
-        if *stale >= HOT_STALE_MIN && stale.is_power_of_two() {
+        if *stale >= HOT_CONTRACT_STALE_CALLS_MIN && stale.is_power_of_two() {
             let round_txs = self.transactions[start..=index].iter();
             let calls = round_txs.filter(|tx| tx.to() == Some(contract)).count();
             if 2 * *stale > calls {
@@ -286,166 +301,186 @@ impl<'a> Committer<'a> {
 
     /// Returns whether most transactions since the workers started depend on one another, so that
     /// parallel execution is of no use.
-    pub(super) fn is_chain(&self) -> bool {
-        let Round { start, stale, .. } = self.round;
-        stale >= CHAIN_STALE_MIN && 2 * stale > self.progress.index - start
+    pub(super) fn is_dependency_chain(&self) -> bool {
+        let WorkerRoundStats { first_index, stale_count, .. } = self.round_stats;
+        stale_count >= DEPENDENCY_CHAIN_STALE_TXS_MIN
+            && 2 * stale_count > self.progress.next_index - first_index
     }
 
     /// Commits transactions up to the end of the block, or as far as `policy` allows. With
-    /// [`MissingOutcome::Wait`] it may stop earlier and return tasks, each of which the caller must
-    /// run or [cancel](Self::cancel).
-    pub(crate) fn commit(&mut self, state: &CommitState<'_>, policy: MissingOutcome) -> Vec<Task> {
+    /// [`MissingOutcome::WaitForWorker`] it may stop earlier and return tasks, each of which the
+    /// caller must run or [cancel](Self::cancel_task).
+    pub(crate) fn commit(
+        &mut self,
+        state: &CommittedBlockState<'_>,
+        policy: MissingOutcomePolicy,
+    ) -> Vec<WorkerTxTask> {
         let mut committed_executor = None;
         loop {
-            if let Err(error) = self.commit_valid(state) {
-                self.progress.failure = Some(ExecutionError::State(error));
+            if let Err(error) = self.commit_valid_outcomes(state) {
+                self.progress.error = Some(ExecutionError::State(error));
             }
-            if self.is_finished() || state.needs_serial() {
+            if self.is_finished() || state.requires_serial_execution() {
                 return Vec::new();
             }
-            let index = self.progress.index;
+            let index = self.progress.next_index;
             let should_stop = match policy {
-                MissingOutcome::Wait => {
-                    matches!(self.attempts[index], Attempt::None | Attempt::Queued)
+                MissingOutcomePolicy::WaitForWorker => {
+                    matches!(
+                        self.statuses[index],
+                        TxExecutionStatus::NotExecuted | TxExecutionStatus::QueuedForRetry
+                    )
                 }
-                MissingOutcome::RunBelow(end) => index >= end,
+                MissingOutcomePolicy::ExecuteBelowIndex(end) => index >= end,
             };
             if should_stop {
                 return Vec::new();
             }
-            if policy == MissingOutcome::Wait {
-                let tasks = self.find_tasks(state);
+            if policy == MissingOutcomePolicy::WaitForWorker {
+                let tasks = self.find_retry_tasks(state);
                 if !tasks.is_empty() {
                     return tasks;
                 }
             }
             if self.outcomes[index].take().is_some() {
-                self.note_stale();
+                self.record_stale_transaction();
             }
             let committed_executor =
-                committed_executor.get_or_insert_with(|| Rerun::new(state, self));
-            if let Err(rejection) = self.run(committed_executor) {
-                self.progress.refuse(&self.transactions[index], rejection);
+                committed_executor.get_or_insert_with(|| CommittedStateExecutor::new(state, self));
+            if let Err(rejection) = self.execute_next_transaction(committed_executor) {
+                self.progress.handle_rejection(&self.transactions[index], rejection);
             }
         }
     }
 
     /// Commits outcomes up to the first that is stale or missing.
-    fn commit_valid(&mut self, state: &CommitState<'_>) -> Result<(), DatabaseError> {
+    fn commit_valid_outcomes(
+        &mut self,
+        state: &CommittedBlockState<'_>,
+    ) -> Result<(), DatabaseError> {
         let Self { transactions, progress, outcomes, .. } = self;
         // The transactions of an existing block are not read here: each is in its own allocation,
         // and the outcome has its gas reservation.
         let is_existing_block = progress.selection.is_none();
-        for (index, tx) in transactions.iter().enumerate().skip(progress.index) {
-            if let Some(Some(later)) = outcomes.get(index + PREFETCHED) {
+        for (index, tx) in transactions.iter().enumerate().skip(progress.next_index) {
+            if let Some(Some(later)) = outcomes.get(index + OUTCOME_PREFETCH_DISTANCE) {
                 later.rwset.prefetch();
                 if !is_existing_block {
-                    prefetch_index(slice::from_ref(&**transactions[index + PREFETCHED]), 0);
+                    prefetch_index(
+                        slice::from_ref(&**transactions[index + OUTCOME_PREFETCH_DISTANCE]),
+                        0,
+                    );
                 }
             }
             if let Some(Some(next)) = outcomes.get(index + 1) {
                 next.rwset.prefetch_rest();
             }
-            if progress.skip_unfit(tx) {
+            if progress.skip_if_no_room(tx) {
                 outcomes[index] = None;
                 continue;
             }
             let Some(outcome) = &outcomes[index] else { return Ok(()) };
-            let GasReservation { gas_limit, blob_gas } = if is_existing_block {
-                outcome.rwset.reservation()
+            let TxGasReservation { gas_limit, blob_gas } = if is_existing_block {
+                outcome.rwset.gas_reservation()
             } else {
-                GasReservation::of(tx)
+                TxGasReservation::from_tx(tx)
             };
-            let fits = progress.gas.admits(gas_limit, &outcome.result.gas_used);
-            if !fits || !state.commit(&outcome.rwset)? {
+            let fits = progress.gas.is_within_limits(gas_limit, &outcome.result.gas_used);
+            if !fits || !state.validate_and_commit(&outcome.rwset)? {
                 return Ok(());
             }
-            if let Some(writes) = &mut self.writes {
-                record_writes(writes, index, outcome);
+            if let Some(writes) = &mut self.written_locations {
+                record_written_locations(writes, index, outcome);
             }
             let outcome = outcomes[index].take().expect("it was there above");
-            let Outcome { result, rwset, codes } = outcome;
+            let SpeculativeTxOutcome { result, rwset, codes } = outcome;
             state.add_codes(codes);
             progress.include(tx, blob_gas, result);
-            match self.attempts[index] {
-                Attempt::Remote => self.remote_kept.push(index),
-                Attempt::Retried => self.retried_by_workers += 1,
+            match self.statuses[index] {
+                TxExecutionStatus::ExecutedRemotely => self.valid_remote_indices.push(index),
+                TxExecutionStatus::Retried => self.retried_by_workers += 1,
                 _ => {}
             }
             if let Some(bal) = &mut self.access_list {
-                list_accesses(bal, progress.tx_count, &rwset, self.env, state)?;
+                add_to_block_access_list(bal, progress.tx_count, &rwset, self.env, state)?;
             }
         }
         Ok(())
     }
 
     /// Runs the next transaction on the committed state and commits it.
-    fn run(&mut self, committed_executor: &mut Rerun<'_>) -> Result<(), Refusal> {
-        let tx = &self.transactions[self.progress.index];
-        let gas_check = self.progress.gas.check_room(tx.gas_limit());
-        gas_check.map_err(|available| Refusal::Gas { available })?;
+    fn execute_next_transaction(
+        &mut self,
+        committed_executor: &mut CommittedStateExecutor<'_>,
+    ) -> Result<(), TxRejection> {
+        let tx = &self.transactions[self.progress.next_index];
+        let gas_check = self.progress.gas.check_transaction_fits(tx.gas_limit());
+        gas_check.map_err(|available| TxRejection::BlockGasExceeded { available })?;
         committed_executor.executor.run(tx, &mut committed_executor.output)?;
-        self.commit_run(committed_executor).map_err(Refusal::State)
+        self.commit_executed_transaction(committed_executor).map_err(TxRejection::State)
     }
 
     /// Commits a transaction that ran on the committed state.
-    fn commit_run(&mut self, committed_executor: &mut Rerun<'_>) -> Result<(), DatabaseError> {
-        let Rerun { executor, output, packer } = committed_executor;
+    fn commit_executed_transaction(
+        &mut self,
+        committed_executor: &mut CommittedStateExecutor<'_>,
+    ) -> Result<(), DatabaseError> {
+        let CommittedStateExecutor { executor, output, packer } = committed_executor;
         let state = executor.state();
-        let blob_gas = output.reservation.blob_gas;
+        let blob_gas = output.gas_reservation.blob_gas;
         state.apply(&output.writes)?;
-        let tx = &self.transactions[self.progress.index];
-        if self.access_list.is_none() && self.writes.is_none() {
+        let tx = &self.transactions[self.progress.next_index];
+        if self.access_list.is_none() && self.written_locations.is_none() {
             let result = output.result.take().expect("it was not refused");
             self.progress.include(tx, blob_gas, result);
             return Ok(());
         }
         let outcome = output.pack(packer).expect("it was not refused");
-        if let Some(writes) = &mut self.writes {
-            record_writes(writes, self.progress.index, &outcome);
+        if let Some(writes) = &mut self.written_locations {
+            record_written_locations(writes, self.progress.next_index, &outcome);
         }
         self.progress.include(tx, blob_gas, outcome.result);
         let Some(bal) = &mut self.access_list else { return Ok(()) };
-        list_accesses(bal, self.progress.tx_count, &outcome.rwset, self.env, state)
+        add_to_block_access_list(bal, self.progress.tx_count, &outcome.rwset, self.env, state)
     }
 }
 
 /// Appends the written locations of a committed transaction, if it succeeded.
-fn record_writes(
+fn record_written_locations(
     writes: &mut Vec<(usize, Address, Option<U256>)>,
     index: usize,
-    outcome: &Outcome,
+    outcome: &SpeculativeTxOutcome,
 ) {
     if outcome.result.success {
-        writes.extend(outcome.writes().map(|(address, slot)| (index, address, slot)));
+        writes.extend(outcome.written_locations().map(|(address, slot)| (index, address, slot)));
     }
 }
 
 /// Adds the accounts and slots of a committed transaction to the block access list.
-fn list_accesses(
-    bal: &mut AccessListBuilder,
+fn add_to_block_access_list(
+    bal: &mut BlockAccessListBuilder,
     step: usize,
-    rwset: &ReadWriteSet,
+    rwset: &PackedReadWriteSet,
     env: &EvmEnv,
-    state: &CommitState<'_>,
+    state: &CommittedBlockState<'_>,
 ) -> Result<(), DatabaseError> {
-    bal.begin_step(step as u64);
-    bal.add_committed(rwset, env.block_env.beneficiary, state.parent(), state)
+    bal.start_step(step as u64);
+    bal.add_committed_transaction(rwset, env.block_env.beneficiary, state.parent_state(), state)
 }
 
 /// Runs transactions on the committed state.
-struct Rerun<'a> {
-    executor: TxExecutor<'a, CommitState<'a>>,
-    output: TxOutput,
-    packer: Packer,
+struct CommittedStateExecutor<'a> {
+    executor: TxExecutor<'a, CommittedBlockState<'a>>,
+    output: UnpackedTxOutcome,
+    packer: ReadWriteSetPacker,
 }
 
-impl<'a> Rerun<'a> {
-    fn new(state: &'a CommitState<'a>, committer: &Committer<'_>) -> Self {
+impl<'a> CommittedStateExecutor<'a> {
+    fn new(state: &'a CommittedBlockState<'a>, committer: &TxOutcomeCommitter<'_>) -> Self {
         let env = committer.env.clone();
         let watchdog = committer.watchdog.clone();
-        let executor = TxExecutor::new(state, ExecutorMode::Committed, env, watchdog);
-        let packer = Packer::new(executor.fee_recipient());
-        Self { executor, output: TxOutput::default(), packer }
+        let executor = TxExecutor::new(state, TxExecutorMode::Committed, env, watchdog);
+        let packer = ReadWriteSetPacker::new(executor.fee_recipient());
+        Self { executor, output: UnpackedTxOutcome::default(), packer }
     }
 }

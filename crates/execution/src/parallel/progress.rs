@@ -2,10 +2,10 @@
 
 use super::receipts::ReceiptChunk;
 use crate::{
-    evm::{error::ExecutionError, refusal::Refusal},
-    rules::gas::BlockGas,
-    rwset::TxResult,
-    state::selection::Selection,
+    evm::{error::ExecutionError, refusal::TxRejection},
+    rules::gas::BlockGasTracker,
+    rwset::TxReceiptData,
+    state::selection::BlockTxSelection,
 };
 use alloy_consensus::{Eip658Value, Transaction as _};
 use blockraft_primitives::{Receipt, Transaction};
@@ -13,34 +13,38 @@ use std::mem::replace;
 
 /// The receipts and gas of the transactions that the committer has processed so far.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct BlockCommitProgress {
     /// Index of the next transaction to commit.
-    pub(crate) index: usize,
+    pub(crate) next_index: usize,
     /// Number of transactions included in the block so far.
     pub(crate) tx_count: usize,
-    pub(crate) gas: BlockGas,
+    pub(crate) gas: BlockGasTracker,
     pub(crate) blob_gas_used: u64,
     /// The latest receipts, which have not been taken into a chunk for hashing.
     pub(crate) receipts: Vec<Receipt>,
     /// Gas of the transactions whose receipts are in chunks.
     chunked_gas: u64,
     /// Receipts that were hashed while later transactions ran, in arbitrary order.
-    pub(crate) hashed: Vec<ReceiptChunk>,
+    pub(crate) hashed_chunks: Vec<ReceiptChunk>,
     /// The selection of a block being built. `None` for an existing block, where a rejected
     /// transaction is an error.
-    pub(crate) selection: Option<Selection>,
-    pub(crate) failure: Option<ExecutionError>,
+    pub(crate) selection: Option<BlockTxSelection>,
+    pub(crate) error: Option<ExecutionError>,
 }
 
-impl Progress {
-    pub(crate) fn new(gas: BlockGas, tx_count: usize, selection: Option<Selection>) -> Self {
+impl BlockCommitProgress {
+    pub(crate) fn new(
+        gas: BlockGasTracker,
+        tx_count: usize,
+        selection: Option<BlockTxSelection>,
+    ) -> Self {
         let receipts = Vec::with_capacity(tx_count);
         Self { gas, receipts, selection, ..Self::default() }
     }
 
     /// Adds a transaction to the block.
     #[inline]
-    pub(crate) fn include(&mut self, tx: &Transaction, blob_gas: u64, result: TxResult) {
+    pub(crate) fn include(&mut self, tx: &Transaction, blob_gas: u64, result: TxReceiptData) {
         self.gas.used += result.gas_used;
         self.blob_gas_used += blob_gas;
         self.receipts.push(Receipt {
@@ -49,15 +53,15 @@ impl Progress {
             logs: result.logs,
         });
         if let Some(selection) = &mut self.selection {
-            selection.include(self.index, tx);
+            selection.include(self.next_index, tx);
         }
-        self.index += 1;
+        self.next_index += 1;
         self.tx_count += 1;
     }
 
     /// Takes the receipts since the last chunk, if their transactions used at least `gas_min`. For
     /// an existing block, `transactions` is its whole list.
-    pub(crate) fn next_chunk(
+    pub(crate) fn take_receipt_chunk(
         &mut self,
         transactions: &[Transaction],
         gas_min: u64,
@@ -75,28 +79,32 @@ impl Progress {
     }
 
     /// Skips `tx` if the block being built has no room for it. Returns whether it was skipped.
-    pub(crate) fn skip_unfit(&mut self, tx: &Transaction) -> bool {
+    pub(crate) fn skip_if_no_room(&mut self, tx: &Transaction) -> bool {
         let Some(selection) = &mut self.selection else { return false };
-        if !selection.admits(self.gas.left(), self.blob_gas_used, tx) {
-            selection.skip(self.index, tx.signer());
-        } else if let Err(available) = self.gas.check_room(tx.gas_limit()) {
-            selection.leave_out(self.index, tx, Refusal::Gas { available });
+        if !selection.may_include(self.gas.remaining(), self.blob_gas_used, tx) {
+            selection.skip(self.next_index, tx.signer());
+        } else if let Err(available) = self.gas.check_transaction_fits(tx.gas_limit()) {
+            selection.skip_or_drop(
+                self.next_index,
+                tx,
+                TxRejection::BlockGasExceeded { available },
+            );
         } else {
             return false;
         }
-        self.index += 1;
+        self.next_index += 1;
         true
     }
 
     /// Handles a rejected transaction: a block being built leaves it out, and an existing block
     /// fails.
-    pub(crate) fn refuse(&mut self, tx: &Transaction, rejection: Refusal) {
+    pub(crate) fn handle_rejection(&mut self, tx: &Transaction, rejection: TxRejection) {
         match &mut self.selection {
-            Some(selection) if !matches!(rejection, Refusal::State(_)) => {
-                selection.leave_out(self.index, tx, rejection);
-                self.index += 1;
+            Some(selection) if !matches!(rejection, TxRejection::State(_)) => {
+                selection.skip_or_drop(self.next_index, tx, rejection);
+                self.next_index += 1;
             }
-            _ => self.failure = Some(rejection.of_given(self.index, tx)),
+            _ => self.error = Some(rejection.into_execution_error(self.next_index, tx)),
         }
     }
 }

@@ -9,10 +9,10 @@ use blockraft_validation::HashedReceipts;
 /// Consecutive receipts of a block, which are hashed together.
 #[derive(Debug)]
 pub(crate) struct ReceiptChunk {
-    first: usize,
+    first_index: usize,
     tx_types: Vec<u8>,
     receipts: Vec<Receipt>,
-    hashed: HashedReceipts,
+    hashed_receipts: HashedReceipts,
 }
 
 impl ReceiptChunk {
@@ -20,11 +20,12 @@ impl ReceiptChunk {
     pub(crate) fn new(transactions: &[Transaction], receipts: Vec<Receipt>) -> Self {
         let first_index = transactions.len() - receipts.len();
         let tx_types = transactions[first_index..].iter().map(|tx| tx.ty()).collect();
-        Self { first: first_index, tx_types, receipts, hashed: HashedReceipts::default() }
+        Self { first_index, tx_types, receipts, hashed_receipts: HashedReceipts::default() }
     }
 
-    pub(crate) fn hash(&mut self) {
-        self.hashed = HashedReceipts::on_this_thread(&self.tx_types, self.first, &self.receipts);
+    pub(crate) fn compute_hashes(&mut self) {
+        self.hashed_receipts =
+            HashedReceipts::new_single_threaded(&self.tx_types, self.first_index, &self.receipts);
     }
 
     /// Joins the chunks of a block, which come in any order, with the unhashed receipts that follow
@@ -36,13 +37,13 @@ impl ReceiptChunk {
         if chunks.is_empty() {
             return (unhashed_receipts, HashedReceipts::default());
         }
-        chunks.sort_unstable_by_key(|chunk| chunk.first);
+        chunks.sort_unstable_by_key(|chunk| chunk.first_index);
         let count = chunks.iter().map(|chunk| chunk.receipts.len()).sum::<usize>();
         let mut receipts = Vec::with_capacity(count + unhashed_receipts.len());
         let mut hashed = HashedReceipts::default();
         for chunk in chunks {
             receipts.extend(chunk.receipts);
-            hashed = hashed.followed_by(chunk.hashed);
+            hashed = hashed.concat(chunk.hashed_receipts);
         }
         receipts.extend(unhashed_receipts);
         (receipts, hashed)

@@ -2,15 +2,15 @@
 
 use super::*;
 use crate::{
-    block::runner::{Runner, RunnerOptions},
+    block::runner::{SerialBlockRunner, SerialRunnerOptions},
     evm::{
         env::evm_env,
-        input::{BlockInput, ExecutionOptions},
-        system_calls::calls_before,
-        testing::unsigned,
+        input::{BlockExecutionInput, ExecutionOptions},
+        system_calls::run_pre_execution_calls,
+        testing::tx_with_dummy_signature,
     },
-    parallel::worker::execute_share,
-    rwset::outcome::Outcome,
+    parallel::worker::execute_block_share,
+    rwset::outcome::SpeculativeTxOutcome,
 };
 use alloy_consensus::{Header, TxEip1559};
 use alloy_genesis::{ChainConfig, Genesis};
@@ -22,10 +22,10 @@ const COINBASE: Address = Address::repeat_byte(0xfe);
 /// A contract that increments its slot zero.
 const COUNTER: Address = Address::repeat_byte(0xc1);
 /// A contract that stores the balances of the fee recipient and of its caller.
-const OBSERVER: Address = Address::repeat_byte(0xc2);
+const BALANCE_READER: Address = Address::repeat_byte(0xc2);
 
 /// A contract that increments a separate slot for each caller.
-const OWN_COUNTER: Address = Address::repeat_byte(0xc3);
+const PER_CALLER_COUNTER: Address = Address::repeat_byte(0xc3);
 /// Two more contracts like [`COUNTER`].
 const COUNTERS: [Address; 2] = [Address::repeat_byte(0xc4), Address::repeat_byte(0xc5)];
 
@@ -34,7 +34,7 @@ fn user(number: u8) -> Address {
 }
 
 /// A test block with the result of its serial execution.
-struct Block {
+struct SerialReferenceBlock {
     spec: ChainSpec,
     header: Header,
     env: EvmEnv,
@@ -44,18 +44,18 @@ struct Block {
     diff: StateDiff,
 }
 
-impl Block {
+impl SerialReferenceBlock {
     /// Creates a block with many conflicts: a shared counter, balance reads, and senders that
     /// earlier transactions fund.
-    fn of_conflicts() -> Self {
+    fn with_conflicts() -> Self {
         Self::new(&[
             (1, COUNTER, 0),
             (2, user(3), 700_000),
             (3, COUNTER, 0),
-            (1, OBSERVER, 9),
+            (1, BALANCE_READER, 9),
             (3, user(4), 1),
             (4, COUNTER, 0),
-            (2, OBSERVER, 0),
+            (2, BALANCE_READER, 0),
         ])
     }
 
@@ -78,34 +78,41 @@ impl Block {
             transactions.push(tx(user(sender), *nonce, to, wei));
             *nonce += 1;
         }
-        let options = RunnerOptions::reference(transactions.len());
-        let mut runner = Runner::without_system_calls(&spec, env.clone(), &state, &header, options);
+        let options = SerialRunnerOptions::reference(transactions.len());
+        let mut runner =
+            SerialBlockRunner::without_system_calls(&spec, env.clone(), &state, &header, options);
         for tx in &transactions {
-            runner.run(tx).unwrap();
+            runner.execute_transaction(tx).unwrap();
         }
-        let (receipts, diff) = runner.into_parts();
+        let (receipts, diff) = runner.into_receipts_and_diff();
         Self { spec, header, env, state, transactions, receipts, diff }
     }
 
     /// Returns the outcomes of a member that ran these transactions.
-    fn share(&self, indices: &[usize]) -> Vec<(usize, Outcome)> {
+    fn remote_outcomes(&self, indices: &[usize]) -> Vec<(usize, SpeculativeTxOutcome)> {
         let input = input(&self.spec, &self.header, &self.transactions);
-        execute_share(&input, &self.state, indices, ExecutionOptions::default()).unwrap()
+        execute_block_share(&input, &self.state, indices, ExecutionOptions::default()).unwrap()
     }
 
     /// Runs the block on `threads` shuttle threads, and asserts that the result equals the serial
     /// one. Returns how many transactions workers ran again.
-    fn check(&self, threads: usize, remote_outcomes: Vec<(usize, Outcome)>) -> usize {
+    fn assert_matches_serial(
+        &self,
+        threads: usize,
+        remote_outcomes: Vec<(usize, SpeculativeTxOutcome)>,
+    ) -> usize {
         let Self { spec, header, env, transactions, .. } = self;
-        let block = ParentBlock::of(header);
-        let parent = ParentState { state: &self.state, block, code_cache: None };
-        let mut state = CommitState::new(&self.state, block, None, COINBASE, 0);
-        calls_before(&input(spec, header, transactions), env, &state, &mut None).unwrap();
-        let mut committer = Committer::new(transactions, env, None, None, remote_outcomes, None);
-        let indices = committer.missing();
+        let block = ParentBlock::from_child_header(header);
+        let parent = ParentBlockState { state: &self.state, block, code_cache: None };
+        let mut state = CommittedBlockState::new(&self.state, block, None, COINBASE, 0);
+        run_pre_execution_calls(&input(spec, header, transactions), env, &state, &mut None)
+            .unwrap();
+        let mut committer =
+            TxOutcomeCommitter::new(transactions, env, None, None, remote_outcomes, None);
+        let indices = committer.unexecuted_indices();
         let written = state.writes_so_far().unwrap();
-        let tasks = TaskQueue { tasks: VecDeque::new(), idle: 0 };
-        let round = ParallelRun::new(
+        let tasks = WorkerTaskQueue { tasks: VecDeque::new(), idle_threads: 0 };
+        let round = ParallelExecutionRound::new(
             &parent,
             &mut committer,
             &mut state,
@@ -116,12 +123,12 @@ impl Block {
         );
         thread::scope(|scope| {
             (1..threads).for_each(|worker| spawn(&round, scope, Some(worker)));
-            round.work(Some(0), &|| spawn(&round, scope, None));
+            round.run_worker(Some(0), &|| spawn(&round, scope, None));
         });
         round.finish();
-        committer.commit(&state, MissingOutcome::RunBelow(usize::MAX));
-        let Committer { progress, retried_by_workers, .. } = committer;
-        let receipts = ReceiptChunk::join(progress.hashed, progress.receipts).0;
+        committer.commit(&state, MissingOutcomePolicy::ExecuteBelowIndex(usize::MAX));
+        let TxOutcomeCommitter { progress, retried_by_workers, .. } = committer;
+        let receipts = ReceiptChunk::join(progress.hashed_chunks, progress.receipts).0;
         assert_eq!(
             (receipts, state.into_diff().unwrap()),
             (self.receipts.clone(), self.diff.clone())
@@ -132,19 +139,19 @@ impl Block {
 
 /// Starts a worker on a thread of shuttle.
 fn spawn<'scope>(
-    round: &'scope ParallelRun<'_, '_, '_>,
+    round: &'scope ParallelExecutionRound<'_, '_, '_>,
     scope: &'scope thread::Scope<'scope, '_>,
     worker: Option<usize>,
 ) {
-    scope.spawn(move || round.work(worker, &|| spawn(round, scope, None)));
+    scope.spawn(move || round.run_worker(worker, &|| spawn(round, scope, None)));
 }
 
 fn input<'a>(
     spec: &'a ChainSpec,
     header: &'a Header,
     transactions: &'a [Transaction],
-) -> BlockInput<'a> {
-    BlockInput { spec, header, transactions, ommers: &[], withdrawals: &[] }
+) -> BlockExecutionInput<'a> {
+    BlockExecutionInput { spec, header, transactions, ommers: &[], withdrawals: &[] }
 }
 
 fn spec() -> ChainSpec {
@@ -171,8 +178,10 @@ fn spec() -> ChainSpec {
 fn state() -> MemoryState {
     let mut state = MemoryState::default();
     let counters = [COUNTER, COUNTERS[0], COUNTERS[1]].map(|at| (at, bytes!("5f546001015f5500")));
-    let others =
-        [(OBSERVER, bytes!("41315f5533316001550000")), (OWN_COUNTER, bytes!("3354600101335500"))];
+    let others = [
+        (BALANCE_READER, bytes!("41315f5533316001550000")),
+        (PER_CALLER_COUNTER, bytes!("3354600101335500")),
+    ];
     for (address, code) in counters.into_iter().chain(others) {
         let code_hash = keccak256(&code);
         state.codes.insert(code_hash, code);
@@ -199,11 +208,11 @@ fn tx(sender: Address, nonce: u64, to: Address, wei: u64) -> Transaction {
         input: Bytes::new(),
         ..Default::default()
     };
-    unsigned(sender, tx)
+    tx_with_dummy_signature(sender, tx)
 }
 
 /// Runs `check` under many thread interleavings, drawn from a fixed seed.
-fn in_any_order(interleaving_count: usize, check: impl Fn() + Send + Sync + 'static) {
+fn check_interleavings(interleaving_count: usize, check: impl Fn() + Send + Sync + 'static) {
     const SEED: u64 = 20_260_722;
     let mut config = Config::new();
     // The EVM needs more than the default stack.
@@ -217,31 +226,32 @@ fn block_calling_a_single_contract_is_detected() {
     let calls = |gas_limit| {
         let call = |to: u8, gas_limit| {
             let to = TxKind::Call(Address::repeat_byte(to));
-            unsigned(user(1), TxEip1559 { to, gas_limit, ..Default::default() })
+            tx_with_dummy_signature(user(1), TxEip1559 { to, gas_limit, ..Default::default() })
         };
         let hot = (0..80).map(|_| call(7, 100_000));
         hot.chain((10..30).map(|to| call(to, gas_limit))).collect::<Vec<_>>()
     };
-    assert!(call_one_account(&calls(100_000)));
-    assert!(!call_one_account(&calls(200_000)));
+    assert!(mostly_call_one_account(&calls(100_000)));
+    assert!(!mostly_call_one_account(&calls(200_000)));
 }
 
 #[test]
 fn any_worker_interleaving_matches_serial_execution() {
-    let block = Block::of_conflicts();
-    in_any_order(3_000, move || {
-        block.check(2, Vec::new());
-        block.check(3, Vec::new());
+    let block = SerialReferenceBlock::with_conflicts();
+    check_interleavings(3_000, move || {
+        block.assert_matches_serial(2, Vec::new());
+        block.assert_matches_serial(3, Vec::new());
     });
 }
 
 #[test]
 fn any_interleaving_of_local_and_remote_results_matches_serial_execution() {
-    let block = Block::of_conflicts();
+    let block = SerialReferenceBlock::with_conflicts();
     // One member ran the first three; another one two that depend on them.
-    let remote_outcomes = [block.share(&[0, 1, 2]), block.share(&[5, 6])].concat();
-    in_any_order(2_000, move || {
-        block.check(2, remote_outcomes.clone());
+    let remote_outcomes =
+        [block.remote_outcomes(&[0, 1, 2]), block.remote_outcomes(&[5, 6])].concat();
+    check_interleavings(2_000, move || {
+        block.assert_matches_serial(2, remote_outcomes.clone());
     });
 }
 
@@ -251,32 +261,40 @@ fn transactions_with_stale_reads_are_reexecuted_under_any_worker_interleaving() 
     let called = [COUNTER, first, second].into_iter().cycle();
     let mut rows: Vec<_> = (5..14).zip(called).map(|(sender, to)| (sender, to, 0)).collect();
     // This one reads the fee recipient's balance, so it is left to the committer.
-    rows.push((1, OBSERVER, 0));
-    let block = Block::new(&rows);
+    rows.push((1, BALANCE_READER, 0));
+    let block = SerialReferenceBlock::new(&rows);
     // Each transaction ran separately on the parent state. The first is missing, so the stale ones
     // are found while workers run, some of which have stopped.
-    let remote_outcomes: Vec<_> = (1..rows.len()).flat_map(|index| block.share(&[index])).collect();
-    in_any_order(500, move || {
-        assert_eq!(block.check(3, remote_outcomes.clone()), 6);
+    let remote_outcomes: Vec<_> =
+        (1..rows.len()).flat_map(|index| block.remote_outcomes(&[index])).collect();
+    check_interleavings(500, move || {
+        assert_eq!(block.assert_matches_serial(3, remote_outcomes.clone()), 6);
         // Without remote outcomes, the order of the threads decides which ones are stale.
-        block.check(3, Vec::new());
+        block.assert_matches_serial(3, Vec::new());
     });
 }
 
 #[test]
 fn speculative_execution_of_a_contract_stops_after_64_results_with_stale_reads() {
-    for (contract, is_hot) in [(COUNTER, true), (OWN_COUNTER, false)] {
+    for (contract, is_hot) in [(COUNTER, true), (PER_CALLER_COUNTER, false)] {
         // One worker runs the first sender's calls, while another one runs ahead with the second
         // sender's.
-        let block = Block::new(&[[(1, contract, 0); 70], [(2, contract, 0); 70]].concat());
-        let state =
-            CommitState::new(&block.state, ParentBlock::of(&block.header), None, COINBASE, 0);
+        let block =
+            SerialReferenceBlock::new(&[[(1, contract, 0); 70], [(2, contract, 0); 70]].concat());
+        let state = CommittedBlockState::new(
+            &block.state,
+            ParentBlock::from_child_header(&block.header),
+            None,
+            COINBASE,
+            0,
+        );
         let mut committer =
-            Committer::new(&block.transactions, &block.env, None, None, Vec::new(), None);
-        let outcomes = [block.share(&[0]), block.share(&Vec::from_iter(70..134))].concat();
+            TxOutcomeCommitter::new(&block.transactions, &block.env, None, None, Vec::new(), None);
+        let outcomes =
+            [block.remote_outcomes(&[0]), block.remote_outcomes(&Vec::from_iter(70..134))].concat();
         for (index, outcome) in outcomes {
-            committer.add(vec![(index, Some(outcome))]);
-            committer.commit(&state, MissingOutcome::Wait);
+            committer.add_outcomes(vec![(index, Some(outcome))]);
+            committer.commit(&state, MissingOutcomePolicy::WaitForWorker);
             committer.limit_speculation(&state);
             let hot = committer.take_hot_contracts();
             assert_eq!(hot.contains(&contract), is_hot && index == 133, "at {index}");

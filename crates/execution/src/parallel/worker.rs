@@ -6,17 +6,20 @@ use crate::{
         database::ParentBlock,
         env::evm_env,
         error::ExecutionError,
-        executor::{ExecutorMode, TxExecutor},
-        input::{BlockInput, ExecutionOptions, PARALLEL_FORKS, account_count},
-        prefetch::{Prefetch, TOGETHER},
-        system_calls::calls_before,
-        watchdog::Deadline,
+        executor::{TxExecutor, TxExecutorMode},
+        input::{
+            BlockExecutionInput, ExecutionOptions, PARALLEL_EXECUTION_HARDFORKS,
+            estimate_account_count,
+        },
+        prefetch::{PREFETCH_GROUP_LEN, TxPrefetcher},
+        system_calls::run_pre_execution_calls,
+        watchdog::ExecutionDeadline,
     },
     rwset::{
-        outcome::{Outcome, TxOutput},
-        packed::Packer,
+        outcome::{SpeculativeTxOutcome, UnpackedTxOutcome},
+        packed::ReadWriteSetPacker,
     },
-    state::block_state::BlockState,
+    state::block_state::CachedBlockState,
 };
 use alloy_consensus::Transaction as _;
 use blockraft_primitives::{StateReader, Transaction};
@@ -33,37 +36,38 @@ use std::{
 ///
 /// Of `options`, the watchdog, the code cache and the deadline are used. Once the deadline
 /// has passed, the outcomes so far are returned.
-pub fn execute_share(
-    input: &BlockInput<'_>,
+pub fn execute_block_share(
+    input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     indices: &[usize],
     options: ExecutionOptions,
-) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
-    run_share(input, state, indices, options, ExecutorMode::Speculative)
+) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError> {
+    execute_share_in_mode(input, state, indices, options, TxExecutorMode::Speculative)
 }
 
-/// Runs a share of a block like [`execute_share`], but returns the outcomes that a member running
-/// release 0.3 returns, byte for byte. They read the sender's account exactly, and count every
-/// touched empty account as written.
-pub fn execute_legacy_share(
-    input: &BlockInput<'_>,
+/// Runs a share of a block like [`execute_block_share`], but returns the outcomes that a member
+/// running release 0.3 returns, byte for byte. They read the sender's account exactly, and count
+/// every touched empty account as written.
+pub fn execute_legacy_block_share(
+    input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     indices: &[usize],
     options: ExecutionOptions,
-) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
-    run_share(input, state, indices, options, ExecutorMode::Legacy)
+) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError> {
+    execute_share_in_mode(input, state, indices, options, TxExecutorMode::Legacy)
 }
 
-fn run_share(
-    input: &BlockInput<'_>,
+fn execute_share_in_mode(
+    input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     indices: &[usize],
     options: ExecutionOptions,
-    mode: ExecutorMode,
-) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
-    let account_count = account_count(indices.iter().map(|index| &input.transactions[*index]));
+    mode: TxExecutorMode,
+) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError> {
+    let account_count =
+        estimate_account_count(indices.iter().map(|index| &input.transactions[*index]));
     let deadline = options.deadline.clone();
-    let should_stop = || deadline.as_ref().is_some_and(Deadline::has_passed);
+    let should_stop = || deadline.as_ref().is_some_and(ExecutionDeadline::has_passed);
     with_worker(input, state, options, mode, account_count, &mut |worker, outcomes| {
         outcomes.reserve(indices.len());
         worker.run(input.transactions, indices, outcomes, should_stop);
@@ -71,15 +75,15 @@ fn run_share(
 }
 
 /// Runs the first transactions of a block as `groups` yields them, so that execution can begin
-/// while later senders are recovered. Returns the [`ExecutionOptions::early_outcomes`]. The
+/// while later senders are recovered. Returns the [`ExecutionOptions::prefix_outcomes`]. The
 /// transactions of `input` are not used.
-pub fn execute_prefix(
-    input: &BlockInput<'_>,
+pub fn execute_block_prefix(
+    input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     groups: &mut dyn Iterator<Item = &[Transaction]>,
     options: ExecutionOptions,
-) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
-    with_worker(input, state, options, ExecutorMode::Speculative, 0, &mut |worker, outcomes| {
+) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError> {
+    with_worker(input, state, options, TxExecutorMode::Speculative, 0, &mut |worker, outcomes| {
         for group in &mut *groups {
             let first_index = outcomes.len();
             let indices = Vec::from_iter(0..group.len());
@@ -90,30 +94,31 @@ pub fn execute_prefix(
 }
 
 /// Speculative outcomes, each with its transaction's index; `None` for a rejected transaction.
-pub(super) type Outcomes = Vec<(usize, Option<Outcome>)>;
+pub(super) type IndexedTxOutcomes = Vec<(usize, Option<SpeculativeTxOutcome>)>;
 
 /// Calls `run` with a worker on the state before the block's first transaction, and returns the
 /// outcomes that it adds.
 fn with_worker(
-    input: &BlockInput<'_>,
+    input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     options: ExecutionOptions,
-    mode: ExecutorMode,
+    mode: TxExecutorMode,
     account_count: usize,
-    run: &mut dyn FnMut(&mut Worker<'_, '_>, &mut Outcomes),
-) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
+    run: &mut dyn FnMut(&mut SpeculativeWorker<'_, '_>, &mut IndexedTxOutcomes),
+) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError> {
     let env = evm_env(input.spec, input.header);
-    if !PARALLEL_FORKS.contains(&env.cfg_env.spec) {
+    if !PARALLEL_EXECUTION_HARDFORKS.contains(&env.cfg_env.spec) {
         return Ok(Vec::new());
     }
-    let parent = ParentBlock::of(input.header);
-    let state = BlockState::new(state, parent, options.code_cache, account_count);
+    let parent = ParentBlock::from_child_header(input.header);
+    let state = CachedBlockState::new(state, parent, options.code_cache, account_count);
     let state = RefCell::new(state);
-    calls_before(input, &env, &state, &mut None)?;
+    run_pre_execution_calls(input, &env, &state, &mut None)?;
     let executor = TxExecutor::new(&state, mode, env, options.watchdog);
     let mut outcomes = Vec::new();
-    run(&mut Worker::new(executor), &mut outcomes);
-    let with_outcome = |(index, outcome): (usize, Option<Outcome>)| Some((index, outcome?));
+    run(&mut SpeculativeWorker::new(executor), &mut outcomes);
+    let with_outcome =
+        |(index, outcome): (usize, Option<SpeculativeTxOutcome>)| Some((index, outcome?));
     Ok(outcomes.into_iter().filter_map(with_outcome).collect())
 }
 
@@ -121,20 +126,20 @@ fn with_worker(
 ///
 /// Transactions run in groups, and a group's outcomes are packed afterwards, because the code for
 /// execution and for packing does not fit into the L1 instruction cache together.
-pub(crate) struct Worker<'a, 's> {
-    executor: TxExecutor<'a, RefCell<BlockState<'s>>>,
-    outputs: [TxOutput; TOGETHER],
-    packer: Packer,
+pub(crate) struct SpeculativeWorker<'a, 's> {
+    executor: TxExecutor<'a, RefCell<CachedBlockState<'s>>>,
+    outputs: [UnpackedTxOutcome; PREFETCH_GROUP_LEN],
+    packer: ReadWriteSetPacker,
 }
 
-impl<'a, 's> Worker<'a, 's> {
-    pub(crate) fn new(executor: TxExecutor<'a, RefCell<BlockState<'s>>>) -> Self {
-        let packer = Packer::new(executor.fee_recipient());
+impl<'a, 's> SpeculativeWorker<'a, 's> {
+    pub(crate) fn new(executor: TxExecutor<'a, RefCell<CachedBlockState<'s>>>) -> Self {
+        let packer = ReadWriteSetPacker::new(executor.fee_recipient());
         Self { executor, outputs: Default::default(), packer }
     }
 
     /// Returns the worker's private state.
-    pub(super) fn state(&self) -> &'a RefCell<BlockState<'s>> {
+    pub(super) fn state(&self) -> &'a RefCell<CachedBlockState<'s>> {
         self.executor.state()
     }
 
@@ -144,12 +149,14 @@ impl<'a, 's> Worker<'a, 's> {
         &mut self,
         transactions: &[Transaction],
         indices: &[usize],
-        outcomes: &mut Outcomes,
+        outcomes: &mut IndexedTxOutcomes,
         should_stop: impl Fn() -> bool,
     ) {
         let Self { executor, outputs, packer } = self;
-        let prefetch = Prefetch::new(indices.iter().map(|index| &transactions[*index]));
-        for (first_index, indices) in (0..).step_by(TOGETHER).zip(indices.chunks(TOGETHER)) {
+        let prefetch = TxPrefetcher::new(indices.iter().map(|index| &transactions[*index]));
+        for (first_index, indices) in
+            (0..).step_by(PREFETCH_GROUP_LEN).zip(indices.chunks(PREFETCH_GROUP_LEN))
+        {
             if should_stop() {
                 return;
             }
@@ -157,7 +164,7 @@ impl<'a, 's> Worker<'a, 's> {
                 let tx = &transactions[*index];
                 iter::once(tx.signer()).chain(tx.to())
             });
-            let slots = prefetch.slots(first_index);
+            let slots = prefetch.predicted_slots(first_index);
             // Ignore a panic of the state's reader: the transaction that needs the value panics
             // again and is reported.
             let state = executor.state();

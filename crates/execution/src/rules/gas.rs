@@ -32,7 +32,7 @@ impl GasUsed {
     }
 
     /// Converts revm's gas result of a transaction, by the rules of `hardfork`.
-    pub fn of(gas: &ResultGas, hardfork: SpecId) -> Self {
+    pub fn from_result_gas(gas: &ResultGas, hardfork: SpecId) -> Self {
         if hardfork < SpecId::AMSTERDAM {
             return Self::before_amsterdam(gas.tx_gas_used());
         }
@@ -44,14 +44,14 @@ impl GasUsed {
     }
 
     /// Returns the header's `gasUsed` for these totals.
-    pub fn in_header(&self) -> u64 {
+    pub fn header_gas_used(&self) -> u64 {
         self.execution.max(self.state)
     }
 
     /// Checks that a block with this usage has room for another transaction. The error is the
     /// remaining gas of the kind that is insufficient. `tx_gas_limit_cap` limits a transaction's
     /// execution gas (EIP-7825).
-    pub fn check_room(
+    pub fn check_transaction_fits(
         &self,
         block_gas_limit: u64,
         tx_gas_limit: u64,
@@ -77,39 +77,39 @@ impl AddAssign for GasUsed {
 
 /// The gas that a block has used so far, and its gas limits.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct BlockGas {
+pub(crate) struct BlockGasTracker {
     pub(crate) used: GasUsed,
     limit: u64,
     /// Execution gas that a transaction may use, from Amsterdam on.
-    tx_cap: Option<u64>,
+    tx_gas_limit_cap: Option<u64>,
 }
 
-impl BlockGas {
+impl BlockGasTracker {
     pub(crate) fn new(env: &EvmEnv) -> Self {
         let cfg = &env.cfg_env;
-        let tx_cap = (cfg.spec >= SpecId::AMSTERDAM).then(|| cfg.tx_gas_limit_cap());
-        Self { used: GasUsed::default(), limit: env.block_env.gas_limit, tx_cap }
+        let tx_gas_limit_cap = (cfg.spec >= SpecId::AMSTERDAM).then(|| cfg.tx_gas_limit_cap());
+        Self { used: GasUsed::default(), limit: env.block_env.gas_limit, tx_gas_limit_cap }
     }
 
     /// Returns the gas left for transactions: the smaller of the remaining execution gas and state
     /// gas.
-    pub(crate) fn left(&self) -> u64 {
-        self.limit - self.used.in_header()
+    pub(crate) fn remaining(&self) -> u64 {
+        self.limit - self.used.header_gas_used()
     }
 
     /// Checks that the block has room for a transaction with this gas limit: see
-    /// [`GasUsed::check_room`].
-    pub(crate) fn check_room(&self, tx_gas_limit: u64) -> Result<(), u64> {
-        self.used.check_room(self.limit, tx_gas_limit, self.tx_cap)
+    /// [`GasUsed::check_transaction_fits`].
+    pub(crate) fn check_transaction_fits(&self, tx_gas_limit: u64) -> Result<(), u64> {
+        self.used.check_transaction_fits(self.limit, tx_gas_limit, self.tx_gas_limit_cap)
     }
 
     /// Returns whether `used` is within the transaction's gas limit and the block has room for that
     /// limit.
-    pub(crate) fn admits(&self, tx_gas_limit: u64, used: &GasUsed) -> bool {
-        let execution_max = self.tx_cap.map_or(tx_gas_limit, |cap| cap.min(tx_gas_limit));
+    pub(crate) fn is_within_limits(&self, tx_gas_limit: u64, used: &GasUsed) -> bool {
+        let execution_max = self.tx_gas_limit_cap.map_or(tx_gas_limit, |cap| cap.min(tx_gas_limit));
         used.paid.max(used.state) <= tx_gas_limit
             && used.execution <= execution_max
-            && self.check_room(tx_gas_limit).is_ok()
+            && self.check_transaction_fits(tx_gas_limit).is_ok()
     }
 }
 
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn transaction_must_fit_both_execution_and_state_gas_limits() {
         let used = GasUsed { paid: 9, execution: 40, state: 70 };
-        assert_eq!(used.in_header(), 70);
+        assert_eq!(used.header_gas_used(), 70);
         for (limit, cap, room) in [
             (30, None, Ok(())),
             (31, None, Err(30)),
@@ -133,7 +133,7 @@ mod tests {
             (61, Some(60), Err(30)),
             (30, Some(60), Ok(())),
         ] {
-            assert_eq!(used.check_room(100, limit, cap), room, "{limit} {cap:?}");
+            assert_eq!(used.check_transaction_fits(100, limit, cap), room, "{limit} {cap:?}");
         }
     }
 }

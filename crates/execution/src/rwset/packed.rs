@@ -14,53 +14,57 @@ mod records;
 use alloy_consensus::{Transaction as _, TxEnvelope};
 use prefetch_index::prefetch_index;
 
-pub(crate) use pack::Packer;
-pub(crate) use records::{Record, Records, TouchedAccount, TouchedSlot};
+pub(crate) use pack::ReadWriteSetPacker;
+pub(crate) use records::{
+    PackedAccessRecord, PackedAccountRecord, PackedRecordCursor, PackedSlotRecord,
+};
 
 /// The reads and writes of one transaction, packed into a contiguous buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ReadWriteSet(Box<[u8]>);
+pub(crate) struct PackedReadWriteSet(Box<[u8]>);
 
 /// Gas that a transaction reserves in the block, whatever it uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct GasReservation {
+pub(crate) struct TxGasReservation {
     pub(crate) gas_limit: u64,
     pub(crate) blob_gas: u64,
 }
 
-impl GasReservation {
-    pub(crate) fn of(tx: &TxEnvelope) -> Self {
+impl TxGasReservation {
+    pub(crate) fn from_tx(tx: &TxEnvelope) -> Self {
         Self { gas_limit: tx.gas_limit(), blob_gas: tx.blob_gas_used().unwrap_or_default() }
     }
 }
 
 /// Size of a processor's cache line.
-const LINE_BYTES: usize = 64;
+const CACHE_LINE_BYTES: usize = 64;
 
 /// Number of leading cache lines to prefetch: enough for most sets, and few enough to prefetch
 /// several sets at once.
-const LINES_PREFETCHED: usize = 8;
+const LEADING_LINES_PREFETCHED: usize = 8;
 
 /// Maximum number of cache lines to prefetch for a set. Beyond it, the hardware prefetcher takes
 /// over.
 const LINES_PREFETCHED_MAX: usize = 64;
 
-impl ReadWriteSet {
+impl PackedReadWriteSet {
     /// Prefetches the first cache lines of a read/write set that will be read soon.
     #[inline]
     pub(crate) fn prefetch(&self) {
-        self.prefetch_lines(0, LINES_PREFETCHED);
+        self.prefetch_lines(0, LEADING_LINES_PREFETCHED);
     }
 
     /// Prefetches the rest of a long read/write set that will be read next.
     #[inline]
     pub(crate) fn prefetch_rest(&self) {
-        self.prefetch_lines(LINES_PREFETCHED, LINES_PREFETCHED_MAX);
+        self.prefetch_lines(LEADING_LINES_PREFETCHED, LINES_PREFETCHED_MAX);
     }
 
     #[inline]
     fn prefetch_lines(&self, first: usize, end: usize) {
-        for offset in (first * LINE_BYTES..self.0.len().min(end * LINE_BYTES)).step_by(LINE_BYTES) {
+        for offset in (first * CACHE_LINE_BYTES..self.0.len().min(end * CACHE_LINE_BYTES))
+            .step_by(CACHE_LINE_BYTES)
+        {
             prefetch_index(&self.0, offset);
         }
     }
@@ -73,17 +77,17 @@ impl ReadWriteSet {
 
 /// Values of a record's first byte, which describes the read.
 mod read_kind {
-    pub(super) const KIND: u8 = 0x0f;
+    pub(super) const KIND_MASK: u8 = 0x0f;
     /// The account itself was not read; the record only introduces its slots or a write.
-    pub(super) const NOTHING: u8 = 0;
+    pub(super) const NOT_READ: u8 = 0;
     pub(super) const ABSENT: u8 = 1;
     pub(super) const ACCOUNT: u8 = 2;
-    pub(super) const SHAPE: u8 = 3;
+    pub(super) const CODE_AND_MIN_BALANCE: u8 = 3;
     pub(super) const CODELESS: u8 = 4;
     /// A [`CODELESS`] read that includes the parent state's account.
     pub(super) const CODELESS_ACCOUNT: u8 = 5;
     pub(super) const NO_STORAGE: u8 = 6;
-    pub(super) const STORAGE: u8 = 7;
+    pub(super) const HAS_STORAGE: u8 = 7;
     pub(super) const SLOT: u8 = 8;
 
     /// The account has code.
@@ -93,7 +97,7 @@ mod read_kind {
     pub(super) const FROM_BLOCK: u8 = 0x20;
     /// The record's numbers take 32 bytes each. Without this flag they are below 2^128 and take 16,
     /// which is the usual case.
-    pub(super) const WIDE: u8 = 0x40;
+    pub(super) const WIDE_NUMBERS: u8 = 0x40;
     /// With [`ACCOUNT`]: the account is the sender's, and the upfront cost follows it.
     pub(super) const SENDER: u8 = 0x80;
 }
@@ -108,9 +112,9 @@ mod write_kind {
     pub(super) const SET: u8 = 0x02;
     /// The account that was set has code.
     pub(super) const CODE: u8 = 0x04;
-    pub(super) const WIPED: u8 = 0x08;
+    pub(super) const STORAGE_WIPED: u8 = 0x08;
     /// The record has a balance delta.
-    pub(super) const DELTA: u8 = 0x10;
+    pub(super) const BALANCE_DELTA: u8 = 0x10;
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! The wire encoding of outcomes that a member sends to the leader.
 //!
 //! The encoding is a version byte followed by an RLP list of outcomes. Each has the transaction's
-//! index, whether it succeeded, its gas, its logs, its [`ReadWriteSet`], new codes and, where the
-//! block has them, its execution gas and state gas. Equal outcomes give equal bytes.
+//! index, whether it succeeded, its gas, its logs, its [`PackedReadWriteSet`], new codes and, where
+//! the block has them, its execution gas and state gas. Equal outcomes give equal bytes.
 
 use super::{
-    TxResult, bytecode,
-    outcome::{NewCodes, Outcome},
-    packed::ReadWriteSet,
+    TxReceiptData, analyze_bytecode,
+    outcome::{DeployedBytecodes, SpeculativeTxOutcome},
+    packed::PackedReadWriteSet,
 };
 use crate::rules::gas::GasUsed;
 use alloy_primitives::{Bytes, Log, keccak256};
@@ -17,16 +17,16 @@ use alloy_rlp::{Decodable, Encodable, Error, Header, RlpEncodable};
 pub const OUTCOMES_VERSION: u8 = 10;
 
 /// Version of outcomes that include Amsterdam's execution gas and state gas.
-const OUTCOMES_VERSION_AMSTERDAM: u8 = 11;
+const AMSTERDAM_OUTCOMES_VERSION: u8 = 11;
 
 /// Versions of outcomes that read every sender exactly. Members running release 0.3 decode only
 /// these.
-const LEGACY_VERSION: u8 = 8;
-const LEGACY_VERSION_AMSTERDAM: u8 = 9;
+const LEGACY_OUTCOMES_VERSION: u8 = 8;
+const LEGACY_AMSTERDAM_OUTCOMES_VERSION: u8 = 9;
 
 /// An error in decoding the transaction outcomes that another member sent.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum OutcomesError {
+pub enum TxOutcomeDecodeError {
     /// The version byte is unsupported, or the input is empty.
     #[error("execution outcomes version {got:?} is not supported, expected {OUTCOMES_VERSION}")]
     Version {
@@ -39,39 +39,45 @@ pub enum OutcomesError {
 }
 
 /// Encodes outcomes with the indices of their transactions, in the oldest version that fits them.
-pub fn encode_outcomes(outcomes: &[(usize, Outcome)]) -> Vec<u8> {
+pub fn encode_tx_outcomes(outcomes: &[(usize, SpeculativeTxOutcome)]) -> Vec<u8> {
     let has_gas_dimensions = outcomes.iter().any(|(_, outcome)| {
         let gas_used = outcome.result.gas_used;
         gas_used != GasUsed::before_amsterdam(gas_used.paid)
     });
     let encoded = outcomes
         .iter()
-        .map(|(index, outcome)| EncodedOutcome::new(*index, outcome, has_gas_dimensions));
-    let encoded: Vec<EncodedOutcome<'_>> = encoded.collect();
+        .map(|(index, outcome)| RlpTxOutcome::new(*index, outcome, has_gas_dimensions));
+    let encoded: Vec<RlpTxOutcome<'_>> = encoded.collect();
     let mut bytes = Vec::with_capacity(1 + encoded.length());
     let has_sender_reads = outcomes.iter().any(|(_, outcome)| outcome.rwset.has_sender_read());
     bytes.push(match (has_sender_reads, has_gas_dimensions) {
-        (false, false) => LEGACY_VERSION,
-        (false, true) => LEGACY_VERSION_AMSTERDAM,
+        (false, false) => LEGACY_OUTCOMES_VERSION,
+        (false, true) => LEGACY_AMSTERDAM_OUTCOMES_VERSION,
         (true, false) => OUTCOMES_VERSION,
-        (true, true) => OUTCOMES_VERSION_AMSTERDAM,
+        (true, true) => AMSTERDAM_OUTCOMES_VERSION,
     });
     encoded.encode(&mut bytes);
     bytes
 }
 
-/// Decodes outcomes and the indices of their transactions, as written by [`encode_outcomes`].
-pub fn decode_outcomes(bytes: &[u8]) -> Result<Vec<(usize, Outcome)>, OutcomesError> {
+/// Decodes outcomes and the indices of their transactions, as written by [`encode_tx_outcomes`].
+pub fn decode_tx_outcomes(
+    bytes: &[u8],
+) -> Result<Vec<(usize, SpeculativeTxOutcome)>, TxOutcomeDecodeError> {
     let (has_gas_dimensions, mut rlp) = match bytes.split_first() {
-        Some((&(LEGACY_VERSION | OUTCOMES_VERSION), rlp)) => (false, rlp),
-        Some((&(LEGACY_VERSION_AMSTERDAM | OUTCOMES_VERSION_AMSTERDAM), rlp)) => (true, rlp),
-        other => return Err(OutcomesError::Version { got: other.map(|(version, _)| *version) }),
+        Some((&(LEGACY_OUTCOMES_VERSION | OUTCOMES_VERSION), rlp)) => (false, rlp),
+        Some((&(LEGACY_AMSTERDAM_OUTCOMES_VERSION | AMSTERDAM_OUTCOMES_VERSION), rlp)) => {
+            (true, rlp)
+        }
+        other => {
+            return Err(TxOutcomeDecodeError::Version { got: other.map(|(version, _)| *version) });
+        }
     };
     let mut list = Header::decode_bytes(&mut rlp, true)?;
     let mut outcomes = Vec::new();
     while !list.is_empty() {
         let mut fields = Header::decode_bytes(&mut list, true)?;
-        outcomes.push(outcome(&mut fields, has_gas_dimensions)?);
+        outcomes.push(decode_outcome(&mut fields, has_gas_dimensions)?);
         if !fields.is_empty() {
             return Err(Error::UnexpectedLength.into());
         }
@@ -82,7 +88,7 @@ pub fn decode_outcomes(bytes: &[u8]) -> Result<Vec<(usize, Outcome)>, OutcomesEr
 /// The RLP representation of a transaction's outcome.
 #[derive(RlpEncodable)]
 #[rlp(trailing)]
-struct EncodedOutcome<'a> {
+struct RlpTxOutcome<'a> {
     index: u64,
     success: bool,
     gas_used: u64,
@@ -93,10 +99,10 @@ struct EncodedOutcome<'a> {
     state_gas: Option<u64>,
 }
 
-impl<'a> EncodedOutcome<'a> {
-    fn new(index: usize, outcome: &'a Outcome, has_gas_dimensions: bool) -> Self {
-        let Outcome { result, rwset, codes } = outcome;
-        let TxResult { success, gas_used: GasUsed { paid, execution, state }, logs } = result;
+impl<'a> RlpTxOutcome<'a> {
+    fn new(index: usize, outcome: &'a SpeculativeTxOutcome, has_gas_dimensions: bool) -> Self {
+        let SpeculativeTxOutcome { result, rwset, codes } = outcome;
+        let TxReceiptData { success, gas_used: GasUsed { paid, execution, state }, logs } = result;
         let codes = codes.iter().flat_map(|codes| &codes.0);
         let codes = codes.map(|(_, code)| code.original_bytes()).collect();
         let index = index as u64;
@@ -114,7 +120,10 @@ impl<'a> EncodedOutcome<'a> {
     }
 }
 
-fn outcome(fields: &mut &[u8], has_gas_dimensions: bool) -> alloy_rlp::Result<(usize, Outcome)> {
+fn decode_outcome(
+    fields: &mut &[u8],
+    has_gas_dimensions: bool,
+) -> alloy_rlp::Result<(usize, SpeculativeTxOutcome)> {
     let index = u64::decode(fields)? as usize;
     let success = bool::decode(fields)?;
     let paid = u64::decode(fields)?;
@@ -122,17 +131,17 @@ fn outcome(fields: &mut &[u8], has_gas_dimensions: bool) -> alloy_rlp::Result<(u
     if !logs.iter().all(|log| log.data.is_valid()) {
         return Err(Error::Custom("a log has more than four topics"));
     }
-    let rwset = ReadWriteSet::decode(Header::decode_bytes(fields, false)?);
+    let rwset = PackedReadWriteSet::decode(Header::decode_bytes(fields, false)?);
     let rwset = rwset.ok_or(Error::Custom("invalid read/write set encoding"))?;
     let codes: Vec<Bytes> = Vec::decode(fields)?;
-    let codes = codes.into_iter().map(|code| (keccak256(&code), bytecode(code))).collect();
+    let codes = codes.into_iter().map(|code| (keccak256(&code), analyze_bytecode(code))).collect();
     let gas_used = if has_gas_dimensions {
         GasUsed { paid, execution: u64::decode(fields)?, state: u64::decode(fields)? }
     } else {
         GasUsed::before_amsterdam(paid)
     };
-    let result = TxResult { success, gas_used, logs };
-    Ok((index, Outcome { result, rwset, codes: NewCodes::new(codes) }))
+    let result = TxReceiptData { success, gas_used, logs };
+    Ok((index, SpeculativeTxOutcome { result, rwset, codes: DeployedBytecodes::new(codes) }))
 }
 
 #[cfg(test)]

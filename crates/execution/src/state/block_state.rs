@@ -1,15 +1,15 @@
 //! One thread's view of a block's state, for serial execution or for a worker: a cache over the
 //! parent state, plus the thread's writes.
 
-use super::sort::sort;
+use super::sort::sort_account_diffs;
 use crate::{
     evm::{
-        codes::{CodeCache, code_of},
-        database::{DatabaseError, ParentBlock, account_of},
-        prefetch::TOGETHER,
-        source::StateSource,
+        codes::{CodeCache, load_bytecode},
+        database::{DatabaseError, ParentBlock, from_account_info},
+        prefetch::PREFETCH_GROUP_LEN,
+        source::PendingBlockState,
     },
-    rwset::{BalanceDelta, Writes},
+    rwset::{BalanceDelta, TxWriteSet},
 };
 use alloy_primitives::{
     Address, B256, Bytes, U256,
@@ -22,7 +22,7 @@ use revm::state::{Account as EvmAccount, AccountInfo, Bytecode, EvmStorage};
 use std::{cell::RefCell, collections::BTreeMap};
 
 /// A cache over the parent state, with one thread's writes.
-pub(crate) struct BlockState<'a> {
+pub(crate) struct CachedBlockState<'a> {
     reader: &'a dyn StateReader,
     parent: ParentBlock,
     code_cache: Option<CodeCache>,
@@ -35,28 +35,28 @@ pub(crate) struct BlockState<'a> {
 
 /// Growth factor of an account's slot map. It is large because every transaction may use the same
 /// token.
-const GROWTH: usize = 8;
+const SLOT_MAP_GROWTH_FACTOR: usize = 8;
 
 #[derive(Debug)]
 pub(crate) struct CachedAccount {
     /// The account in the parent state.
-    pub(crate) before: Option<Account>,
-    pub(crate) now: Option<Account>,
+    pub(crate) original: Option<Account>,
+    pub(crate) present: Option<Account>,
     /// Whether the parent's storage was cleared.
-    is_wiped: bool,
+    is_storage_wiped: bool,
     /// Whether the parent state has storage of the account, if that was read.
-    has_storage: Option<bool>,
-    slots: U256IndexMap<CachedSlot>,
+    parent_has_storage: Option<bool>,
+    slots: U256IndexMap<CachedStorageSlot>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct CachedSlot {
+struct CachedStorageSlot {
     /// The value in the parent state, or zero if the storage was cleared.
-    before: U256,
-    now: U256,
+    original: U256,
+    present: U256,
 }
 
-impl<'a> BlockState<'a> {
+impl<'a> CachedBlockState<'a> {
     /// Creates an empty cache. `account_count` is an estimate of how many accounts the thread will
     /// read.
     pub(crate) fn new(
@@ -70,8 +70,11 @@ impl<'a> BlockState<'a> {
     }
 
     /// Returns the cached account, loading it from the parent state on a cache miss.
-    pub(crate) fn load(&mut self, address: Address) -> Result<&mut CachedAccount, DatabaseError> {
-        load(self.reader, &mut self.accounts, address)
+    pub(crate) fn load_account(
+        &mut self,
+        address: Address,
+    ) -> Result<&mut CachedAccount, DatabaseError> {
+        load_into_cache(self.reader, &mut self.accounts, address)
     }
 
     fn loaded_account(&mut self, address: &Address) -> &mut CachedAccount {
@@ -85,17 +88,17 @@ impl<'a> BlockState<'a> {
         address: Address,
         slot: U256,
     ) -> Result<(U256, bool), DatabaseError> {
-        let account = load(self.reader, &mut self.accounts, address)?;
-        let is_empty = account.starts_empty();
+        let account = load_into_cache(self.reader, &mut self.accounts, address)?;
+        let is_empty = account.uncached_slots_are_zero();
         match account.slots.entry(slot) {
             IndexEntry::Occupied(entry) => {
-                let CachedSlot { before: original, now: present } = *entry.get();
-                Ok((present, present == original && !account.is_wiped))
+                let CachedStorageSlot { original, present } = *entry.get();
+                Ok((present, present == original && !account.is_storage_wiped))
             }
-            IndexEntry::Vacant(_) if is_empty => Ok((U256::ZERO, !account.is_wiped)),
+            IndexEntry::Vacant(_) if is_empty => Ok((U256::ZERO, !account.is_storage_wiped)),
             IndexEntry::Vacant(entry) => {
                 let value = self.reader.storage(address, slot)?;
-                entry.insert(CachedSlot { before: value, now: value });
+                entry.insert(CachedStorageSlot { original: value, present: value });
                 Ok((value, true))
             }
         }
@@ -103,18 +106,18 @@ impl<'a> BlockState<'a> {
 
     /// Returns whether an account without nonce and code has storage (EIP-7610).
     pub(crate) fn has_storage(&mut self, address: Address) -> Result<bool, DatabaseError> {
-        let account = load(self.reader, &mut self.accounts, address)?;
-        if account.slots.values().any(|slot| !slot.now.is_zero()) {
+        let account = load_into_cache(self.reader, &mut self.accounts, address)?;
+        if account.slots.values().any(|slot| !slot.present.is_zero()) {
             return Ok(true);
         }
-        if account.starts_empty() {
+        if account.uncached_slots_are_zero() {
             return Ok(false);
         }
-        if let Some(has_storage) = account.has_storage {
+        if let Some(has_storage) = account.parent_has_storage {
             return Ok(has_storage);
         }
         let has_storage = self.reader.has_storage(address)?;
-        account.has_storage = Some(has_storage);
+        account.parent_has_storage = Some(has_storage);
         Ok(has_storage)
     }
 
@@ -122,7 +125,7 @@ impl<'a> BlockState<'a> {
         match self.codes.entry(code_hash) {
             Entry::Occupied(entry) => Ok(entry.get().clone()),
             Entry::Vacant(entry) => {
-                let code = code_of(self.code_cache.as_ref(), self.reader, code_hash)?;
+                let code = load_bytecode(self.code_cache.as_ref(), self.reader, code_hash)?;
                 Ok(entry.insert(code).clone())
             }
         }
@@ -143,7 +146,7 @@ impl<'a> BlockState<'a> {
         slots: impl Iterator<Item = (Address, U256)>,
     ) {
         let Self { reader, accounts: cached, .. } = self;
-        let mut missing = Vec::with_capacity(2 * TOGETHER);
+        let mut missing = Vec::with_capacity(2 * PREFETCH_GROUP_LEN);
         for address in accounts {
             // Adjacent transactions often call the same contract.
             if !missing.contains(&address) && !cached.contains_key(&address) {
@@ -156,11 +159,12 @@ impl<'a> BlockState<'a> {
                 cached.entry(address).or_insert_with(|| CachedAccount::new(account));
             }
         }
-        let mut missing = Vec::with_capacity(2 * TOGETHER);
+        let mut missing = Vec::with_capacity(2 * PREFETCH_GROUP_LEN);
         missing.extend(slots.filter(|(address, slot)| {
             let account = cached.get(address);
             account.is_some_and(|cached_account| {
-                !cached_account.starts_empty() && !cached_account.slots.contains_key(slot)
+                !cached_account.uncached_slots_are_zero()
+                    && !cached_account.slots.contains_key(slot)
             })
         }));
         let read: Vec<_> =
@@ -169,29 +173,32 @@ impl<'a> BlockState<'a> {
             if let Ok(value) = value
                 && let Some(account) = cached.get_mut(&address)
             {
-                account.reserve(1);
-                account.slots.entry(slot).or_insert(CachedSlot { before: value, now: value });
+                account.reserve_slots(1);
+                account
+                    .slots
+                    .entry(slot)
+                    .or_insert(CachedStorageSlot { original: value, present: value });
             }
         }
     }
 
     /// Applies the writes of a transaction.
-    pub(crate) fn write(&mut self, writes: &Writes) {
+    pub(crate) fn write(&mut self, writes: &TxWriteSet) {
         self.codes.extend(writes.codes.iter().cloned());
         for write in &writes.accounts {
             self.loaded_account(&write.address).write(write);
         }
-        for BalanceDelta { address, wei } in &writes.deltas {
-            let account = self.loaded_account(address).now.get_or_insert_default();
+        for BalanceDelta { address, wei } in &writes.balance_deltas {
+            let account = self.loaded_account(address).present.get_or_insert_default();
             account.balance = account.balance.wrapping_add(*wei);
         }
     }
 
     /// Applies writes of transactions that this thread has not run, after loading the accounts and
     /// slots that they write.
-    pub(crate) fn write_unread(&mut self, writes: &Writes) -> Result<(), DatabaseError> {
+    pub(crate) fn load_and_write(&mut self, writes: &TxWriteSet) -> Result<(), DatabaseError> {
         for AccountDiff { address, storage, .. } in &writes.accounts {
-            self.load(*address)?;
+            self.load_account(*address)?;
             storage.iter().try_for_each(|change| self.slot(*address, change.slot).map(|_| ()))?;
         }
         self.write(writes);
@@ -201,14 +208,14 @@ impl<'a> BlockState<'a> {
     /// Applies one account of revm's post-transaction state. revm marks accounts so that one rule
     /// holds in every hardfork: a touched empty account is deleted (EIP-161), unless it was just
     /// created.
-    pub(crate) fn write_evm(&mut self, address: Address, account: EvmAccount) {
+    pub(crate) fn write_evm_account(&mut self, address: Address, account: EvmAccount) {
         if !account.is_touched() {
             return;
         }
         let cached = self.loaded_account(&address);
         let is_created = account.is_created();
         if account.is_selfdestructed() || (account.is_empty() && !is_created) {
-            cached.now = None;
+            cached.present = None;
             cached.wipe_storage();
             return;
         }
@@ -216,9 +223,9 @@ impl<'a> BlockState<'a> {
             cached.wipe_storage();
         }
         cached.write_slots(account.storage);
-        let present = account_of(&account.info);
+        let present = from_account_info(&account.info);
         let has_new_code = cached
-            .now
+            .present
             .replace(present)
             .is_none_or(|previous| previous.code_hash != present.code_hash);
         let AccountInfo { code, .. } = account.info;
@@ -238,7 +245,7 @@ impl<'a> BlockState<'a> {
             }
             accounts.extend(account.into_diff(address));
         }
-        sort(&mut accounts);
+        sort_account_diffs(&mut accounts);
         StateDiff { accounts, codes: codes.into_values().collect() }
     }
 
@@ -255,7 +262,7 @@ impl<'a> BlockState<'a> {
     }
 }
 
-fn load<'a>(
+fn load_into_cache<'a>(
     reader: &dyn StateReader,
     accounts: &'a mut AddressIndexMap<CachedAccount>,
     address: Address,
@@ -267,10 +274,10 @@ fn load<'a>(
 }
 
 /// A worker's state is in a `RefCell`, because its EVM and its prefetching share it.
-impl StateSource for RefCell<BlockState<'_>> {
+impl PendingBlockState for RefCell<CachedBlockState<'_>> {
     fn account(&self, address: Address) -> Result<(Option<Account>, bool), DatabaseError> {
         let mut state = self.borrow_mut();
-        let CachedAccount { before: original, now: present, .. } = state.load(address)?;
+        let CachedAccount { original, present, .. } = state.load_account(address)?;
         Ok((*present, present == original))
     }
 
@@ -290,7 +297,7 @@ impl StateSource for RefCell<BlockState<'_>> {
         self.borrow().block_hash(number)
     }
 
-    fn write(&self, writes: &Writes) {
+    fn write(&self, writes: &TxWriteSet) {
         self.borrow_mut().write(writes);
     }
 }
@@ -298,36 +305,42 @@ impl StateSource for RefCell<BlockState<'_>> {
 impl CachedAccount {
     fn new(original: Option<Account>) -> Self {
         let slots = U256IndexMap::default();
-        Self { before: original, now: original, is_wiped: false, has_storage: None, slots }
+        Self {
+            original,
+            present: original,
+            is_storage_wiped: false,
+            parent_has_storage: None,
+            slots,
+        }
     }
 
     /// Returns whether the slots that are not cached are zero.
-    fn starts_empty(&self) -> bool {
-        self.is_wiped || self.before.is_none()
+    fn uncached_slots_are_zero(&self) -> bool {
+        self.is_storage_wiped || self.original.is_none()
     }
 
     fn wipe_storage(&mut self) {
-        self.is_wiped |= self.before.is_some();
+        self.is_storage_wiped |= self.original.is_some();
         self.slots.clear();
     }
 
     /// Reserves capacity for `count` more storage slots.
-    fn reserve(&mut self, count: usize) {
+    fn reserve_slots(&mut self, count: usize) {
         if self.slots.capacity() - self.slots.len() < count {
-            self.slots.reserve(count.max((GROWTH - 1) * self.slots.len()));
+            self.slots.reserve(count.max((SLOT_MAP_GROWTH_FACTOR - 1) * self.slots.len()));
         }
     }
 
     fn write(&mut self, write: &AccountDiff) {
         match write.change {
             AccountChange::Unchanged => {}
-            AccountChange::Deleted => self.now = None,
-            AccountChange::Set(account) => self.now = Some(account),
+            AccountChange::Deleted => self.present = None,
+            AccountChange::Set(account) => self.present = Some(account),
         }
         if write.storage_wiped {
             self.wipe_storage();
         }
-        self.reserve(write.storage.len());
+        self.reserve_slots(write.storage.len());
         for SlotChange { slot, value } in &write.storage {
             self.write_slot(*slot, U256::ZERO, *value);
         }
@@ -335,12 +348,12 @@ impl CachedAccount {
 
     /// Writes a slot. `original` is used only if the slot is not cached yet.
     fn write_slot(&mut self, slot: U256, original: U256, present: U256) {
-        let cached = CachedSlot { before: original, now: present };
-        self.slots.entry(slot).and_modify(|slot| slot.now = present).or_insert(cached);
+        let cached = CachedStorageSlot { original, present };
+        self.slots.entry(slot).and_modify(|slot| slot.present = present).or_insert(cached);
     }
 
     fn write_slots(&mut self, storage: EvmStorage) {
-        let starts_empty = self.starts_empty();
+        let starts_empty = self.uncached_slots_are_zero();
         for (slot, value) in storage {
             if value.is_changed() {
                 let original = if starts_empty { U256::ZERO } else { value.original_value };
@@ -350,43 +363,46 @@ impl CachedAccount {
     }
 
     fn new_code_hash(&self) -> Option<B256> {
-        let present = self.now.filter(Account::has_code)?;
-        let is_known = self.before.is_some_and(|original| original.code_hash == present.code_hash);
+        let present = self.present.filter(Account::has_code)?;
+        let is_known =
+            self.original.is_some_and(|original| original.code_hash == present.code_hash);
         (!is_known).then_some(present.code_hash)
     }
 
     fn touched_values(&self, address: Address) -> AccountDiff {
-        let change = self.now.map_or(AccountChange::Deleted, AccountChange::Set);
+        let change = self.present.map_or(AccountChange::Deleted, AccountChange::Set);
         let mut storage = Vec::new();
-        if self.now.is_some() {
+        if self.present.is_some() {
             let slots = self.slots.iter();
-            storage.extend(slots.map(|(slot, value)| SlotChange { slot: *slot, value: value.now }));
+            storage.extend(
+                slots.map(|(slot, value)| SlotChange { slot: *slot, value: value.present }),
+            );
             storage.sort_unstable_by_key(|change| change.slot);
         }
         // If the parent has no storage, the cache has every slot that there is.
-        AccountDiff { address, change, storage_wiped: self.starts_empty(), storage }
+        AccountDiff { address, change, storage_wiped: self.uncached_slots_are_zero(), storage }
     }
 
     fn into_diff(self, address: Address) -> Option<AccountDiff> {
-        let Some(present) = self.now else {
+        let Some(present) = self.present else {
             let deleted = AccountDiff {
                 address,
                 change: AccountChange::Deleted,
                 storage_wiped: true,
                 storage: Vec::new(),
             };
-            return self.before.map(|_| deleted);
+            return self.original.map(|_| deleted);
         };
-        let is_unchanged = self.before == Some(present);
-        let changed = self.slots.into_iter().filter(|(_, value)| value.now != value.before);
+        let is_unchanged = self.original == Some(present);
+        let changed = self.slots.into_iter().filter(|(_, value)| value.present != value.original);
         let storage: Vec<SlotChange> =
-            changed.map(|(slot, value)| SlotChange { slot, value: value.now }).collect();
-        if is_unchanged && !self.is_wiped && storage.is_empty() {
+            changed.map(|(slot, value)| SlotChange { slot, value: value.present }).collect();
+        if is_unchanged && !self.is_storage_wiped && storage.is_empty() {
             return None;
         }
         let change =
             if is_unchanged { AccountChange::Unchanged } else { AccountChange::Set(present) };
-        Some(AccountDiff { address, change, storage_wiped: self.is_wiped, storage })
+        Some(AccountDiff { address, change, storage_wiped: self.is_storage_wiped, storage })
     }
 }
 
@@ -407,12 +423,17 @@ mod tests {
         parent.accounts.insert(ALICE, Account { balance: one, ..Account::default() });
         parent.accounts.insert(TOKEN, Account { nonce: 1, ..Account::default() });
         parent.storage.entry(TOKEN).or_default().extend([(one, one), (two, two)]);
-        let mut state = BlockState::new(&parent, ParentBlock::of(&Header::default()), None, 0);
+        let mut state = CachedBlockState::new(
+            &parent,
+            ParentBlock::from_child_header(&Header::default()),
+            None,
+            0,
+        );
         let storage = vec![SlotChange { slot: one, value: three }];
         let change = AccountChange::Unchanged;
         let storage_wiped = false;
         let accounts = vec![AccountDiff { address: TOKEN, change, storage_wiped, storage }];
-        state.write_unread(&Writes { accounts, ..Writes::default() }).unwrap();
+        state.load_and_write(&TxWriteSet { accounts, ..TxWriteSet::default() }).unwrap();
 
         // A slot that the block has written, one that it has not, an empty one, and one without an
         // account.
@@ -422,7 +443,8 @@ mod tests {
         let read = slots.map(|(address, slot)| state.slot(address, slot).unwrap());
         let zero = U256::ZERO;
         assert_eq!(read, [(three, false), (two, true), (zero, true), (zero, true)]);
-        let accounts = [ALICE, TOKEN, ABSENT].map(|address| state.load(address).unwrap().now);
+        let accounts =
+            [ALICE, TOKEN, ABSENT].map(|address| state.load_account(address).unwrap().present);
         assert_eq!(
             accounts,
             [ALICE, TOKEN, ABSENT].map(|address| parent.accounts.get(&address).copied())

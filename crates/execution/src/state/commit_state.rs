@@ -11,32 +11,32 @@ mod validate;
 
 use crate::{
     evm::{
-        codes::{CodeCache, code_of},
+        codes::{CodeCache, load_bytecode},
         database::{DatabaseError, ParentBlock},
-        source::StateSource,
+        source::PendingBlockState,
     },
-    rwset::{BalanceDelta, Writes, needs_serial, outcome::NewCodes},
+    rwset::{BalanceDelta, TxWriteSet, outcome::DeployedBytecodes, requires_serial_execution},
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{Account, AccountDiff, StateReader};
-use changes::Changes;
+use changes::BlockStateChanges;
 use revm::state::Bytecode;
 use std::cell::{Cell, RefCell};
 
 /// The parent state with the writes of all committed transactions.
-pub(crate) struct CommitState<'a> {
+pub(crate) struct CommittedBlockState<'a> {
     reader: &'a dyn StateReader,
     parent: ParentBlock,
-    changes: RefCell<Changes>,
+    changes: RefCell<BlockStateChanges>,
     code_cache: Option<CodeCache>,
-    needs_serial: Cell<bool>,
+    requires_serial_execution: Cell<bool>,
 }
 
 /// Position of the fee recipient among the changes. Every transaction tips it and few read its
 /// balance, so tips are summed up and added when the balance is read.
-const FEE_RECIPIENT: usize = 0;
+const FEE_RECIPIENT_POSITION: usize = 0;
 
-impl<'a> CommitState<'a> {
+impl<'a> CommittedBlockState<'a> {
     /// Creates the state. `account_count` is an estimate of how many accounts the block will write.
     pub(crate) fn new(
         reader: &'a dyn StateReader,
@@ -45,46 +45,51 @@ impl<'a> CommitState<'a> {
         fee_recipient: Address,
         account_count: usize,
     ) -> Self {
-        let mut changes = Changes::with_capacity(account_count);
-        assert_eq!(changes.position(&fee_recipient), FEE_RECIPIENT, "it is the first");
+        let mut changes = BlockStateChanges::with_capacity(account_count);
+        assert_eq!(
+            changes.find_or_add_account(&fee_recipient),
+            FEE_RECIPIENT_POSITION,
+            "it is the first"
+        );
         let changes = RefCell::new(changes);
-        let needs_serial = Cell::new(false);
-        Self { reader, parent, changes, code_cache, needs_serial }
+        let requires_serial_execution = Cell::new(false);
+        Self { reader, parent, changes, code_cache, requires_serial_execution }
     }
 
     /// Returns the reader of the parent state.
-    pub(crate) fn parent(&self) -> &'a dyn StateReader {
+    pub(crate) fn parent_state(&self) -> &'a dyn StateReader {
         self.reader
     }
 
-    /// Returns whether an account was read that [needs serial execution](needs_serial).
-    pub(crate) fn needs_serial(&self) -> bool {
-        self.needs_serial.get()
+    /// Returns whether an account was read that
+    /// [needs serial execution](requires_serial_execution).
+    pub(crate) fn requires_serial_execution(&self) -> bool {
+        self.requires_serial_execution.get()
     }
 
     /// Adds the bytecode that a committed transaction deployed.
     #[inline]
-    pub(crate) fn add_codes(&self, codes: Option<Box<NewCodes>>) {
+    pub(crate) fn add_codes(&self, codes: Option<Box<DeployedBytecodes>>) {
         if let Some(codes) = codes {
             self.changes.borrow_mut().codes.extend(codes.0);
         }
     }
 
     /// Returns all of the block's writes so far, to initialise a worker that starts late.
-    pub(crate) fn writes_so_far(&self) -> Result<Writes, DatabaseError> {
+    pub(crate) fn writes_so_far(&self) -> Result<TxWriteSet, DatabaseError> {
         let changes = &mut *self.changes.borrow_mut();
         self.settle_tips(changes)?;
         let codes = changes.codes.iter().map(|(hash, code)| (*hash, code.clone())).collect();
-        Ok(Writes { accounts: changes.accounts.clone(), deltas: Vec::new(), codes })
+        Ok(TxWriteSet { accounts: changes.accounts.clone(), balance_deltas: Vec::new(), codes })
     }
 
     /// Adds the accumulated tips to the fee recipient's balance.
-    fn settle_tips(&self, changes: &mut Changes) -> Result<(), DatabaseError> {
-        if !changes.tips.is_zero() {
-            let address = changes.accounts[FEE_RECIPIENT].address;
-            let tips = changes.tips;
-            self.credit(changes, FEE_RECIPIENT, address, tips)?;
-            changes.tips = U256::ZERO;
+    fn settle_tips(&self, changes: &mut BlockStateChanges) -> Result<(), DatabaseError> {
+        if !changes.pending_tips.is_zero() {
+            let address = changes.accounts[FEE_RECIPIENT_POSITION].address;
+            let tips = changes.pending_tips;
+            self.credit(changes, FEE_RECIPIENT_POSITION, address, tips)?;
+            changes.pending_tips = U256::ZERO;
         }
         Ok(())
     }
@@ -92,13 +97,13 @@ impl<'a> CommitState<'a> {
     /// Adds `wei` to the balance of the account at `position` in the list of changes.
     fn credit(
         &self,
-        changes: &mut Changes,
+        changes: &mut BlockStateChanges,
         position: usize,
         address: Address,
         wei: U256,
     ) -> Result<(), DatabaseError> {
         if !changes.is_written(position) {
-            changes.load(position, self.parent_account(address)?);
+            changes.load_parent_account(position, self.parent_account(address)?);
         }
         changes.credit(position, None, wei);
         Ok(())
@@ -106,25 +111,25 @@ impl<'a> CommitState<'a> {
 
     fn parent_account(&self, address: Address) -> Result<Option<Account>, DatabaseError> {
         let account = self.reader.account(address)?;
-        if account.is_some_and(needs_serial) {
-            self.needs_serial.set(true);
+        if account.is_some_and(requires_serial_execution) {
+            self.requires_serial_execution.set(true);
         }
         Ok(account)
     }
 
     /// Returns a slot's value in the parent state. Without an account there is no storage to read.
     fn parent_slot(&self, address: Address, slot: U256) -> Result<U256, DatabaseError> {
-        parent_slot(self.reader, address, slot)
+        read_parent_slot(self.reader, address, slot)
     }
 
     #[inline]
-    fn account_now(
+    fn current_account(
         &self,
-        changes: &mut Changes,
+        changes: &mut BlockStateChanges,
         address: Address,
     ) -> Result<(Option<Account>, bool), DatabaseError> {
-        if let Some(position) = changes.find(&address).position() {
-            if position == FEE_RECIPIENT {
+        if let Some(position) = changes.find_account(&address).position() {
+            if position == FEE_RECIPIENT_POSITION {
                 self.settle_tips(changes)?;
             }
             if let Some(account) = changes.account(position) {
@@ -134,8 +139,12 @@ impl<'a> CommitState<'a> {
         Ok((self.parent_account(address)?, true))
     }
 
-    fn has_storage_now(&self, changes: &Changes, address: Address) -> Result<bool, DatabaseError> {
-        Ok(!changes.is_wiped(&address)
+    fn currently_has_storage(
+        &self,
+        changes: &BlockStateChanges,
+        address: Address,
+    ) -> Result<bool, DatabaseError> {
+        Ok(!changes.is_storage_wiped(&address)
             && self.parent_account(address)?.is_some()
             && self.reader.has_storage(address)?)
     }
@@ -144,26 +153,26 @@ impl<'a> CommitState<'a> {
     /// lacks the latest tips.
     pub(crate) fn written_account(&self, address: &Address) -> Option<Option<Account>> {
         let changes = self.changes.borrow();
-        changes.account(changes.find(address).position()?)
+        changes.account(changes.find_account(address).position()?)
     }
 
     /// Returns the slot's current value if the block has written it.
     #[inline]
     pub(crate) fn written_slot(&self, address: &Address, slot: &U256) -> Option<U256> {
         let mut changes = self.changes.borrow_mut();
-        let position = changes.find(address).position()?;
+        let position = changes.find_account(address).position()?;
         let probe = changes.find_slot(position, slot);
         changes.slot(position, probe)
     }
 
     /// Applies the writes of a transaction that ran on this state.
-    pub(crate) fn apply(&self, writes: &Writes) -> Result<(), DatabaseError> {
+    pub(crate) fn apply(&self, writes: &TxWriteSet) -> Result<(), DatabaseError> {
         self.write(writes);
         let mut changes = self.changes.borrow_mut();
-        for BalanceDelta { address, wei } in &writes.deltas {
-            let position = changes.position(address);
-            if position == FEE_RECIPIENT {
-                changes.tips = changes.tips.wrapping_add(*wei);
+        for BalanceDelta { address, wei } in &writes.balance_deltas {
+            let position = changes.find_or_add_account(address);
+            if position == FEE_RECIPIENT_POSITION {
+                changes.pending_tips = changes.pending_tips.wrapping_add(*wei);
             } else {
                 self.credit(&mut changes, position, *address, *wei)?;
             }
@@ -172,7 +181,7 @@ impl<'a> CommitState<'a> {
     }
 }
 
-fn parent_slot(
+fn read_parent_slot(
     reader: &dyn StateReader,
     address: Address,
     slot: U256,
@@ -181,9 +190,9 @@ fn parent_slot(
     Ok(if exists { reader.storage(address, slot)? } else { U256::ZERO })
 }
 
-impl StateSource for CommitState<'_> {
+impl PendingBlockState for CommittedBlockState<'_> {
     fn account(&self, address: Address) -> Result<(Option<Account>, bool), DatabaseError> {
-        self.account_now(&mut self.changes.borrow_mut(), address)
+        self.current_account(&mut self.changes.borrow_mut(), address)
     }
 
     fn slot(&self, address: Address, slot: U256) -> Result<(U256, bool), DatabaseError> {
@@ -194,14 +203,14 @@ impl StateSource for CommitState<'_> {
     }
 
     fn has_storage(&self, address: Address) -> Result<bool, DatabaseError> {
-        self.has_storage_now(&self.changes.borrow(), address)
+        self.currently_has_storage(&self.changes.borrow(), address)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytecode, DatabaseError> {
         if let Some(code) = self.changes.borrow().codes.get(&code_hash) {
             return Ok(code.clone());
         }
-        code_of(self.code_cache.as_ref(), self.reader, code_hash)
+        load_bytecode(self.code_cache.as_ref(), self.reader, code_hash)
     }
 
     fn block_hash(&self, number: u64) -> Result<B256, DatabaseError> {
@@ -210,13 +219,13 @@ impl StateSource for CommitState<'_> {
 
     /// Writes accounts, slots and code, but no balance deltas. [`CommitState::apply`] also applies
     /// those.
-    fn write(&self, writes: &Writes) {
+    fn write(&self, writes: &TxWriteSet) {
         let mut changes = self.changes.borrow_mut();
-        changes.begin();
+        changes.start_transaction();
         changes.codes.extend(writes.codes.iter().cloned());
         for AccountDiff { address, change, storage_wiped, storage } in &writes.accounts {
-            let position = changes.position(address);
-            changes.write(position, *change, *storage_wiped);
+            let position = changes.find_or_add_account(address);
+            changes.write_account(position, *change, *storage_wiped);
             for change in storage {
                 let probe = changes.find_slot(position, &change.slot);
                 changes.write_slot(position, probe, *change);

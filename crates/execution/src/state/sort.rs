@@ -5,13 +5,18 @@ use blockraft_primitives::{AccountDiff, SlotChange};
 use std::cmp::Ordering;
 
 /// Sorts accounts and their slots. If a few accounts have most slots, a second thread sorts those.
-pub(super) fn sort(accounts: &mut Vec<AccountDiff>) {
-    let is_long = |account: &&mut AccountDiff| account.storage.len() > SLOTS_SORTED_APART;
+pub(super) fn sort_account_diffs(accounts: &mut Vec<AccountDiff>) {
+    let is_long = |account: &&mut AccountDiff| account.storage.len() > PARALLEL_SORT_SLOT_THRESHOLD;
     let long = accounts.iter_mut().filter(is_long);
     let mut long: Vec<_> = long.map(|a| (a.address, std::mem::take(&mut a.storage))).collect();
     let mut sort_others = || {
         let compare = |a: &AccountDiff, b: &AccountDiff| a.address.cmp(&b.address);
-        sort_by_words(accounts, |account| first_word(account.address), compare, move_out);
+        sort_by_first_word(
+            accounts,
+            |account| first_word(account.address),
+            compare,
+            take_account_diff,
+        );
         accounts.iter_mut().for_each(|account| sort_slots(&mut account.storage));
     };
     if long.is_empty() {
@@ -26,7 +31,7 @@ pub(super) fn sort(accounts: &mut Vec<AccountDiff>) {
 
 /// Moves an account out of the list. An empty storage list is not written to, because the memory
 /// may be in another core's cache.
-fn move_out(account: &mut AccountDiff) -> AccountDiff {
+fn take_account_diff(account: &mut AccountDiff) -> AccountDiff {
     let AccountDiff { address, change, storage_wiped, storage } = account;
     let storage = if storage.is_empty() { Vec::new() } else { std::mem::take(storage) };
     AccountDiff { address: *address, change: *change, storage_wiped: *storage_wiped, storage }
@@ -34,7 +39,7 @@ fn move_out(account: &mut AccountDiff) -> AccountDiff {
 
 fn sort_slots(storage: &mut Vec<SlotChange>) {
     let word = |slot: &U256| slot.into_limbs()[3];
-    sort_by_words(
+    sort_by_first_word(
         storage,
         |change| word(&change.slot),
         |a, b| a.slot.cmp(&b.slot),
@@ -48,13 +53,13 @@ fn first_word(address: Address) -> u64 {
 
 /// Sorts large items by the first 64 bits of their key, and by `compare` where those are equal.
 /// Each item is moved once, by `take`.
-fn sort_by_words<T>(
+fn sort_by_first_word<T>(
     items: &mut Vec<T>,
     word: impl Fn(&T) -> u64,
     compare: impl Fn(&T, &T) -> Ordering,
     take: impl Fn(&mut T) -> T,
 ) {
-    if items.len() <= LEN_SORTED_DIRECTLY {
+    if items.len() <= IN_PLACE_SORT_LEN_MAX {
         return items.sort_unstable_by(compare);
     }
     let words = items.iter().map(word).zip(0..).collect();
@@ -94,7 +99,7 @@ fn bucket_sort(
 }
 
 /// Number of slots above which an account's storage is sorted by the second thread.
-const SLOTS_SORTED_APART: usize = 1_000;
+const PARALLEL_SORT_SLOT_THRESHOLD: usize = 1_000;
 
 /// Lists up to this length are sorted in place.
-const LEN_SORTED_DIRECTLY: usize = 20;
+const IN_PLACE_SORT_LEN_MAX: usize = 20;

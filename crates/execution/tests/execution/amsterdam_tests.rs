@@ -2,8 +2,8 @@
 //! equal those of revm's own builder.
 
 use crate::{
-    chain::{Chain, FEE_RECIPIENT, call, from, rules_of, user},
-    contracts::{CONTRACTS, COUNTER, deploy},
+    chain::{FEE_RECIPIENT, InMemoryTestChain, call, hardfork_spec, sent_by, user},
+    contracts::{CONTRACTS, COUNTER, deploy_test_contracts},
     parallel_tests,
 };
 use alloy_consensus::TxEip1559;
@@ -22,7 +22,8 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, b256, bytes};
 use alloy_rlp::Decodable;
 use blockraft_execution::{
-    BlockInput, ExecutedBlock, StateDatabase, evm_env, execute_block, execute_listed,
+    BlockExecutionInput, ExecutedBlock, StateDatabase, evm_env, execute_block,
+    execute_block_with_bal,
 };
 use blockraft_primitives::{AccountChange, MemoryState, StateReader};
 use rand::{SeedableRng, rngs::SmallRng};
@@ -30,27 +31,31 @@ use revm::database::{State, WrapDatabaseRef};
 use std::borrow::Cow;
 
 /// The system address that emits a log for each value transfer (EIP-7708).
-const SYSTEM: Address = address!("fffffffffffffffffffffffffffffffffffffffe");
-const TRANSFER: B256 = b256!("ddf252ad1be2c89b69c2b068fc378daa952ba7f163c4a11628f55a4df523b3ef");
+const SYSTEM_ADDRESS: Address = address!("fffffffffffffffffffffffffffffffffffffffe");
+const TRANSFER_TOPIC: B256 =
+    b256!("ddf252ad1be2c89b69c2b068fc378daa952ba7f163c4a11628f55a4df523b3ef");
 
 /// Compares the block's BAL with revm's, and BAL-driven execution with serial execution.
-pub(crate) fn check(input: &BlockInput<'_>, parent: &MemoryState) {
-    let block = serially(input, parent);
-    let bal = decoded(&block.access_list);
+pub(crate) fn check_bal(input: &BlockExecutionInput<'_>, parent: &MemoryState) {
+    let block = execute_serially(input, parent);
+    let bal = decode_bal(&block.access_list);
     validate_block_access_list(&bal, input.transactions.len()).unwrap();
-    same(&bal, &oracle(input, parent));
-    let by_bal = execute_listed(input, parent, &bal, None).unwrap();
+    assert_same_bal(&bal, &reference_bal(input, parent));
+    let by_bal = execute_block_with_bal(input, parent, &bal, None).unwrap();
     let comparable = |block| without_wipes(block, parent);
     assert_eq!(by_bal.map(comparable), Some(comparable(block)));
 }
 
-fn decoded(access_list: &Option<Bytes>) -> BlockAccessList {
+fn decode_bal(access_list: &Option<Bytes>) -> BlockAccessList {
     BlockAccessList::decode(&mut access_list.as_ref().unwrap().as_ref()).unwrap()
 }
 
 /// Builds the reference BAL with alloy's executor and revm's builder.
-pub(crate) fn oracle(input: &BlockInput<'_>, parent: &MemoryState) -> BlockAccessList {
-    let BlockInput { spec, header, transactions, ommers, withdrawals } = *input;
+pub(crate) fn reference_bal(
+    input: &BlockExecutionInput<'_>,
+    parent: &MemoryState,
+) -> BlockAccessList {
+    let BlockExecutionInput { spec, header, transactions, ommers, withdrawals } = *input;
     // BLOCKHASH of the parent is the header's for us, and the state's for revm.
     let mut parent = parent.clone();
     parent.block_hashes.insert(header.number - 1, header.parent_hash);
@@ -81,7 +86,7 @@ pub(crate) fn oracle(input: &BlockInput<'_>, parent: &MemoryState) -> BlockAcces
 }
 
 /// Asserts that two BALs are equal, and names the first account that differs.
-pub(crate) fn same(got: &BlockAccessList, expected: &BlockAccessList) {
+pub(crate) fn assert_same_bal(got: &BlockAccessList, expected: &BlockAccessList) {
     let addresses = |bal: &BlockAccessList| -> Vec<Address> {
         bal.iter().map(|account| account.address).collect()
     };
@@ -103,14 +108,14 @@ fn without_wipes(mut block: ExecutedBlock, parent: &MemoryState) -> ExecutedBloc
     block
 }
 
-fn serially(input: &BlockInput<'_>, parent: &MemoryState) -> ExecutedBlock {
-    let BlockInput { spec, header, transactions, ommers, withdrawals } = *input;
+fn execute_serially(input: &BlockExecutionInput<'_>, parent: &MemoryState) -> ExecutedBlock {
+    let BlockExecutionInput { spec, header, transactions, ommers, withdrawals } = *input;
     execute_block(spec, parent, header, transactions, ommers, withdrawals).unwrap()
 }
 
 #[test]
 fn amsterdam_transfer_gas_depends_on_the_recipient_and_transfers_emit_logs() {
-    let mut chain = Chain::new(rules_of("Amsterdam"));
+    let mut chain = InMemoryTestChain::new(hardfork_spec("Amsterdam"));
     let sender = user(1);
     let old = user(2);
     let new = user(1_000);
@@ -118,7 +123,7 @@ fn amsterdam_transfer_gas_depends_on_the_recipient_and_transfers_emit_logs() {
     let transactions = [(sender, 1), (old, 0), (old, 5), (new, 7)];
     let transactions = (0..)
         .zip(transactions)
-        .map(|(nonce, (to, value))| from(sender, transfer(nonce, to, value)));
+        .map(|(nonce, (to, value))| sent_by(sender, transfer(nonce, to, value)));
     let parent = chain.state.clone();
     let block = chain.build(&transactions.collect::<Vec<_>>());
     let used: Vec<u64> = block.receipts.iter().map(|receipt| receipt.cumulative_gas_used).collect();
@@ -129,20 +134,20 @@ fn amsterdam_transfer_gas_depends_on_the_recipient_and_transfers_emit_logs() {
     let logged: Vec<usize> = block.receipts.iter().map(|receipt| receipt.logs.len()).collect();
     assert_eq!(logged, [0, 0, 1, 1]);
     let log = &block.receipts[3].logs[0];
-    assert_eq!(log.address, SYSTEM);
-    assert_eq!(log.topics(), [TRANSFER, sender.into_word(), new.into_word()]);
+    assert_eq!(log.address, SYSTEM_ADDRESS);
+    assert_eq!(log.topics(), [TRANSFER_TOPIC, sender.into_word(), new.into_word()]);
     assert_eq!(log.data.data, U256::from(7).to_be_bytes_vec());
-    check(&chain.input(&block), &parent);
+    check_bal(&chain.input(&block), &parent);
 }
 
 #[test]
 fn incorrect_block_access_list_is_not_used_for_execution() {
-    let mut chain = Chain::new(rules_of("Amsterdam"));
+    let mut chain = InMemoryTestChain::new(hardfork_spec("Amsterdam"));
     let parent = chain.state.clone();
-    let transactions = (1..5).map(|n| from(user(n), call(0, user(n + 1), 3)));
+    let transactions = (1..5).map(|n| sent_by(user(n), call(0, user(n + 1), 3)));
     let block = chain.build(&transactions.collect::<Vec<_>>());
     let input = chain.input(&block);
-    let bal = decoded(&block.access_list);
+    let bal = decode_bal(&block.access_list);
     let find_account = |bal: &mut BlockAccessList, address| {
         bal.iter().position(|account| account.address == address).unwrap()
     };
@@ -169,26 +174,26 @@ fn incorrect_block_access_list_is_not_used_for_execution() {
     for (index, mistake) in mistakes.into_iter().enumerate() {
         let mut wrong = bal.clone();
         mistake(&mut wrong);
-        assert_eq!(execute_listed(&input, &parent, &wrong, None).unwrap(), None, "{index}");
+        assert_eq!(execute_block_with_bal(&input, &parent, &wrong, None).unwrap(), None, "{index}");
     }
-    assert!(execute_listed(&input, &parent, &bal, None).unwrap().is_some());
+    assert!(execute_block_with_bal(&input, &parent, &bal, None).unwrap().is_some());
 }
 
 #[test]
 fn block_access_list_attributes_credits_to_their_transaction() {
-    let mut chain = Chain::new(rules_of("Amsterdam"));
-    deploy(&mut chain);
+    let mut chain = InMemoryTestChain::new(hardfork_spec("Amsterdam"));
+    deploy_test_contracts(&mut chain);
     let parent = chain.state.clone();
     let counter = CONTRACTS[COUNTER].0;
     // The first call creates the slot.
     let count = || TxEip1559 { gas_limit: 200_000, ..call(1, counter, 0) };
     let payments =
-        (1..40).flat_map(|n| [from(user(n), call(0, user(50), 7)), from(user(n), count())]);
+        (1..40).flat_map(|n| [sent_by(user(n), call(0, user(50), 7)), sent_by(user(n), count())]);
     let block = chain.build(&payments.collect::<Vec<_>>());
     let input = chain.input(&block);
-    parallel_tests::check(&mut SmallRng::seed_from_u64(1), &input, &parent);
-    check(&input, &parent);
-    let bal = decoded(&block.access_list);
+    parallel_tests::check_parallel_execution(&mut SmallRng::seed_from_u64(1), &input, &parent);
+    check_bal(&input, &parent);
+    let bal = decode_bal(&block.access_list);
     let find_account = |address| bal.iter().find(|account| account.address == address).unwrap();
     let paid = &find_account(user(50)).balance_changes;
     let before = parent.accounts[&user(50)].balance;
@@ -207,18 +212,18 @@ fn block_access_list_attributes_credits_to_their_transaction() {
 /// transaction may change.
 #[test]
 fn amsterdam_transfer_result_depends_on_whether_its_recipient_exists() {
-    let mut chain = Chain::new(rules_of("Amsterdam"));
-    deploy(&mut chain);
+    let mut chain = InMemoryTestChain::new(hardfork_spec("Amsterdam"));
+    deploy_test_contracts(&mut chain);
     let parent = chain.state.clone();
     let transfer =
-        |n: u64, to| from(user(n), TxEip1559 { gas_limit: 300_000, ..call(0, user(to), 1) });
+        |n: u64, to| sent_by(user(n), TxEip1559 { gas_limit: 300_000, ..call(0, user(to), 1) });
     // Two transfers to each of 20 new accounts, by different senders, and calls between them.
     let paid =
         (1..=20).map(|n| transfer(n, 1_000 + n)).chain((21..=40).map(|n| transfer(n, 980 + n)));
     let input = Bytes::from_static(&[1]);
     let calls = (41..=60).map(|n| {
         let to = CONTRACTS[COUNTER + 1].0;
-        from(user(n), TxEip1559 { gas_limit: 200_000, input: input.clone(), ..call(0, to, 0) })
+        sent_by(user(n), TxEip1559 { gas_limit: 200_000, input: input.clone(), ..call(0, to, 0) })
     });
     let block = chain.build(&paid.chain(calls).collect::<Vec<_>>());
     let gas = |at: usize| {
@@ -227,8 +232,8 @@ fn amsterdam_transfer_result_depends_on_whether_its_recipient_exists() {
     };
     assert_eq!((gas(0), gas(20)), (204_600, 21_000));
     let input = chain.input(&block);
-    parallel_tests::check(&mut SmallRng::seed_from_u64(1), &input, &parent);
-    check(&input, &parent);
+    parallel_tests::check_parallel_execution(&mut SmallRng::seed_from_u64(1), &input, &parent);
+    check_bal(&input, &parent);
 }
 
 #[test]
@@ -242,14 +247,14 @@ fn incomplete_block_access_list_falls_back_to_normal_execution() {
         ("empty and touched", 0, call(0, old, 0)),
     ];
     for (name, wei, tx) in rows {
-        let mut chain = Chain::new(rules_of("Amsterdam"));
+        let mut chain = InMemoryTestChain::new(hardfork_spec("Amsterdam"));
         chain.fund(old, wei);
         chain.state.storage.entry(old).or_default().insert(U256::from(1), U256::from(2));
         let parent = chain.state.clone();
-        let block = chain.build(&[from(user(1), tx)]);
+        let block = chain.build(&[sent_by(user(1), tx)]);
         assert!(!chain.state.has_storage(old).unwrap(), "{name}");
-        let bal = decoded(&block.access_list);
-        let by_bal = execute_listed(&chain.input(&block), &parent, &bal, None).unwrap();
+        let bal = decode_bal(&block.access_list);
+        let by_bal = execute_block_with_bal(&chain.input(&block), &parent, &bal, None).unwrap();
         assert!(by_bal.is_none(), "{name}");
     }
 }

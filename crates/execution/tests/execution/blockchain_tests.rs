@@ -4,35 +4,41 @@
 
 use crate::{
     chain::state_root,
-    fixtures::{decode, spec_of, state_of, tests_of},
-    parallel_tests::{self, dealt, with_outcomes},
+    fixtures::{decode_test_block, fixture_spec, genesis_state, read_blockchain_tests},
+    parallel_tests::{self, options_with_outcomes, round_robin_outcomes},
 };
-use blockraft_execution::{BlockInput, ExecutedBlock, execute, execute_block};
-use blockraft_fixtures::BlockTest;
+use blockraft_execution::{
+    BlockExecutionInput, ExecutedBlock, execute_block, execute_block_parallel,
+};
+use blockraft_fixtures::BlockchainTestFixture;
 use blockraft_primitives::{AccountChange, MemoryState, StateDiff, StateReader};
 use rand::{SeedableRng, rngs::SmallRng};
 use rayon::iter::{ParallelBridge, ParallelIterator};
 use std::collections::BTreeMap;
 
 /// Another execution path, to compare with the oracle's result for a block.
-type Engine = fn(&BlockInput<'_>, &MemoryState, &ExecutedBlock) -> Result<(), String>;
+type ExecutionPathCheck =
+    fn(&BlockExecutionInput<'_>, &MemoryState, &ExecutedBlock) -> Result<(), String>;
 
 /// Runs a test's valid blocks, each on its parent; returns how many there were.
-fn run(test: &BlockTest, engine: Engine) -> Result<usize, String> {
-    let spec = spec_of(test);
-    let genesis = state_of(test);
+fn run_valid_blocks(
+    test: &BlockchainTestFixture,
+    engine: ExecutionPathCheck,
+) -> Result<usize, String> {
+    let spec = fixture_spec(test);
+    let genesis = genesis_state(test);
     let mut states = BTreeMap::from([(test.genesis_block_header.hash, genesis)]);
     let mut count = 0;
     for block in test.blocks.iter().filter(|block| block.expect_exception.is_none()) {
-        let (block, transactions) = decode(block).ok_or("block does not decode")?;
+        let (block, transactions) = decode_test_block(block).ok_or("block does not decode")?;
         let header = &block.header;
         let parent = states.get(&header.parent_hash).ok_or("parent unknown")?;
         let withdrawals = block.body.withdrawals.unwrap_or_default();
         let executed =
             execute_block(&spec, parent, header, &transactions, &block.body.ommers, &withdrawals)
                 .map_err(|error| format!("block {}: {error}", header.number))?;
-        check_net(parent, &executed.diff);
-        let input = BlockInput {
+        assert_minimal_diff(parent, &executed.diff);
+        let input = BlockExecutionInput {
             spec: &spec,
             header,
             transactions: &transactions,
@@ -55,7 +61,7 @@ fn run(test: &BlockTest, engine: Engine) -> Result<usize, String> {
 }
 
 /// Asserts that a diff is sorted and contains only actual changes.
-fn check_net(parent: &MemoryState, diff: &StateDiff) {
+fn assert_minimal_diff(parent: &MemoryState, diff: &StateDiff) {
     diff.assert_sorted();
     for account in &diff.accounts {
         let before = parent.accounts.get(&account.address).copied();
@@ -73,12 +79,12 @@ fn check_net(parent: &MemoryState, diff: &StateDiff) {
     }
 }
 
-fn check(pack: &str, at_least: usize, engine: Engine) {
-    let Some(tests) = tests_of(pack) else { return };
+fn check_suite(pack: &str, at_least: usize, engine: ExecutionPathCheck) {
+    let Some(tests) = read_blockchain_tests(pack) else { return };
     let results: Vec<(String, Result<usize, String>)> = tests
         .par_bridge()
         .map(|(name, test)| {
-            let result = std::panic::catch_unwind(|| run(&test, engine));
+            let result = std::panic::catch_unwind(|| run_valid_blocks(&test, engine));
             (name, result.unwrap_or_else(|_| Err("panic".to_owned())))
         })
         .collect();
@@ -92,10 +98,10 @@ fn check(pack: &str, at_least: usize, engine: Engine) {
 
 #[test]
 fn conflict_heavy_blocks_produce_the_expected_state_roots() {
-    check("conflict-blocks.tar.zst", 47, |input, parent, expected| {
-        parallel_tests::check(&mut SmallRng::seed_from_u64(1), input, parent);
+    check_suite("conflict-blocks.tar.zst", 47, |input, parent, expected| {
+        parallel_tests::check_parallel_execution(&mut SmallRng::seed_from_u64(1), input, parent);
         for (members, threads) in [(0, 1), (0, 2), (0, 4), (4, 1), (4, 2), (4, 4)] {
-            compare(input, parent, expected, members, threads)?;
+            compare_with_serial(input, parent, expected, members, threads)?;
         }
         Ok(())
     });
@@ -103,25 +109,26 @@ fn conflict_heavy_blocks_produce_the_expected_state_roots() {
 
 #[test]
 fn execution_spec_tests_produce_the_expected_state_roots() {
-    check("eest-blockchain.tar.zst", 16_000, |input, parent, expected| {
+    check_suite("eest-blockchain.tar.zst", 16_000, |input, parent, expected| {
         // Most blocks are too short for threads, but not for outcomes of other members.
         for members in [0, 1, 2] {
-            compare(input, parent, expected, members, 2)?;
+            compare_with_serial(input, parent, expected, members, 2)?;
         }
         Ok(())
     });
 }
 
 /// Runs a block with outcomes from members that were assigned its transactions round-robin.
-fn compare(
-    input: &BlockInput<'_>,
+fn compare_with_serial(
+    input: &BlockExecutionInput<'_>,
     parent: &MemoryState,
     expected: &ExecutedBlock,
     members: usize,
     threads: usize,
 ) -> Result<(), String> {
-    let outcomes = if members == 0 { Vec::new() } else { dealt(input, parent, members) };
-    let result = execute(input, parent, with_outcomes(threads, outcomes));
+    let outcomes =
+        if members == 0 { Vec::new() } else { round_robin_outcomes(input, parent, members) };
+    let result = execute_block_parallel(input, parent, options_with_outcomes(threads, outcomes));
     let is_same = result.map_err(|error| error.to_string())?.block == *expected;
     let error = || format!("{members} members, {threads} threads: another result");
     is_same.then_some(()).ok_or_else(error)

@@ -1,7 +1,8 @@
 //! Tests of block building: which candidates are included or left out, and the resulting header.
 
 use crate::chain::{
-    CHAIN_ID, Chain, ETHER, FEE_RECIPIENT, GWEI, call, cancun, from, osaka, shanghai, user,
+    CHAIN_ID, ETHER, FEE_RECIPIENT, GWEI, InMemoryTestChain, call, cancun, osaka, sent_by,
+    shanghai, user,
 };
 use alloy_consensus::{EMPTY_ROOT_HASH, TxEip1559, TxEip7702, TxLegacy};
 use alloy_eips::{
@@ -15,8 +16,8 @@ use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_execution::{BlockAttributes, ExecutionError, build_block, execute_block};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, DropReason, MemoryState, SlotChange, StateError,
-    StateReader, Transaction, bloom_of, receipts_root, transactions_root,
+    Account, AccountChange, AccountDiff, MemoryState, SlotChange, StateReadError, StateReader,
+    Transaction, TransactionDropReason, receipts_logs_bloom, receipts_root, transactions_root,
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
@@ -43,18 +44,18 @@ fn slot(diff: &AccountDiff, slot: u64) -> Option<U256> {
     diff.storage.iter().find(|change| change.slot == U256::from(slot)).map(|change| change.value)
 }
 
-fn diff_of(built: &blockraft_execution::BuiltBlock, address: Address) -> Option<&AccountDiff> {
+fn account_diff(built: &blockraft_execution::BuiltBlock, address: Address) -> Option<&AccountDiff> {
     built.diff.accounts.iter().find(|account| account.address == address)
 }
 
 #[test]
 fn transfers_move_value_and_pay_the_fee_recipient() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     let before = chain.account(user(1)).balance;
     let receiver = address!("00000000000000000000000000000000000000aa");
-    let txs = [from(user(1), call(0, receiver, 5)), from(user(1), call(1, receiver, 6))];
+    let txs = [sent_by(user(1), call(0, receiver, 5)), sent_by(user(1), call(1, receiver, 6))];
     let built = chain.build(&txs);
-    assert_eq!((built.included.as_slice(), built.gas_used), (&[0, 1][..], 42_000));
+    assert_eq!((built.included_indices.as_slice(), built.gas_used), (&[0, 1][..], 42_000));
     assert_eq!(chain.account(receiver).balance, U256::from(11));
     let base_fee = u128::from(built.header.base_fee_per_gas.unwrap());
     let fee = U256::from(42_000 * (base_fee + GWEI));
@@ -65,7 +66,7 @@ fn transfers_move_value_and_pay_the_fee_recipient() {
 
 #[test]
 fn built_header_commits_to_the_block_body() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     chain.deploy(CONTRACT, LOGGER);
     let parent = chain.head.clone();
     let attributes = BlockAttributes {
@@ -74,7 +75,7 @@ fn built_header_commits_to_the_block_body() {
         withdrawals: vec![Withdrawal { address: user(50), amount: 3, ..Default::default() }],
         ..chain.attributes()
     };
-    let built = chain.build_with(&attributes, &[from(user(1), call(0, CONTRACT, 0))]);
+    let built = chain.build_with(&attributes, &[sent_by(user(1), call(0, CONTRACT, 0))]);
     let header = &built.header;
     assert_eq!(header.parent_hash, parent.hash());
     assert_eq!((header.number, header.timestamp), (1, parent.timestamp + 1));
@@ -85,7 +86,7 @@ fn built_header_commits_to_the_block_body() {
     assert_eq!(header.transactions_root, transactions_root(&built.transactions));
     assert_eq!(header.receipts_root, receipts_root(&built.transactions, &built.receipts));
     assert_ne!(header.logs_bloom, Bloom::ZERO);
-    assert_eq!(header.logs_bloom, bloom_of(&built.receipts));
+    assert_eq!(header.logs_bloom, receipts_logs_bloom(&built.receipts));
     assert_eq!(header.gas_used, built.gas_used);
     assert_eq!(header.parent_beacon_block_root, attributes.parent_beacon_block_root);
     assert_eq!((header.blob_gas_used, header.excess_blob_gas), (Some(0), Some(0)));
@@ -97,9 +98,9 @@ fn built_header_commits_to_the_block_body() {
 
 #[test]
 fn header_omits_fields_of_inactive_hardforks() {
-    let header = Chain::new(cancun()).build(&[]).header;
+    let header = InMemoryTestChain::new(cancun()).build(&[]).header;
     assert_eq!((header.requests_hash, header.blob_gas_used), (None, Some(0)));
-    let header = Chain::new(shanghai()).build(&[]).header;
+    let header = InMemoryTestChain::new(shanghai()).build(&[]).header;
     assert_eq!((header.blob_gas_used, header.excess_blob_gas), (None, None));
     assert_eq!(header.parent_beacon_block_root, None);
     assert_eq!(header.withdrawals_root, Some(EMPTY_ROOT_HASH));
@@ -107,11 +108,11 @@ fn header_omits_fields_of_inactive_hardforks() {
 
 #[test]
 fn empty_block_writes_the_parent_hash_into_the_history_contract() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     let parent = chain.head.hash();
     let built = chain.build(&[]);
     assert_eq!((built.gas_used, built.transactions.len()), (0, 0));
-    let history = diff_of(&built, HISTORY_STORAGE_ADDRESS).unwrap();
+    let history = account_diff(&built, HISTORY_STORAGE_ADDRESS).unwrap();
     let expected = AccountDiff {
         address: HISTORY_STORAGE_ADDRESS,
         change: AccountChange::Unchanged,
@@ -123,22 +124,22 @@ fn empty_block_writes_the_parent_hash_into_the_history_contract() {
 
 #[test]
 fn parent_hash_is_readable_before_the_parent_is_stored() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     chain.deploy(CONTRACT, BLOCKHASH_READER);
     let parent = chain.head.hash();
     chain.state.block_hashes.clear();
-    let built = chain.build(&[from(user(1), call(0, CONTRACT, 0))]);
-    assert_eq!(slot(diff_of(&built, CONTRACT).unwrap(), 0), Some(parent.into()));
+    let built = chain.build(&[sent_by(user(1), call(0, CONTRACT, 0))]);
+    assert_eq!(slot(account_diff(&built, CONTRACT).unwrap(), 0), Some(parent.into()));
 }
 
 #[test]
 fn deployed_contract_is_callable_and_persisted() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     let created = user(1).create(0);
     let txs = [
-        from(user(1), create(0, DEPLOY_COUNTER)),
-        from(user(2), call(0, created, 0)),
-        from(user(3), call(0, created, 0)),
+        sent_by(user(1), create(0, DEPLOY_COUNTER)),
+        sent_by(user(2), call(0, created, 0)),
+        sent_by(user(3), call(0, created, 0)),
     ];
     let built = chain.build(&txs);
     assert!(built.receipts.iter().all(|receipt| receipt.status.coerce_status()));
@@ -153,126 +154,127 @@ fn deployed_contract_is_callable_and_persisted() {
         storage_wiped: false,
         storage: vec![SlotChange { slot: U256::ZERO, value: U256::from(2) }],
     };
-    assert_eq!(diff_of(&built, created), Some(&expected));
-    let built = chain.build(&[from(user(2), call(1, created, 0))]);
-    assert_eq!(slot(diff_of(&built, created).unwrap(), 0), Some(U256::from(3)));
+    assert_eq!(account_diff(&built, created), Some(&expected));
+    let built = chain.build(&[sent_by(user(2), call(1, created, 0))]);
+    assert_eq!(slot(account_diff(&built, created).unwrap(), 0), Some(U256::from(3)));
     assert_eq!(built.diff.codes, Vec::<Bytes>::new());
 }
 
 #[test]
 fn reverted_transaction_pays_gas_and_changes_no_other_state() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     chain.deploy(CONTRACT, REVERTER);
-    let built =
-        chain.build(&[from(user(1), call(0, CONTRACT, 7)), from(user(1), call(1, user(2), 1))]);
+    let built = chain
+        .build(&[sent_by(user(1), call(0, CONTRACT, 7)), sent_by(user(1), call(1, user(2), 1))]);
     let statuses: Vec<bool> = built.receipts.iter().map(|r| r.status.coerce_status()).collect();
     assert_eq!(statuses, [false, true]);
-    assert_eq!(diff_of(&built, CONTRACT), None);
+    assert_eq!(account_diff(&built, CONTRACT), None);
     assert_eq!(chain.account(user(1)).nonce, 2);
 }
 
 #[test]
 fn selfdestruct_before_cancun_deletes_an_existing_contract_and_its_storage() {
-    let mut chain = Chain::new(shanghai());
+    let mut chain = InMemoryTestChain::new(shanghai());
     chain.deploy(CONTRACT, DESTRUCTOR);
     chain.state.storage.entry(CONTRACT).or_default().insert(U256::from(9), U256::from(9));
-    let built = chain.build(&[from(user(1), call(0, CONTRACT, 0))]);
+    let built = chain.build(&[sent_by(user(1), call(0, CONTRACT, 0))]);
     let expected = AccountDiff {
         address: CONTRACT,
         change: AccountChange::Deleted,
         storage_wiped: true,
         storage: vec![],
     };
-    assert_eq!(diff_of(&built, CONTRACT), Some(&expected));
+    assert_eq!(account_diff(&built, CONTRACT), Some(&expected));
     assert!(!chain.state.storage.contains_key(&CONTRACT));
-    let mut chain = Chain::new(cancun());
+    let mut chain = InMemoryTestChain::new(cancun());
     chain.deploy(CONTRACT, DESTRUCTOR);
-    let built = chain.build(&[from(user(1), call(0, CONTRACT, 0))]);
-    assert_eq!(diff_of(&built, CONTRACT), None);
+    let built = chain.build(&[sent_by(user(1), call(0, CONTRACT, 0))]);
+    assert_eq!(account_diff(&built, CONTRACT), None);
 }
 
 #[test]
 fn account_created_and_destroyed_in_one_block_is_omitted_from_the_diff() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     // The init code self-destructs: created and gone in one transaction.
-    let built = chain.build(&[from(user(1), create(0, DESTRUCTOR))]);
+    let built = chain.build(&[sent_by(user(1), create(0, DESTRUCTOR))]);
     assert!(built.receipts[0].status.coerce_status());
-    assert_eq!(diff_of(&built, user(1).create(0)), None);
+    assert_eq!(account_diff(&built, user(1).create(0)), None);
 }
 
 #[test]
 fn touching_an_empty_account_does_not_create_it() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     let nobody = address!("00000000000000000000000000000000000000bb");
-    let built = chain.build(&[from(user(1), call(0, nobody, 0))]);
-    assert_eq!(diff_of(&built, nobody), None);
+    let built = chain.build(&[sent_by(user(1), call(0, nobody, 0))]);
+    assert_eq!(account_diff(&built, nobody), None);
 }
 
 #[test]
 fn unexecutable_transaction_is_skipped_with_later_nonces_of_its_sender() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     chain.fund(user(4), 1);
     let pays_too_little =
         TxEip1559 { max_fee_per_gas: 1, max_priority_fee_per_gas: 0, ..call(0, user(9), 1) };
     let txs = [
-        from(user(1), call(0, user(9), 1)),
-        from(user(2), pays_too_little),
-        from(user(2), call(1, user(9), 1)),
-        from(user(3), call(5, user(9), 1)),
-        from(user(4), call(0, user(9), 1)),
-        from(user(1), call(1, user(9), 1)),
+        sent_by(user(1), call(0, user(9), 1)),
+        sent_by(user(2), pays_too_little),
+        sent_by(user(2), call(1, user(9), 1)),
+        sent_by(user(3), call(5, user(9), 1)),
+        sent_by(user(4), call(0, user(9), 1)),
+        sent_by(user(1), call(1, user(9), 1)),
     ];
     let built = chain.build(&txs);
-    assert_eq!(built.included, [0, 5]);
-    assert_eq!(built.skipped, [1, 2, 3, 4]);
+    assert_eq!(built.included_indices, [0, 5]);
+    assert_eq!(built.skipped_indices, [1, 2, 3, 4]);
     assert_eq!(built.dropped, []);
 }
 
 #[test]
 fn permanently_invalid_transactions_are_dropped() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     chain.deploy(user(5), COUNTER);
     let no_intrinsic_gas = TxEip1559 { gas_limit: 21_000 - 1, ..call(0, user(9), 1) };
     let over_the_cap = TxEip1559 { gas_limit: (1 << 24) + 1, ..call(0, user(9), 1) };
     let over_any_block = TxEip1559 { gas_limit: 30_000_001, ..call(0, user(9), 1) };
     let foreign = TxEip1559 { chain_id: 5, ..call(0, user(9), 1) };
     let txs = [
-        from(user(1), no_intrinsic_gas),
-        from(user(2), over_the_cap),
-        from(user(3), over_any_block),
-        from(user(4), foreign),
-        from(user(5), call(0, user(9), 1)),
-        from(user(6), call(0, user(9), 1)),
-        from(user(6), call(0, user(9), 1)),
+        sent_by(user(1), no_intrinsic_gas),
+        sent_by(user(2), over_the_cap),
+        sent_by(user(3), over_any_block),
+        sent_by(user(4), foreign),
+        sent_by(user(5), call(0, user(9), 1)),
+        sent_by(user(6), call(0, user(9), 1)),
+        sent_by(user(6), call(0, user(9), 1)),
     ];
     let built = chain.build(&txs);
-    assert_eq!(built.included, [5]);
-    let invalid = |index| (index, DropReason::Invalid);
+    assert_eq!(built.included_indices, [5]);
+    let invalid = |index| (index, TransactionDropReason::Invalid);
     assert_eq!(built.dropped, [0, 1, 2, 3, 4, 6].map(invalid));
-    assert!(built.skipped.is_empty());
+    assert!(built.skipped_indices.is_empty());
 }
 
 #[test]
 fn block_fills_to_its_gas_limit_and_no_further() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     let attributes = chain.attributes();
     let big = |nonce| TxEip1559 { gas_limit: 16_000_000, ..call(nonce, user(9), 1) };
-    let txs = [from(user(1), big(0)), from(user(2), big(0)), from(user(3), call(0, user(9), 1))];
+    let txs =
+        [sent_by(user(1), big(0)), sent_by(user(2), big(0)), sent_by(user(3), call(0, user(9), 1))];
     // Unused gas is available to later transactions.
-    assert_eq!(chain.build_with(&attributes, &txs).included, [0, 1, 2]);
+    assert_eq!(chain.build_with(&attributes, &txs).included_indices, [0, 1, 2]);
     chain.deploy(CONTRACT, bytes!("5b5f56"));
     let burn = |sender: u64| {
         let tx = TxEip1559 { gas_limit: 16_000_000, ..call(0, CONTRACT, 0) };
-        from(user(sender), tx)
+        sent_by(user(sender), tx)
     };
-    let txs = [burn(11), burn(12), from(user(13), call(0, user(9), 1))];
+    let txs = [burn(11), burn(12), sent_by(user(13), call(0, user(9), 1))];
     let built = chain.build(&txs);
-    assert_eq!((built.included, built.skipped), (vec![0, 2], vec![1]));
+    assert_eq!((built.included_indices, built.skipped_indices), (vec![0, 2], vec![1]));
 }
 
 #[test]
 fn base_fee_and_gas_limit_derive_from_the_parent() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     let attributes = BlockAttributes { gas_limit: 100_000_000, ..chain.attributes() };
     let header = chain.build_with(&attributes, &[]).header;
     // An empty parent: the fee falls by an eighth; the limit rises by less than 1/1024.
@@ -281,13 +283,13 @@ fn base_fee_and_gas_limit_derive_from_the_parent() {
     let attributes = BlockAttributes { gasless: true, ..chain.attributes() };
     let poor = address!("00000000000000000000000000000000000000cc");
     let free = TxEip1559 { max_fee_per_gas: 0, max_priority_fee_per_gas: 0, ..call(0, poor, 0) };
-    let built = chain.build_with(&attributes, &[from(poor, free)]);
-    assert_eq!((built.header.base_fee_per_gas, built.included), (Some(0), vec![0]));
+    let built = chain.build_with(&attributes, &[sent_by(poor, free)]);
+    assert_eq!((built.header.base_fee_per_gas, built.included_indices), (Some(0), vec![0]));
 }
 
 #[test]
 fn eip7702_delegation_takes_effect_within_its_block() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     chain.deploy(CONTRACT, COUNTER);
     let signer = PrivateKeySigner::from_bytes(&B256::repeat_byte(0x11)).unwrap();
     let authorization =
@@ -302,9 +304,9 @@ fn eip7702_delegation_takes_effect_within_its_block() {
         authorization_list: vec![authorization.into_signed(signature)],
         ..Default::default()
     };
-    let txs = [from(user(1), delegate), from(user(2), call(0, signer.address(), 0))];
+    let txs = [sent_by(user(1), delegate), sent_by(user(2), call(0, signer.address(), 0))];
     let built = chain.build(&txs);
-    let diff = diff_of(&built, signer.address()).unwrap();
+    let diff = account_diff(&built, signer.address()).unwrap();
     assert_eq!(slot(diff, 0), Some(U256::ONE));
     let code = Bytes::from([&[0xef, 0x01, 0x00][..], CONTRACT.as_slice()].concat());
     let hash = keccak256(&code);
@@ -315,7 +317,7 @@ fn eip7702_delegation_takes_effect_within_its_block() {
 
 #[test]
 fn legacy_transaction_without_chain_id_runs() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     let tx = TxLegacy {
         chain_id: None,
         gas_price: 10 * GWEI,
@@ -323,11 +325,11 @@ fn legacy_transaction_without_chain_id_runs() {
         to: TxKind::Call(user(2)),
         ..Default::default()
     };
-    assert_eq!(chain.build(&[from(user(1), tx)]).included, [0]);
+    assert_eq!(chain.build(&[sent_by(user(1), tx)]).included_indices, [0]);
 }
 
 /// Transfers that take the fast path during building must match `execute_block`, which runs them in
-/// the EVM. [`Chain::build`] compares the two.
+/// the EVM. [`Chain::build_block`] compares the two.
 #[test]
 fn transfer_fast_path_matches_evm_execution() {
     let seed = 0x7a5f;
@@ -335,7 +337,7 @@ fn transfer_fast_path_matches_evm_execution() {
     let mut included = 0;
     for round in 0..60 {
         let spec = [osaka, cancun, shanghai][round % 3]();
-        let mut chain = Chain::new(spec);
+        let mut chain = InMemoryTestChain::new(spec);
         chain.deploy(CONTRACT, COUNTER);
         chain.fund(user(100), 0);
         chain.fund(FEE_RECIPIENT, if round % 2 == 0 { 0 } else { ETHER });
@@ -347,7 +349,7 @@ fn transfer_fast_path_matches_evm_execution() {
             let gasless = rng.random_bool(0.2);
             let attributes = BlockAttributes { gasless, ..chain.attributes() };
             let built = chain.build_with(&attributes, &txs);
-            included += built.included.len();
+            included += built.included_indices.len();
             for (address, nonce) in &mut nonces {
                 *nonce = chain.account(*address).nonce;
             }
@@ -388,7 +390,7 @@ fn random_transfer(
     };
     *nonce += 1;
     if rng.random_bool(0.7) {
-        return from(sender, tx);
+        return sent_by(sender, tx);
     }
     let legacy = TxLegacy {
         chain_id: rng.random_bool(0.5).then_some(CHAIN_ID),
@@ -399,87 +401,91 @@ fn random_transfer(
         value: tx.value,
         input: tx.input,
     };
-    from(sender, legacy)
+    sent_by(sender, legacy)
 }
 
 /// A state that panics when one particular account is read, to simulate a bug in the EVM.
-pub(crate) struct Trap(pub(crate) MemoryState);
+pub(crate) struct PanickingStateReader(pub(crate) MemoryState);
 
-pub(crate) const TRAPPED: Address = address!("00000000000000000000000000000000deadbeef");
+pub(crate) const PANICKING_ADDRESS: Address = address!("00000000000000000000000000000000deadbeef");
 
-impl StateReader for Trap {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
-        assert_ne!(address, TRAPPED, "trap");
+impl StateReader for PanickingStateReader {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
+        assert_ne!(address, PANICKING_ADDRESS, "trap");
         self.0.account(address)
     }
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.0.storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.0.has_storage(address)
     }
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.0.code(code_hash)
     }
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         self.0.block_hash(number)
     }
 }
 
 #[test]
 fn panicking_transaction_is_dropped_without_side_effects() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     // Counts, then calls into the trap.
     let mut code = bytes!("5f546001015f555f5f5f5f5f73").to_vec();
-    code.extend(TRAPPED.as_slice());
+    code.extend(PANICKING_ADDRESS.as_slice());
     code.extend(bytes!("5af100"));
     chain.deploy(CONTRACT, code);
     chain.deploy(user(50), COUNTER);
     let txs = [
-        from(user(1), call(0, user(50), 0)),
-        from(user(2), call(0, CONTRACT, 3)),
-        from(user(2), call(1, user(50), 0)),
-        from(user(3), call(0, user(50), 0)),
+        sent_by(user(1), call(0, user(50), 0)),
+        sent_by(user(2), call(0, CONTRACT, 3)),
+        sent_by(user(2), call(1, user(50), 0)),
+        sent_by(user(3), call(0, user(50), 0)),
     ];
     let attributes = chain.attributes();
-    let trap = Trap(chain.state.clone());
+    let trap = PanickingStateReader(chain.state.clone());
     let built = build_block(&chain.spec, &trap, &chain.head, &attributes, &txs).unwrap();
-    assert_eq!(built.dropped, [(1, DropReason::Poison)]);
-    assert_eq!((built.included.as_slice(), built.skipped.as_slice()), (&[0, 3][..], &[2][..]));
+    assert_eq!(built.dropped, [(1, TransactionDropReason::Poison)]);
+    assert_eq!(
+        (built.included_indices.as_slice(), built.skipped_indices.as_slice()),
+        (&[0, 3][..], &[2][..])
+    );
     let without = chain.build(&[txs[0].clone(), txs[3].clone()]);
     assert_eq!(built.header, without.header);
     assert_eq!(built.diff, without.diff);
 }
 
 /// A state that fails to read the history contract and the test contract.
-struct Broken(MemoryState);
+struct FailingStateReader(MemoryState);
 
-impl StateReader for Broken {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl StateReader for FailingStateReader {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         if address == HISTORY_STORAGE_ADDRESS || address == CONTRACT {
-            return Err(StateError::Database("gone".to_owned()));
+            return Err(StateReadError::Database("gone".to_owned()));
         }
         self.0.account(address)
     }
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.0.storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.0.has_storage(address)
     }
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.0.code(code_hash)
     }
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         self.0.block_hash(number)
     }
 }
 
 #[test]
 fn storage_failure_at_any_read_is_propagated() {
-    for (spec, txs) in [(osaka(), vec![]), (cancun(), vec![from(user(1), call(0, CONTRACT, 0))])] {
-        let chain = Chain::new(spec);
-        let broken = Broken(chain.state.clone());
+    for (spec, txs) in [(osaka(), vec![]), (cancun(), vec![sent_by(user(1), call(0, CONTRACT, 0))])]
+    {
+        let chain = InMemoryTestChain::new(spec);
+        let broken = FailingStateReader(chain.state.clone());
         let result = build_block(&chain.spec, &broken, &chain.head, &chain.attributes(), &txs);
         assert!(matches!(result, Err(ExecutionError::State(_))), "{result:?}");
     }
@@ -487,19 +493,22 @@ fn storage_failure_at_any_read_is_propagated() {
 
 #[test]
 fn invalid_block_attributes_are_rejected() {
-    let chain = Chain::new(osaka());
+    let chain = InMemoryTestChain::new(osaka());
     let early = BlockAttributes { timestamp: 0, ..chain.attributes() };
     let long = BlockAttributes { extra_data: vec![0; 33].into(), ..chain.attributes() };
     let build = |attributes| build_block(&chain.spec, &chain.state, &chain.head, attributes, &[]);
-    assert!(matches!(build(&early), Err(ExecutionError::Timestamp { got: 0, parent: 1 })));
-    assert!(matches!(build(&long), Err(ExecutionError::ExtraData { got: 33 })));
+    assert!(matches!(
+        build(&early),
+        Err(ExecutionError::TimestampBeforeParent { got: 0, parent: 1 })
+    ));
+    assert!(matches!(build(&long), Err(ExecutionError::ExtraDataTooLong { got: 33 })));
 }
 
 #[test]
 fn header_mismatch_with_execution_results_is_reported() {
-    let mut chain = Chain::new(osaka());
+    let mut chain = InMemoryTestChain::new(osaka());
     let before = chain.state.clone();
-    let built = chain.build(&[from(user(1), call(0, user(2), 1))]);
+    let built = chain.build(&[sent_by(user(1), call(0, user(2), 1))]);
     let check = |change: &dyn Fn(&mut alloy_consensus::Header)| {
         let mut header = built.header.clone();
         change(&mut header);

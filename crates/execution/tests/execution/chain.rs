@@ -21,8 +21,10 @@ use alloy_trie::{
     TrieAccount,
     root::{state_root_unhashed, storage_root_unhashed},
 };
-use blockraft_execution::{BlockAttributes, BlockInput, BuiltBlock, build_block, execute_block};
-use blockraft_primitives::{Account, ChainSpec, MemoryState, Transaction, network};
+use blockraft_execution::{
+    BlockAttributes, BlockExecutionInput, BuiltBlock, build_block, execute_block,
+};
+use blockraft_primitives::{Account, ChainSpec, MemoryState, Transaction, fixture_network_config};
 use std::sync::Arc;
 
 pub(crate) const CHAIN_ID: u64 = 1337;
@@ -32,40 +34,40 @@ pub(crate) const ETHER: u128 = 1_000_000_000_000_000_000;
 
 /// An in-memory test chain: its rules, its head and the state at the head.
 #[derive(Clone)]
-pub(crate) struct Chain {
+pub(crate) struct InMemoryTestChain {
     pub(crate) spec: ChainSpec,
     pub(crate) state: MemoryState,
     pub(crate) head: Sealed<Header>,
 }
 
 /// Returns a chain spec in which a hardfork, named as in the test suites, is active from genesis.
-pub(crate) fn rules_of(hardfork: &str) -> ChainSpec {
-    ChainSpec::new(&network(hardfork, CHAIN_ID).unwrap()).unwrap()
+pub(crate) fn hardfork_spec(hardfork: &str) -> ChainSpec {
+    ChainSpec::new(&fixture_network_config(hardfork, CHAIN_ID).unwrap()).unwrap()
 }
 
 /// The rules of Osaka from the genesis on.
 pub(crate) fn osaka() -> ChainSpec {
-    rules_of("Osaka")
+    hardfork_spec("Osaka")
 }
 
 /// The rules of Cancun: SELFDESTRUCT no longer deletes existing contracts, and there are no
 /// requests yet.
 pub(crate) fn cancun() -> ChainSpec {
-    rules_of("Cancun")
+    hardfork_spec("Cancun")
 }
 
 /// The rules of Shanghai: self-destructs wipe contracts, no blobs.
 pub(crate) fn shanghai() -> ChainSpec {
-    rules_of("Shanghai")
+    hardfork_spec("Shanghai")
 }
 
 /// Returns the address of a numbered test user: `user(1)` is a sender with funds on a new
-/// [`Chain`], up to `user(99)`.
+/// [`InMemoryTestChain`], up to `user(99)`.
 pub(crate) fn user(number: u64) -> Address {
     Address::from_word(keccak256(number.to_be_bytes()))
 }
 
-impl Chain {
+impl InMemoryTestChain {
     /// Creates a chain with the system contracts, users with 1,000 ether each, and a gas limit of
     /// 30 million.
     pub(crate) fn new(spec: ChainSpec) -> Self {
@@ -124,7 +126,7 @@ impl Chain {
         self.build_with(&attributes, candidates)
     }
 
-    /// As [`Chain::build`], with chosen attributes.
+    /// As [`Chain::build_block`], with chosen attributes.
     pub(crate) fn build_with(
         &mut self,
         attributes: &BlockAttributes,
@@ -154,8 +156,8 @@ impl Chain {
     }
 
     /// Returns the input for executing a built block again, without withdrawals.
-    pub(crate) fn input<'a>(&'a self, block: &'a BuiltBlock) -> BlockInput<'a> {
-        BlockInput {
+    pub(crate) fn input<'a>(&'a self, block: &'a BuiltBlock) -> BlockExecutionInput<'a> {
+        BlockExecutionInput {
             spec: &self.spec,
             header: &block.header,
             transactions: &block.transactions,
@@ -185,7 +187,7 @@ pub(crate) fn call(nonce: u64, to: Address, value: u128) -> TxEip1559 {
 }
 
 /// Attaches a sender and a dummy signature to a transaction. Execution does not check signatures.
-pub(crate) fn from<T>(sender: Address, tx: T) -> Transaction
+pub(crate) fn sent_by<T>(sender: Address, tx: T) -> Transaction
 where
     T: SignableTransaction<Signature>,
     TxEnvelope: From<alloy_consensus::Signed<T>>,

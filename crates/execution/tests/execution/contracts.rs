@@ -1,6 +1,6 @@
 //! Contracts that make transactions depend on each other.
 
-use crate::chain::{Chain, ETHER, FEE_RECIPIENT};
+use crate::chain::{ETHER, FEE_RECIPIENT, InMemoryTestChain};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, Bytes, U256, address, bytes};
 
@@ -101,7 +101,7 @@ pub(crate) const CHILD_CREATION_CODE: Bytes = bytes!("6133ff6000526002601ef3");
 pub(crate) const EMPTY_CREATION_CODE: Bytes = bytes!("3031600116600957005b60006000fd");
 
 /// Deploys the contracts, rewriting their code for the chain's hardfork if necessary.
-pub(crate) fn deploy(chain: &mut Chain) {
+pub(crate) fn deploy_test_contracts(chain: &mut InMemoryTestChain) {
     let shanghai = chain.spec.is_shanghai_active_at_timestamp(chain.head.timestamp);
     for (address, code) in &CONTRACTS {
         let code = if shanghai { code.clone() } else { without_push0(code) };

@@ -1,18 +1,18 @@
 //! The public difficulty tests, when the fixtures are on this machine.
 
-use crate::fixtures::json_of;
+use crate::fixtures::read_json_files;
 use alloy_consensus::Header;
 use alloy_primitives::{B256, U256};
-use blockraft_primitives::{ChainSpec, network};
+use blockraft_primitives::{ChainSpec, fixture_network_config};
 use blockraft_validation::next_difficulty;
 use serde_json::{Map, Value};
 
 /// Checks the test cases of one file, and returns their number.
-fn check(file: &Map<String, Value>) -> usize {
+fn check_difficulty_file(file: &Map<String, Value>) -> usize {
     let tests = file.values().flat_map(|test| test.as_object().unwrap());
     let mut count = 0;
     for (hardfork, cases) in tests.filter(|(name, _)| *name != "_info") {
-        let spec = ChainSpec::new(&network(hardfork, 1).unwrap()).unwrap();
+        let spec = ChainSpec::new(&fixture_network_config(hardfork, 1).unwrap()).unwrap();
         for (name, case) in cases.as_object().unwrap() {
             let number = |field: &str| -> U256 { case[field].as_str().unwrap().parse().unwrap() };
             let ommers = case.get("parentUncles").and_then(Value::as_str).unwrap_or("0x00");
@@ -36,8 +36,9 @@ fn check(file: &Map<String, Value>) -> usize {
 
 #[test]
 fn ethereum_difficulty_tests_pass() {
-    let files = json_of::<Map<String, Value>>("ethereum-tests.tar.zst", "*/DifficultyTests/*.json");
+    let files =
+        read_json_files::<Map<String, Value>>("ethereum-tests.tar.zst", "*/DifficultyTests/*.json");
     let Some(files) = files else { return };
-    let count: usize = files.map(|file| check(&file)).sum();
+    let count: usize = files.map(|file| check_difficulty_file(&file)).sum();
     assert!(count > 15_000, "only {count} points were checked");
 }

@@ -3,7 +3,7 @@
 use alloy_consensus::{Block, TxEnvelope, transaction::SignerRecoverable};
 use alloy_primitives::keccak256;
 use alloy_rlp::Decodable;
-use blockraft_fixtures::{BlockTest, TestBlock, network};
+use blockraft_fixtures::{BlockchainTestFixture, FixtureBlock, fixture_chain_config};
 use blockraft_primitives::{Account, ChainSpec, MemoryState, Transaction};
 use blockraft_test_support::packs;
 use serde::de::DeserializeOwned;
@@ -11,15 +11,15 @@ use std::{collections::BTreeMap, sync::Arc};
 
 /// Streams the tests of a packed suite; prints a message and returns `None` if the fixtures are
 /// missing.
-pub(crate) fn tests_of(
+pub(crate) fn read_blockchain_tests(
     pack: &str,
-) -> Option<impl Iterator<Item = (String, BlockTest)> + Send + use<>> {
-    Some(json_of::<BTreeMap<String, BlockTest>>(pack, "*.json")?.flatten())
+) -> Option<impl Iterator<Item = (String, BlockchainTestFixture)> + Send + use<>> {
+    Some(read_json_files::<BTreeMap<String, BlockchainTestFixture>>(pack, "*.json")?.flatten())
 }
 
 /// Streams those JSON files of a pack whose names fit, in the order of the pack. `names` begins
 /// with `*` and may have one more, which stands for anything.
-pub(crate) fn json_of<T: DeserializeOwned + Send + 'static>(
+pub(crate) fn read_json_files<T: DeserializeOwned + Send + 'static>(
     pack: &str,
     names: &str,
 ) -> Option<impl Iterator<Item = T> + Send + use<T>> {
@@ -27,18 +27,20 @@ pub(crate) fn json_of<T: DeserializeOwned + Send + 'static>(
     let (within, ending) = names.split_once('*').unwrap_or(("", names));
     let within = within.to_owned();
     let ending = ending.to_owned();
-    let files = packs::files(pack, move |path| path.contains(&within) && path.ends_with(&ending))?;
+    let files = packs::stream_suite_files(pack, move |path| {
+        path.contains(&within) && path.ends_with(&ending)
+    })?;
     Some(files.map(|(_, text)| serde_json::from_slice(&text).expect("a file of the suite")))
 }
 
 /// The rules of the test's network.
-pub(crate) fn spec_of(test: &BlockTest) -> ChainSpec {
-    let config = network(&test.network, &test.config).unwrap();
+pub(crate) fn fixture_spec(test: &BlockchainTestFixture) -> ChainSpec {
+    let config = fixture_chain_config(&test.network, &test.config).unwrap();
     ChainSpec::new(&config).expect("the suites' forks are in order")
 }
 
 /// Returns a test's genesis state.
-pub(crate) fn state_of(test: &BlockTest) -> MemoryState {
+pub(crate) fn genesis_state(test: &BlockchainTestFixture) -> MemoryState {
     let mut state = MemoryState::default();
     for (address, pre) in &test.pre {
         let code_hash = keccak256(&pre.code);
@@ -55,7 +57,9 @@ pub(crate) fn state_of(test: &BlockTest) -> MemoryState {
 }
 
 /// Decodes a test block and recovers its senders. Returns `None` if either step fails.
-pub(crate) fn decode(block: &TestBlock) -> Option<(Block<TxEnvelope>, Vec<Transaction>)> {
+pub(crate) fn decode_test_block(
+    block: &FixtureBlock,
+) -> Option<(Block<TxEnvelope>, Vec<Transaction>)> {
     let block = Block::<TxEnvelope>::decode(&mut block.rlp.as_ref()).ok()?;
     let transactions = block
         .body

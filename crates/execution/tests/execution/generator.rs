@@ -1,7 +1,7 @@
 //! Generates seeded blocks whose transactions conflict in many different ways.
 
 use crate::{
-    chain::{CHAIN_ID, Chain, ETHER, FEE_RECIPIENT, GWEI, call, from, user},
+    chain::{CHAIN_ID, ETHER, FEE_RECIPIENT, GWEI, InMemoryTestChain, call, sent_by, user},
     contracts::{
         BALANCE_READER, CHILD_CREATION_CODE, CONTRACTS, COUNTER, DESTRUCTOR, EMPTY_CREATION_CODE,
         EMPTY_FACTORY, FACTORY, FORWARDER, OWN_BALANCE_READER, PAYER, POOL, REVERTER, TOKEN,
@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 
 /// The kind of transactions in a generated block.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Family {
+pub(crate) enum WorkloadFamily {
     /// Transfers among many accounts.
     Transfers,
     /// Transfers of which most touch a few accounts (Zipf).
@@ -70,73 +70,73 @@ pub(crate) enum Family {
     Everything,
 }
 
-pub(crate) const FAMILIES: [Family; 21] = [
-    Family::Transfers,
-    Family::Zipf,
-    Family::Hubs,
-    Family::Chains,
-    Family::FeeRecipient,
-    Family::Balances,
-    Family::Hot,
-    Family::Token,
-    Family::Pool,
-    Family::Nested,
-    Family::Creations,
-    Family::Failing,
-    Family::Storage,
-    Family::Delegations,
-    Family::History,
-    Family::Independent,
-    Family::Everything,
-    Family::ScarceFunds,
-    Family::ObservedSenders,
-    Family::DelegatedSenders,
-    Family::Nonces,
+pub(crate) const WORKLOAD_FAMILIES: [WorkloadFamily; 21] = [
+    WorkloadFamily::Transfers,
+    WorkloadFamily::Zipf,
+    WorkloadFamily::Hubs,
+    WorkloadFamily::Chains,
+    WorkloadFamily::FeeRecipient,
+    WorkloadFamily::Balances,
+    WorkloadFamily::Hot,
+    WorkloadFamily::Token,
+    WorkloadFamily::Pool,
+    WorkloadFamily::Nested,
+    WorkloadFamily::Creations,
+    WorkloadFamily::Failing,
+    WorkloadFamily::Storage,
+    WorkloadFamily::Delegations,
+    WorkloadFamily::History,
+    WorkloadFamily::Independent,
+    WorkloadFamily::Everything,
+    WorkloadFamily::ScarceFunds,
+    WorkloadFamily::ObservedSenders,
+    WorkloadFamily::DelegatedSenders,
+    WorkloadFamily::Nonces,
 ];
 
 /// Generates the transactions of one block.
-pub(crate) struct Generator<'a> {
+pub(crate) struct ConflictBlockGenerator<'a> {
     pub(crate) rng: &'a mut SmallRng,
-    chain: &'a Chain,
+    chain: &'a InMemoryTestChain,
     nonces: BTreeMap<Address, u64>,
     transactions: Vec<Transaction>,
 }
 
-impl<'a> Generator<'a> {
-    pub(crate) fn new(rng: &'a mut SmallRng, chain: &'a Chain) -> Self {
+impl<'a> ConflictBlockGenerator<'a> {
+    pub(crate) fn new(rng: &'a mut SmallRng, chain: &'a InMemoryTestChain) -> Self {
         Self { rng, chain, nonces: BTreeMap::new(), transactions: Vec::new() }
     }
 
-    pub(crate) fn transactions(mut self, family: Family, count: usize) -> Vec<Transaction> {
+    pub(crate) fn transactions(mut self, family: WorkloadFamily, count: usize) -> Vec<Transaction> {
         while self.transactions.len() < count {
             match family {
-                Family::Transfers => self.transfer(),
-                Family::Zipf => self.zipf(),
-                Family::Hubs => self.hub(),
-                Family::Chains => self.funded_sender(),
-                Family::FeeRecipient => self.fee_recipient(),
-                Family::Balances => self.one_of(&[2, 3, 13, PAYER], Self::hub),
-                Family::Hot => self.calls(&[COUNTER, TOKEN, PAYER]),
-                Family::Token => self.token(),
-                Family::Pool => self.calls(&[POOL]),
-                Family::Nested => self.calls(&[4, 5, 18]),
-                Family::Creations => self.one_of(&[FACTORY, 12], Self::creation),
-                Family::Failing => self.failing(),
-                Family::Storage => self.calls(&[7, 8, COUNTER]),
-                Family::Delegations => self.one_of(&[4, 5, 18], Self::delegation),
-                Family::History => self.calls(&[9, 15, 16]),
-                Family::Independent => self.calls(&[1, 8]),
-                Family::ScarceFunds => self.scarce_funds(),
-                Family::ObservedSenders => self.observed_sender(),
-                Family::DelegatedSenders => self.delegated_sender(),
-                Family::Nonces => self.wrong_nonce(),
-                Family::Everything => self.anything(),
+                WorkloadFamily::Transfers => self.transfer(),
+                WorkloadFamily::Zipf => self.zipf(),
+                WorkloadFamily::Hubs => self.hub(),
+                WorkloadFamily::Chains => self.funded_sender(),
+                WorkloadFamily::FeeRecipient => self.fee_recipient(),
+                WorkloadFamily::Balances => self.call_or_else(&[2, 3, 13, PAYER], Self::hub),
+                WorkloadFamily::Hot => self.call_one_of(&[COUNTER, TOKEN, PAYER]),
+                WorkloadFamily::Token => self.token(),
+                WorkloadFamily::Pool => self.call_one_of(&[POOL]),
+                WorkloadFamily::Nested => self.call_one_of(&[4, 5, 18]),
+                WorkloadFamily::Creations => self.call_or_else(&[FACTORY, 12], Self::creation),
+                WorkloadFamily::Failing => self.failing(),
+                WorkloadFamily::Storage => self.call_one_of(&[7, 8, COUNTER]),
+                WorkloadFamily::Delegations => self.call_or_else(&[4, 5, 18], Self::delegation),
+                WorkloadFamily::History => self.call_one_of(&[9, 15, 16]),
+                WorkloadFamily::Independent => self.call_one_of(&[1, 8]),
+                WorkloadFamily::ScarceFunds => self.scarce_funds(),
+                WorkloadFamily::ObservedSenders => self.observed_sender(),
+                WorkloadFamily::DelegatedSenders => self.delegated_sender(),
+                WorkloadFamily::Nonces => self.wrong_nonce(),
+                WorkloadFamily::Everything => self.any_family(),
             }
         }
         self.transactions
     }
 
-    fn anything(&mut self) {
+    fn any_family(&mut self) {
         match self.rng.random_range(0..18) {
             0 => self.transfer(),
             1 => self.hub(),
@@ -153,41 +153,41 @@ impl<'a> Generator<'a> {
             12 => self.wrong_nonce(),
             _ => {
                 let contract = self.rng.random_range(0..CONTRACTS.len());
-                self.calls(&[contract]);
+                self.call_one_of(&[contract]);
             }
         }
     }
 
     /// Adds a call of one of the contracts, or runs `other`, with equal probability.
-    fn one_of(&mut self, contracts: &[usize], other: fn(&mut Self)) {
-        if self.rng.random_bool(0.5) { self.calls(contracts) } else { other(self) }
+    fn call_or_else(&mut self, contracts: &[usize], other: fn(&mut Self)) {
+        if self.rng.random_bool(0.5) { self.call_one_of(contracts) } else { other(self) }
     }
 
     /// Returns a user number from 1 to 30; half of the time it is one of the first four.
-    fn ranked(&mut self) -> u64 {
+    fn skewed_user_number(&mut self) -> u64 {
         let x: f64 = self.rng.random();
         30_f64.powf(x * x) as u64
     }
 
     fn zipf(&mut self) {
-        let sender = user(self.ranked());
-        let receiver = user(self.ranked());
+        let sender = user(self.skewed_user_number());
+        let receiver = user(self.skewed_user_number());
         self.push(sender, call(0, receiver, 3));
     }
 
     fn fee_recipient(&mut self) {
-        let other = self.someone();
+        let other = self.random_account();
         match self.rng.random_range(0..4) {
             0 => self.push(FEE_RECIPIENT, call(0, other, 9)),
             1 => self.push(other, call(0, FEE_RECIPIENT, 9)),
-            2 => self.calls(&[3]),
+            2 => self.call_one_of(&[3]),
             _ => self.transfer(),
         }
     }
 
     fn token(&mut self) {
-        let sender = user(self.ranked());
-        let holder = user(self.ranked());
+        let sender = user(self.skewed_user_number());
+        let holder = user(self.skewed_user_number());
         let input = Bytes::copy_from_slice(holder.into_word().as_slice());
         self.push(sender, TxEip1559 { input, ..call(0, CONTRACTS[TOKEN].0, 0) });
     }
@@ -195,23 +195,23 @@ impl<'a> Generator<'a> {
     /// Adds a failing transaction. Half of these cannot be included: a gap before the nonce, too
     /// little gas to begin, no funds, a tip above the fee.
     fn failing(&mut self) {
-        let sender = self.someone();
+        let sender = self.random_account();
         let outsider = user(self.rng.random_range(60..99));
         let counter = call(0, CONTRACTS[COUNTER].0, 0);
         match self.rng.random_range(0..8) {
             0 => {
-                self.nonce(outsider);
+                self.take_nonce(outsider);
                 self.push(outsider, counter);
             }
             1 => self.push(outsider, TxEip1559 { gas_limit: 20_999, ..counter }),
             2 => self.push(user(4_000_000), counter),
             3 => self.push(outsider, call(0, user(3), 2_000 * ETHER)),
             4 => self.push(sender, TxEip1559 { gas_limit: 22_000, ..counter }),
-            _ => self.calls(&[11, 14, 10]),
+            _ => self.call_one_of(&[11, 14, 10]),
         }
     }
 
-    fn someone(&mut self) -> Address {
+    fn random_account(&mut self) -> Address {
         match self.rng.random_range(0..20) {
             0 => FEE_RECIPIENT,
             1 => signer(self.rng.random_range(0..3)).address(),
@@ -219,7 +219,7 @@ impl<'a> Generator<'a> {
         }
     }
 
-    fn nonce(&mut self, sender: Address) -> u64 {
+    fn take_nonce(&mut self, sender: Address) -> u64 {
         let first = self.chain.account(sender).nonce;
         let nonce = self.nonces.entry(sender).or_insert(first);
         *nonce += 1;
@@ -232,7 +232,7 @@ impl<'a> Generator<'a> {
         let is_amsterdam = self.chain.spec.is_amsterdam_active_at_timestamp(time);
         let state_gas = if is_amsterdam && self.rng.random_bool(0.8) { 400_000 } else { 0 };
         let gas_limit = tx.gas_limit + state_gas;
-        let tx = TxEip1559 { nonce: self.nonce(sender), gas_limit, ..tx };
+        let tx = TxEip1559 { nonce: self.take_nonce(sender), gas_limit, ..tx };
         let access_list = AccessList(vec![AccessListItem {
             address: CONTRACTS[COUNTER].0,
             storage_keys: vec![B256::ZERO],
@@ -247,7 +247,7 @@ impl<'a> Generator<'a> {
             1
         };
         let tx = match self.rng.random_range(0..kinds) {
-            0 => from(
+            0 => sent_by(
                 sender,
                 TxLegacy {
                     chain_id: Some(CHAIN_ID),
@@ -259,7 +259,7 @@ impl<'a> Generator<'a> {
                     input: tx.input,
                 },
             ),
-            1 => from(
+            1 => sent_by(
                 sender,
                 TxEip2930 {
                     chain_id: CHAIN_ID,
@@ -272,21 +272,21 @@ impl<'a> Generator<'a> {
                     access_list,
                 },
             ),
-            _ => from(sender, tx),
+            _ => sent_by(sender, tx),
         };
         self.transactions.push(tx);
     }
 
     fn transfer(&mut self) {
-        let sender = self.someone();
-        let receiver = self.someone();
+        let sender = self.random_account();
+        let receiver = self.random_account();
         let value = [0, 1, ETHER][self.rng.random_range(0..3)];
         let tip = [0, GWEI, 2 * GWEI][self.rng.random_range(0..3)];
         self.push(sender, TxEip1559 { max_priority_fee_per_gas: tip, ..call(0, receiver, value) });
     }
 
     fn hub(&mut self) {
-        let other = self.someone();
+        let other = self.random_account();
         let hub = user(50);
         if self.rng.random_bool(0.5) {
             self.push(other, call(0, hub, 7));
@@ -298,7 +298,7 @@ impl<'a> Generator<'a> {
     /// A fresh account gets funds, and spends them at once.
     fn funded_sender(&mut self) {
         let fresh = user(self.rng.random_range(1_000..1_000_000));
-        let funder = self.someone();
+        let funder = self.random_account();
         self.push(funder, call(0, fresh, ETHER));
         let next = if self.rng.random_bool(0.5) { CONTRACTS[1].0 } else { user(51) };
         self.push(fresh, call(0, next, 5));
@@ -325,8 +325,8 @@ impl<'a> Generator<'a> {
         let senders = [user(1), user(2), user(3), FEE_RECIPIENT];
         let [sender, other] = [(); 2].map(|()| senders[self.rng.random_range(0..senders.len())]);
         let tx = match self.rng.random_range(0..8) {
-            0 => call_with(CONTRACTS[BALANCE_READER].0, other, 0),
-            1 => call_with(CONTRACTS[FORWARDER].0, other, 6),
+            0 => call_with_address(CONTRACTS[BALANCE_READER].0, other, 0),
+            1 => call_with_address(CONTRACTS[FORWARDER].0, other, 6),
             2 => call(0, CONTRACTS[PAYER].0, 0),
             3 => call(0, CONTRACTS[DESTRUCTOR].0, 2),
             // A precompile has no account until it is paid.
@@ -346,13 +346,13 @@ impl<'a> Generator<'a> {
             let delegates = [OWN_BALANCE_READER, FORWARDER, FACTORY, DESTRUCTOR, COUNTER];
             let delegate = CONTRACTS[delegates[self.rng.random_range(0..delegates.len())]].0;
             let sponsor = if self.rng.random_bool(0.3) { sender } else { user(5) };
-            let nonce = self.nonce(sponsor);
-            let authorization = authorization(index, delegate, self.nonce(sender));
-            self.transactions.push(from(sponsor, sponsored(nonce, authorization)));
+            let nonce = self.take_nonce(sponsor);
+            let authorization = authorization(index, delegate, self.take_nonce(sender));
+            self.transactions.push(sent_by(sponsor, sponsored_delegation(nonce, authorization)));
         }
         let tx = match self.rng.random_range(0..3) {
-            0 => call_with(sender, user(6), 3),
-            1 => call_with(CONTRACTS[FORWARDER].0, sender, 3),
+            0 => call_with_address(sender, user(6), 3),
+            1 => call_with_address(CONTRACTS[FORWARDER].0, sender, 3),
             _ => call(0, user(6), 3),
         };
         self.push(sender, TxEip1559 { gas_limit: 200_000, ..tx });
@@ -363,7 +363,7 @@ impl<'a> Generator<'a> {
         let tx = call(0, user(51), self.rng.random_range(0..1_000));
         match self.rng.random_range(0..24) {
             0 => {
-                self.nonce(sender);
+                self.take_nonce(sender);
             }
             1..=3 => {
                 self.push(sender, call(0, user(52), 1));
@@ -380,16 +380,17 @@ impl<'a> Generator<'a> {
         self.push(sender, tx);
     }
 
-    fn calls(&mut self, contracts: &[usize]) {
-        let sender = self.someone();
+    fn call_one_of(&mut self, contracts: &[usize]) {
+        let sender = self.random_account();
         let contract = CONTRACTS[contracts[self.rng.random_range(0..contracts.len())]].0;
         let argument = match self.rng.random_range(0..4) {
-            0 => self.someone(),
+            0 => self.random_account(),
             1 => CONTRACTS[self.rng.random_range(0..CONTRACTS.len())].0,
-            2 => self.child(),
+            2 => self.random_child_address(),
             _ => Address::with_last_byte(self.rng.random_range(0..4)),
         };
-        let contract = if self.rng.random_bool(0.05) { self.child() } else { contract };
+        let contract =
+            if self.rng.random_bool(0.05) { self.random_child_address() } else { contract };
         let value = if self.rng.random_bool(0.3) { 3 } else { 0 };
         let input = Bytes::copy_from_slice(argument.into_word().as_slice());
         let gas_limit = [60_000, 200_000, 23_000][self.rng.random_range(0..3)];
@@ -397,7 +398,7 @@ impl<'a> Generator<'a> {
     }
 
     /// The address of a contract that a factory may have created.
-    fn child(&mut self) -> Address {
+    fn random_child_address(&mut self) -> Address {
         let (factory, code) = if self.rng.random_bool(0.5) {
             (FACTORY, CHILD_CREATION_CODE)
         } else {
@@ -413,7 +414,7 @@ impl<'a> Generator<'a> {
     /// Adds the creation of a contract without code, or a payment to its address, whose balance
     /// decides whether the creation succeeds.
     fn empty_creation(&mut self) {
-        let sender = self.someone();
+        let sender = self.random_account();
         let salt = self.salt();
         let factory = CONTRACTS[EMPTY_FACTORY].0;
         if self.rng.random_bool(0.3) {
@@ -428,7 +429,7 @@ impl<'a> Generator<'a> {
         if self.rng.random_bool(0.5) {
             return self.empty_creation();
         }
-        let sender = self.someone();
+        let sender = self.random_account();
         let codes = [
             // Deploys a counter.
             bytes!("675f546001015f55005f5260086018f3"),
@@ -444,7 +445,7 @@ impl<'a> Generator<'a> {
         );
         let tx = TxEip1559 { to: TxKind::Create, input, ..call(0, Address::ZERO, 1) };
         self.push(sender, tx);
-        let caller = self.someone();
+        let caller = self.random_account();
         self.push(caller, call(0, created, 2));
     }
 
@@ -452,7 +453,7 @@ impl<'a> Generator<'a> {
         if !self.chain.spec.is_prague_active_at_timestamp(self.chain.head.timestamp) {
             return self.hub();
         }
-        let sender = self.someone();
+        let sender = self.random_account();
         let signer = signer(self.rng.random_range(0..3));
         let known = self.nonces.get(&signer.address()).copied();
         let nonce = known.unwrap_or_else(|| self.chain.account(signer.address()).nonce);
@@ -464,7 +465,7 @@ impl<'a> Generator<'a> {
         let signature = signer.sign_hash_sync(&authorization.signature_hash()).unwrap();
         let tx = TxEip7702 {
             chain_id: CHAIN_ID,
-            nonce: self.nonce(sender),
+            nonce: self.take_nonce(sender),
             gas_limit: 200_000,
             max_fee_per_gas: 10 * GWEI,
             max_priority_fee_per_gas: GWEI,
@@ -472,16 +473,16 @@ impl<'a> Generator<'a> {
             authorization_list: vec![authorization.into_signed(signature)],
             ..Default::default()
         };
-        self.transactions.push(from(sender, tx));
+        self.transactions.push(sent_by(sender, tx));
         let used = self.nonces.entry(signer.address()).or_insert(nonce);
         *used += 1;
-        let caller = self.someone();
+        let caller = self.random_account();
         self.push(caller, call(0, signer.address(), 4));
     }
 }
 
 /// Attributes with different fee recipients, withdrawals and base fees.
-pub(crate) fn attributes(rng: &mut SmallRng, chain: &Chain) -> BlockAttributes {
+pub(crate) fn random_attributes(rng: &mut SmallRng, chain: &InMemoryTestChain) -> BlockAttributes {
     let recipients =
         [FEE_RECIPIENT, user(1), user(2_000_000), CONTRACTS[0].0, CONTRACTS[12].0, CONTRACTS[13].0];
     let withdrawal = |rng: &mut SmallRng| Withdrawal {
@@ -498,7 +499,7 @@ pub(crate) fn attributes(rng: &mut SmallRng, chain: &Chain) -> BlockAttributes {
 }
 
 /// Returns a call whose input is one address.
-pub(crate) fn call_with(to: Address, argument: Address, wei: u128) -> TxEip1559 {
+pub(crate) fn call_with_address(to: Address, argument: Address, wei: u128) -> TxEip1559 {
     TxEip1559 { input: argument.into_word().into(), ..call(0, to, wei) }
 }
 
@@ -510,7 +511,7 @@ pub(crate) fn authorization(index: u8, address: Address, nonce: u64) -> SignedAu
 }
 
 /// Returns a transaction that carries an authorization and pays a user.
-pub(crate) fn sponsored(nonce: u64, authorization: SignedAuthorization) -> TxEip7702 {
+pub(crate) fn sponsored_delegation(nonce: u64, authorization: SignedAuthorization) -> TxEip7702 {
     TxEip7702 {
         chain_id: CHAIN_ID,
         nonce,

@@ -2,10 +2,10 @@
 //! the engine agrees with the oracle in everything. There are no proofs for them, so no state
 //! roots.
 
-use crate::{fixtures::json_of, parallel_tests};
+use crate::{fixtures::read_json_files, parallel_tests};
 use alloy_genesis::{ChainConfig, Genesis};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
-use blockraft_execution::{BlockInput, execute_block};
+use blockraft_execution::{BlockExecutionInput, execute_block};
 use blockraft_primitives::{Account, ChainSpec, MemoryState, Transaction};
 use rand::{SeedableRng, rngs::SmallRng};
 use serde::Deserialize;
@@ -18,20 +18,20 @@ const SPURIOUS_DRAGON: u64 = 2_675_000;
 /// One of the two fixture files of a mainnet block: the block itself, or its pre-state.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum File {
+enum MainnetFixtureFile {
     Block(Box<alloy_rpc_types_eth::Block>),
-    State(BTreeMap<Address, PreAccount>),
+    State(BTreeMap<Address, PreStateAccount>),
 }
 
 #[derive(Deserialize)]
-struct PreAccount {
+struct PreStateAccount {
     balance: U256,
     nonce: u64,
     code_hash: Option<B256>,
     storage: BTreeMap<U256, U256>,
 }
 
-fn mainnet() -> ChainSpec {
+fn mainnet_spec() -> ChainSpec {
     let config = ChainConfig {
         chain_id: 1,
         homestead_block: Some(1_150_000),
@@ -56,9 +56,9 @@ fn mainnet() -> ChainSpec {
 }
 
 /// The parent state of block `number`.
-fn state(
+fn parent_state(
     number: u64,
-    accounts: BTreeMap<Address, PreAccount>,
+    accounts: BTreeMap<Address, PreStateAccount>,
     codes: &BTreeMap<B256, Bytes>,
 ) -> MemoryState {
     let mut state = MemoryState::default();
@@ -80,26 +80,28 @@ fn state(
 
 #[test]
 fn mainnet_blocks_produce_the_expected_receipts_roots() {
-    let Some(mut codes) = json_of::<BTreeMap<B256, Bytes>>(PACK, "*pevm/bytecodes.json") else {
+    let Some(mut codes) = read_json_files::<BTreeMap<B256, Bytes>>(PACK, "*pevm/bytecodes.json")
+    else {
         return;
     };
     let codes = codes.next().expect("all codes");
     assert!(codes.iter().all(|(hash, code)| keccak256(code) == *hash));
-    let older = json_of::<BTreeMap<u64, BTreeMap<u64, B256>>>(PACK, "*block_hashes_older.json");
+    let older =
+        read_json_files::<BTreeMap<u64, BTreeMap<u64, B256>>>(PACK, "*block_hashes_older.json");
     let hashes = older.unwrap().next().expect("block hashes");
-    let spec = mainnet();
+    let spec = mainnet_spec();
     let pool = rayon::ThreadPoolBuilder::new().num_threads(4).build().unwrap();
-    let mut files = json_of::<File>(PACK, "*pevm/complete/*.json").unwrap();
+    let mut files = read_json_files::<MainnetFixtureFile>(PACK, "*pevm/complete/*.json").unwrap();
     let mut blocks = 0;
     let mut transactions = 0;
     let mut gas = 0;
     while let (Some(one), Some(other)) = (files.next(), files.next()) {
         let (block, accounts) = match (one, other) {
-            (File::Block(block), File::State(state)) => (block, state),
-            (File::State(state), File::Block(block)) => (block, state),
+            (MainnetFixtureFile::Block(block), MainnetFixtureFile::State(state)) => (block, state),
+            (MainnetFixtureFile::State(state), MainnetFixtureFile::Block(block)) => (block, state),
             _ => panic!("a block and its state come in pairs"),
         };
-        let mut state = state(block.header.number, accounts, &codes);
+        let mut state = parent_state(block.header.number, accounts, &codes);
         for (number, hash) in hashes.get(&block.header.number).into_iter().flatten() {
             state.block_hashes.insert(*number, *hash);
         }
@@ -107,7 +109,7 @@ fn mainnet_blocks_produce_the_expected_receipts_roots() {
         let txs: Vec<Transaction> =
             block.transactions.into_transactions().map(|tx| Arc::new(tx.inner)).collect();
         let withdrawals = block.withdrawals.unwrap_or_default();
-        let input = BlockInput {
+        let input = BlockExecutionInput {
             spec: &spec,
             header: &header,
             transactions: &txs,
@@ -119,7 +121,7 @@ fn mainnet_blocks_produce_the_expected_receipts_roots() {
         executed.diff.assert_sorted();
         pool.install(|| {
             let mut rng = SmallRng::seed_from_u64(header.number);
-            parallel_tests::check(&mut rng, &input, &state);
+            parallel_tests::check_parallel_execution(&mut rng, &input, &state);
         });
         blocks += 1;
         transactions += txs.len();

@@ -1,56 +1,57 @@
 //! Execution options: watchdog and remote outcomes.
 
 use crate::{
-    build_tests::{TRAPPED, Trap},
-    chain::{Chain, call, from, osaka, user},
-    contracts::deploy,
-    parallel_tests::{share, with_outcomes},
+    build_tests::{PANICKING_ADDRESS, PanickingStateReader},
+    chain::{InMemoryTestChain, call, osaka, sent_by, user},
+    contracts::deploy_test_contracts,
+    parallel_tests::{options_with_outcomes, remote_outcomes_for},
 };
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, Bytes, U256, address, bytes};
 use blockraft_execution::{
-    BuildInput, Deadline, ExecutionError, ExecutionOptions, Watchdog, build, build_block, execute,
+    BlockBuildInput, ExecutionDeadline, ExecutionError, ExecutionOptions, TxTimeoutWatchdog,
+    build_block, build_block_parallel, execute_block_parallel,
 };
 use blockraft_primitives::{
-    Account, DropReason, MemoryState, StateError, StateReader, Transaction,
+    Account, MemoryState, StateReadError, StateReader, Transaction, TransactionDropReason,
 };
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Adds one to the caller's slot.
 const COUNTER: Address = address!("0000000000000000000000000000000000c00002");
-const ENDLESS: Address = address!("0000000000000000000000000000000000d00001");
+const ENDLESS_LOOP: Address = address!("0000000000000000000000000000000000d00001");
 /// Code that reads the grandparent's block hash in an endless loop.
-const ENDLESS_CODE: Bytes = bytes!("5b6002430340505f56");
+const ENDLESS_LOOP_CODE: Bytes = bytes!("5b6002430340505f56");
 
 /// Returns a block of many calls to the counter, with `special` among them.
 fn block_around(special: Transaction) -> Vec<Transaction> {
     let input = bytes!("01");
-    let count = |n| from(user(n), TxEip1559 { input: input.clone(), ..call(0, COUNTER, 0) });
+    let count = |n| sent_by(user(n), TxEip1559 { input: input.clone(), ..call(0, COUNTER, 0) });
     let mut txs: Vec<_> = (1..40).map(count).collect();
     txs.insert(20, special);
     txs
 }
 
 /// A state in which time passes with each read of an old block's hash.
-struct Slow<'a> {
+struct WatchdogTickingState<'a> {
     state: MemoryState,
-    watchdog: &'a Watchdog,
+    watchdog: &'a TxTimeoutWatchdog,
 }
 
-impl StateReader for Slow<'_> {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl StateReader for WatchdogTickingState<'_> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         self.state.account(address)
     }
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.state.storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.state.has_storage(address)
     }
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.state.code(code_hash)
     }
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         self.watchdog.tick();
         self.state.block_hash(number)
     }
@@ -58,43 +59,43 @@ impl StateReader for Slow<'_> {
 
 #[test]
 fn panic_while_executing_a_transaction_batch_loses_only_that_transactions_result() {
-    let mut chain = Chain::new(osaka());
-    deploy(&mut chain);
-    chain.fund(TRAPPED, 1_000_000_000_000_000_000);
+    let mut chain = InMemoryTestChain::new(osaka());
+    deploy_test_contracts(&mut chain);
+    chain.fund(PANICKING_ADDRESS, 1_000_000_000_000_000_000);
     let parent = chain.state.clone();
-    let block = chain.build(&block_around(from(TRAPPED, call(0, COUNTER, 0))));
+    let block = chain.build(&block_around(sent_by(PANICKING_ADDRESS, call(0, COUNTER, 0))));
     let input = chain.input(&block);
     let all: Vec<usize> = (0..input.transactions.len()).collect();
-    let outcomes = share(&input, Trap(parent), &all);
+    let outcomes = remote_outcomes_for(&input, PanickingStateReader(parent), &all);
     let ran: Vec<usize> = outcomes.iter().map(|(index, _)| *index).collect();
     let expected: Vec<usize> = all.into_iter().filter(|index| *index != 20).collect();
     assert_eq!(ran, expected);
 }
 
 /// A chain with a contract that never ends, and a block with a call to it.
-fn endless() -> (Chain, Vec<Transaction>) {
-    let mut chain = Chain::new(osaka());
-    deploy(&mut chain);
-    chain.deploy(ENDLESS, ENDLESS_CODE);
+fn chain_with_endless_call() -> (InMemoryTestChain, Vec<Transaction>) {
+    let mut chain = InMemoryTestChain::new(osaka());
+    deploy_test_contracts(&mut chain);
+    chain.deploy(ENDLESS_LOOP, ENDLESS_LOOP_CODE);
     for _ in 0..3 {
         chain.build(&[]);
     }
-    let call = TxEip1559 { gas_limit: 10_000_000, ..call(0, ENDLESS, 1) };
-    let txs = block_around(from(user(50), call));
+    let call = TxEip1559 { gas_limit: 10_000_000, ..call(0, ENDLESS_LOOP, 1) };
+    let txs = block_around(sent_by(user(50), call));
     (chain, txs)
 }
 
 #[test]
 fn timed_out_transaction_is_dropped_during_block_building() {
-    let (chain, txs) = endless();
+    let (chain, txs) = chain_with_endless_call();
     let without: Vec<_> = txs.iter().filter(|tx| tx.signer() != user(50)).cloned().collect();
     let attributes = chain.attributes();
     let expected =
         build_block(&chain.spec, &chain.state, &chain.head, &attributes, &without).unwrap();
     for threads in [1, 2, 4] {
-        let watchdog = Watchdog::new(100);
-        let state = Slow { state: chain.state.clone(), watchdog: &watchdog };
-        let input = BuildInput {
+        let watchdog = TxTimeoutWatchdog::new(100);
+        let state = WatchdogTickingState { state: chain.state.clone(), watchdog: &watchdog };
+        let input = BlockBuildInput {
             spec: &chain.spec,
             parent: &chain.head,
             attributes: &attributes,
@@ -102,29 +103,29 @@ fn timed_out_transaction_is_dropped_during_block_building() {
         };
         let options = ExecutionOptions {
             watchdog: Some(watchdog.clone()),
-            ..ExecutionOptions::threads(threads)
+            ..ExecutionOptions::with_threads(threads)
         };
-        let built = build(&input, &state, options).unwrap().block;
-        assert_eq!(built.dropped, [(20, DropReason::Poison)]);
+        let built = build_block_parallel(&input, &state, options).unwrap().block;
+        assert_eq!(built.dropped, [(20, TransactionDropReason::Poison)]);
         assert_eq!((built.header, built.diff), (expected.header.clone(), expected.diff.clone()));
     }
 }
 
 #[test]
 fn timed_out_transaction_is_reported_during_block_validation() {
-    let (mut chain, txs) = endless();
+    let (mut chain, txs) = chain_with_endless_call();
     let parent = chain.state.clone();
     let block = chain.build(&txs);
     let input = chain.input(&block);
     for threads in [1, 2, 4] {
-        let watchdog = Watchdog::new(100);
-        let state = Slow { state: parent.clone(), watchdog: &watchdog };
+        let watchdog = TxTimeoutWatchdog::new(100);
+        let state = WatchdogTickingState { state: parent.clone(), watchdog: &watchdog };
         let options = ExecutionOptions {
             watchdog: Some(watchdog.clone()),
-            ..ExecutionOptions::threads(threads)
+            ..ExecutionOptions::with_threads(threads)
         };
-        match execute(&input, &state, options) {
-            Err(ExecutionError::Poison { index: 20, reason, .. }) => {
+        match execute_block_parallel(&input, &state, options) {
+            Err(ExecutionError::EvmFailure { index: 20, reason, .. }) => {
                 assert_eq!(reason, "ran past its time");
             }
             other => panic!("{threads} threads: {other:?}"),
@@ -134,93 +135,104 @@ fn timed_out_transaction_is_reported_during_block_validation() {
 
 #[test]
 fn execution_timeout_that_does_not_expire_leaves_results_unchanged() {
-    let (mut chain, txs) = endless();
+    let (mut chain, txs) = chain_with_endless_call();
     let parent = chain.state.clone();
     let block = chain.build(&txs);
     let input = chain.input(&block);
     for threads in [1, 2] {
         let options = ExecutionOptions {
-            watchdog: Some(Watchdog::new(0)),
-            ..ExecutionOptions::threads(threads)
+            watchdog: Some(TxTimeoutWatchdog::new(0)),
+            ..ExecutionOptions::with_threads(threads)
         };
-        assert_eq!(execute(&input, &parent, options).unwrap().block.diff, block.diff);
+        assert_eq!(
+            execute_block_parallel(&input, &parent, options).unwrap().block.diff,
+            block.diff
+        );
     }
 }
 
 #[test]
 fn execution_timeout_excludes_time_elapsed_before_the_block_started() {
-    let (chain, txs) = endless();
+    let (chain, txs) = chain_with_endless_call();
     let attributes = chain.attributes();
     let candidates: Vec<_> = txs.into_iter().filter(|tx| tx.signer() != user(50)).collect();
     let spec = &chain.spec;
     let parent = &chain.head;
     let expected = build_block(spec, &chain.state, parent, &attributes, &candidates).unwrap();
-    let input = BuildInput { spec, parent, attributes: &attributes, candidates: &candidates };
+    let input = BlockBuildInput { spec, parent, attributes: &attributes, candidates: &candidates };
     for threads in [1, 2] {
-        let watchdog = Watchdog::new(3);
+        let watchdog = TxTimeoutWatchdog::new(3);
         (0..100).for_each(|_| watchdog.tick());
-        let options =
-            ExecutionOptions { watchdog: Some(watchdog), ..ExecutionOptions::threads(threads) };
-        assert_eq!(build(&input, &chain.state, options).unwrap().block, expected);
+        let options = ExecutionOptions {
+            watchdog: Some(watchdog),
+            ..ExecutionOptions::with_threads(threads)
+        };
+        assert_eq!(build_block_parallel(&input, &chain.state, options).unwrap().block, expected);
     }
 }
 
 /// A state that counts reads of slots.
-struct Counted {
+struct ReadCountingState {
     state: MemoryState,
     slot_reads: AtomicUsize,
 }
 
-impl StateReader for Counted {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl StateReader for ReadCountingState {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         self.state.account(address)
     }
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         if address == COUNTER {
             self.slot_reads.fetch_add(1, Ordering::Relaxed);
         }
         self.state.storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.state.has_storage(address)
     }
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.state.code(code_hash)
     }
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         self.state.block_hash(number)
     }
 }
 
 #[test]
 fn parent_state_values_read_by_remote_workers_are_not_reread() {
-    let mut chain = Chain::new(osaka());
-    deploy(&mut chain);
-    let state = Counted { state: chain.state.clone(), slot_reads: AtomicUsize::new(0) };
-    let block = chain.build(&block_around(from(user(50), call(0, COUNTER, 0))));
+    let mut chain = InMemoryTestChain::new(osaka());
+    deploy_test_contracts(&mut chain);
+    let state = ReadCountingState { state: chain.state.clone(), slot_reads: AtomicUsize::new(0) };
+    let block = chain.build(&block_around(sent_by(user(50), call(0, COUNTER, 0))));
     let input = chain.input(&block);
     let shares = [0..15, 15..40].map(|indices| indices.collect::<Vec<usize>>());
-    let outcomes = shares.map(|indices| share(&input, &state.state, &indices)).concat();
-    let result = execute(&input, &state, with_outcomes(2, outcomes)).unwrap();
-    assert_eq!((result.block.diff, result.remote_outcomes_kept), (block.diff.clone(), 40));
+    let outcomes =
+        shares.map(|indices| remote_outcomes_for(&input, &state.state, &indices)).concat();
+    let result =
+        execute_block_parallel(&input, &state, options_with_outcomes(2, outcomes)).unwrap();
+    assert_eq!((result.block.diff, result.valid_remote_outcome_count), (block.diff.clone(), 40));
     assert_eq!(state.slot_reads.into_inner(), 0);
 }
 
 /// Builds on one thread and on four, and returns the number of included candidates, which are the
 /// first.
-fn included_count(chain: &Chain, candidates: &[Transaction], deadline: Option<&Deadline>) -> usize {
+fn included_count(
+    chain: &InMemoryTestChain,
+    candidates: &[Transaction],
+    deadline: Option<&ExecutionDeadline>,
+) -> usize {
     let attributes = chain.attributes();
     let spec = &chain.spec;
     let parent = &chain.head;
-    let input = BuildInput { spec, parent, attributes: &attributes, candidates };
+    let input = BlockBuildInput { spec, parent, attributes: &attributes, candidates };
     let [serial, parallel] = [1, 4].map(|threads| {
         let deadline = deadline.cloned();
-        let options = ExecutionOptions { deadline, ..ExecutionOptions::threads(threads) };
-        build(&input, &chain.state, options).unwrap().block
+        let options = ExecutionOptions { deadline, ..ExecutionOptions::with_threads(threads) };
+        build_block_parallel(&input, &chain.state, options).unwrap().block
     });
     assert_eq!(serial, parallel);
-    let count = serial.included.len();
-    assert_eq!(serial.skipped, (count..candidates.len()).collect::<Vec<_>>());
+    let count = serial.included_indices.len();
+    assert_eq!(serial.skipped_indices, (count..candidates.len()).collect::<Vec<_>>());
     let plain = build_block(spec, &chain.state, parent, &attributes, &candidates[..count]).unwrap();
     assert_eq!(serial.header, plain.header);
     count
@@ -228,11 +240,11 @@ fn included_count(chain: &Chain, candidates: &[Transaction], deadline: Option<&D
 
 #[test]
 fn block_building_stops_at_the_deadline_and_keeps_executed_transactions() {
-    let mut chain = Chain::new(osaka());
-    deploy(&mut chain);
-    let count = |n| from(user(n), TxEip1559 { input: bytes!("01"), ..call(0, COUNTER, 0) });
+    let mut chain = InMemoryTestChain::new(osaka());
+    deploy_test_contracts(&mut chain);
+    let count = |n| sent_by(user(n), TxEip1559 { input: bytes!("01"), ..call(0, COUNTER, 0) });
     let candidates: Vec<_> = (1..40).map(count).collect();
-    assert_eq!(included_count(&chain, &candidates, Some(&Deadline::new(|| false))), 39);
-    let in_time = included_count(&chain, &candidates, Some(&Deadline::new(|| true)));
+    assert_eq!(included_count(&chain, &candidates, Some(&ExecutionDeadline::new(|| false))), 39);
+    let in_time = included_count(&chain, &candidates, Some(&ExecutionDeadline::new(|| true)));
     assert!((1..39).contains(&in_time), "{in_time}");
 }

@@ -1,20 +1,22 @@
 //! Settings that change how blocks execute.
 
-use crate::chain::{Chain, call, from, user};
+use crate::chain::{InMemoryTestChain, call, sent_by, user};
 use alloy_consensus::{Header, TxEip1559};
 use alloy_primitives::{Address, TxKind, U256, bytes, keccak256};
-use blockraft_execution::request_contracts;
+use blockraft_execution::request_contract_addresses;
 use blockraft_primitives::{
-    ClusterGenesis, Settings, SettingsChange, SettingsContent, SettingsEntry, SettingsRecord,
+    ClusterGenesis, ReplicatedSettings, SettingsChange, SettingsEntry, SettingsEntryContent,
+    SettingsRecord,
 };
 
 /// A chain on which `change` holds from block 2 on.
-fn chain_with(change: SettingsChange) -> Chain {
+fn chain_with(change: SettingsChange) -> InMemoryTestChain {
     let genesis = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json")).unwrap();
-    let content = SettingsContent::Change(SettingsChange { from_block: Some(2), ..change });
-    let settings = Settings::new(&genesis, SettingsRecord::default()).unwrap();
-    let settings = settings.apply(&SettingsEntry { after: 0, content }, 1, &Header::default());
-    Chain::new(settings.unwrap().spec().as_ref().clone())
+    let content = SettingsEntryContent::Change(SettingsChange { from_block: Some(2), ..change });
+    let settings = ReplicatedSettings::new(&genesis, SettingsRecord::default()).unwrap();
+    let settings =
+        settings.apply_entry(&SettingsEntry { after: 0, content }, 1, &Header::default());
+    InMemoryTestChain::new(settings.unwrap().spec().as_ref().clone())
 }
 
 #[test]
@@ -27,7 +29,7 @@ fn code_size_limit_applies_from_its_activation_block() {
     let created = [(0, fits.clone()), (1, fits), (2, too_long)].map(|(nonce, input)| {
         let base = call(nonce, Address::ZERO, 0);
         let tx = TxEip1559 { to: TxKind::Create, gas_limit: 8_000_000, input, ..base };
-        chain.build(&[from(user(1), tx)]);
+        chain.build(&[sent_by(user(1), tx)]);
         chain.account(user(1).create(nonce)).has_code()
     });
     assert_eq!(created, [false, true, false]);
@@ -36,7 +38,9 @@ fn code_size_limit_applies_from_its_activation_block() {
 #[test]
 fn missing_system_contracts_are_installed_in_a_single_block() {
     let mut chain = chain_with(SettingsChange { install_contracts: true, ..Default::default() });
-    let [kept, missing] = request_contracts(&chain.spec, 1) else { panic!("two contracts") };
+    let [kept, missing] = request_contract_addresses(&chain.spec, 1) else {
+        panic!("two contracts")
+    };
     let original = chain.account(*missing);
     chain.deploy(*kept, bytes!("00"));
     let replaced = chain.account(*kept);
@@ -45,7 +49,7 @@ fn missing_system_contracts_are_installed_in_a_single_block() {
 
     chain.build(&[]);
     assert!(!chain.account(*missing).has_code());
-    let block = chain.build(&[from(user(1), call(0, user(2), 1))]);
+    let block = chain.build(&[sent_by(user(1), call(0, user(2), 1))]);
     assert!(block.diff.codes.iter().any(|code| keccak256(code) == original.code_hash));
     let installed = blockraft_primitives::Account { balance: U256::from(7), ..original };
     assert_eq!((chain.account(*missing), chain.account(*kept)), (installed, replaced));

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::{RpcOptions, RpcRuntime};
-use blockraft_node::{BlocksOptions, Member, RaftOptions};
+use blockraft_node::{BlockProductionOptions, MemberAddresses, RaftOptions};
 use blockraft_primitives::ClusterGenesis;
-use blockraft_storage::Identity;
+use blockraft_storage::NodeIdentity;
 use blockraft_test_support::RpcClient;
 use serde_json::json;
 use std::path::Path;
@@ -12,18 +12,19 @@ use tokio::runtime::Builder;
 
 fn config(datadir: &Path) -> NodeConfig {
     let listen = || "127.0.0.1:0".parse().unwrap();
-    let member = Member { raft_addr: "127.0.0.1:1".to_owned(), rpc_addr: "127.0.0.1:2".to_owned() };
+    let member =
+        MemberAddresses { raft_addr: "127.0.0.1:1".to_owned(), rpc_addr: "127.0.0.1:2".to_owned() };
     NodeConfig {
         node_id: Some(1),
         datadir: datadir.to_owned(),
         raft: RaftOptions {
             is_standalone: true,
-            election_ms: 60,
+            election_timeout_ms: 60,
             ..RaftOptions::new(listen(), vec![(1, member)])
         },
         rpc: RpcOptions::new(listen(), "blockraft/test".to_owned()),
         storage: Default::default(),
-        blocks: BlocksOptions { threads: Some(1), ..BlocksOptions::default() },
+        blocks: BlockProductionOptions { threads: Some(1), ..BlockProductionOptions::default() },
         engine_api: None,
         development: None,
         follow: Default::default(),
@@ -34,9 +35,13 @@ fn config(datadir: &Path) -> NodeConfig {
 fn datadir() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let genesis = include_str!("../../../../genesis/dev.json");
-    let identity = Identity { cluster_id: Default::default(), node_id: 1 };
-    blockraft_storage::init(dir.path(), &ClusterGenesis::from_json(genesis).unwrap(), &identity)
-        .unwrap();
+    let identity = NodeIdentity { cluster_id: Default::default(), node_id: 1 };
+    blockraft_storage::init_datadir(
+        dir.path(),
+        &ClusterGenesis::from_json(genesis).unwrap(),
+        &identity,
+    )
+    .unwrap();
     dir
 }
 
@@ -47,9 +52,9 @@ fn rpc_is_served_while_the_raft_runtime_is_blocked() {
     let dir = datadir();
     let mut config = config(dir.path());
     config.rpc.runtime = RpcRuntime::Dedicated(rpc.handle().clone());
-    let node = raft.block_on(Node::start(config)).unwrap();
-    raft.block_on(node.ready()).unwrap();
-    let client = RpcClient::local(node.rpc_addr().port());
+    let node = raft.block_on(LaunchedNode::start(config)).unwrap();
+    raft.block_on(node.wait_until_ready()).unwrap();
+    let client = RpcClient::localhost(node.rpc_addr().port());
     // This client blocks the only worker of Raft's runtime until it has its response.
     let logs = raft.spawn(async move { client.call("eth_getLogs", json!([{}])) });
     assert_eq!(raft.block_on(logs).unwrap(), json!([]));
@@ -59,14 +64,14 @@ fn rpc_is_served_while_the_raft_runtime_is_blocked() {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_shuts_down_when_a_task_panics() {
     let dir = datadir();
-    let mut node = Node::start(config(dir.path())).await.unwrap();
-    node.ready().await.unwrap();
-    let guard = node.services.spawner().guard("block building task");
+    let mut node = LaunchedNode::start(config(dir.path())).await.unwrap();
+    node.wait_until_ready().await.unwrap();
+    let guard = node.services.spawner().panic_guard("block building task");
     node.services.spawner().tasks.spawn_blocking(move || {
         let _guard = guard;
         panic!("a test asked for it")
     });
-    let failed = node.failed().await;
+    let failed = node.wait_for_failure().await;
     assert_eq!(failed.to_string(), "the block building task ended unexpectedly");
     node.shutdown().await;
 }

@@ -2,9 +2,9 @@
 //! that reached the terminal total difficulty.
 
 use crate::{
-    client::{Client, Payload, invalid, valid},
-    suites::unpacked,
-    world::World,
+    client::{ConsensusClient, NewPayloadArgs, invalid_status, valid_status},
+    suites::unpack_matching,
+    world::EngineCluster,
 };
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::eip7685::EMPTY_REQUESTS_HASH;
@@ -14,12 +14,12 @@ use alloy_rlp::{Decodable, Encodable};
 use blockraft_primitives::ClusterGenesis;
 
 /// Loads the genesis and the 54 blocks of the public test chain that starts at Frontier.
-fn every_fork() -> Option<(ClusterGenesis, Vec<Block<TxEnvelope>>)> {
+fn all_hardforks_chain() -> Option<(ClusterGenesis, Vec<Block<TxEnvelope>>)> {
     let folder = "execution-apis/tests/";
     let wanted = |name: &str| {
         name == format!("{folder}chain.rlp") || name == format!("{folder}genesis.json")
     };
-    let (_temp_dir, files) = unpacked("execution-apis.tar.zst", wanted)?;
+    let (_temp_dir, files) = unpack_matching("execution-apis.tar.zst", wanted)?;
     let [chain, genesis] = &files[..] else { panic!("{files:?}") };
     let genesis = ClusterGenesis::from_json(&std::fs::read_to_string(genesis).unwrap()).unwrap();
     let bytes = std::fs::read(chain).unwrap();
@@ -31,13 +31,13 @@ fn every_fork() -> Option<(ClusterGenesis, Vec<Block<TxEnvelope>>)> {
     Some((genesis, blocks))
 }
 
-fn encoded(blocks: &[Block<TxEnvelope>]) -> Vec<u8> {
+fn encode_blocks(blocks: &[Block<TxEnvelope>]) -> Vec<u8> {
     let mut out = Vec::new();
     blocks.iter().for_each(|block| block.encode(&mut out));
     out
 }
 
-fn payload_of(genesis: &ClusterGenesis, block: &Block<TxEnvelope>) -> Payload {
+fn block_to_payload(genesis: &ClusterGenesis, block: &Block<TxEnvelope>) -> NewPayloadArgs {
     let time = block.header.timestamp;
     let version = match &genesis.spec {
         spec if spec.is_prague_active_at_timestamp(time) => 4,
@@ -45,11 +45,11 @@ fn payload_of(genesis: &ClusterGenesis, block: &Block<TxEnvelope>) -> Payload {
         spec if spec.is_shanghai_active_at_timestamp(time) => 2,
         _ => 1,
     };
-    Payload::of_block(version, block)
+    NewPayloadArgs::from_block(version, block)
 }
 
 /// Returns a copy of the post-merge block `template` whose header makes it a child of `parent`.
-fn child_of(parent: &Block<TxEnvelope>, template: &Block<TxEnvelope>) -> Block<TxEnvelope> {
+fn reparented_block(parent: &Block<TxEnvelope>, template: &Block<TxEnvelope>) -> Block<TxEnvelope> {
     let mut child = template.clone();
     child.header.parent_hash = parent.header.hash_slow();
     child.header.number = parent.header.number + 1;
@@ -60,42 +60,47 @@ fn child_of(parent: &Block<TxEnvelope>, template: &Block<TxEnvelope>) -> Block<T
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_api_takes_over_at_the_terminal_total_difficulty_block() {
-    let Some((genesis, blocks)) = every_fork() else { return };
+    let Some((genesis, blocks)) = all_hardforks_chain() else { return };
     let first_pos_index =
         blocks.iter().position(|block| block.header.difficulty.is_zero()).unwrap();
     let (pow_blocks, pos_blocks) = blocks.split_at(first_pos_index);
-    let assert_head_rejected = |client: Client, head: B256| async move {
-        assert_eq!(client.set_head(head).await, invalid(B256::ZERO));
+    let assert_head_rejected = |client: ConsensusClient, head: B256| async move {
+        assert_eq!(client.set_head(head).await, invalid_status(B256::ZERO));
     };
 
     // One block before the terminal block, no transition is possible.
     let before_terminal = &pow_blocks[..first_pos_index - 1];
-    let cluster = World::start_over(&genesis, &encoded(before_terminal)).await;
-    let client = cluster.client(1);
+    let cluster =
+        EngineCluster::start_on_imported_chain(&genesis, &encode_blocks(before_terminal)).await;
+    let client = cluster.consensus_client(1);
     let head = before_terminal.last().unwrap();
     assert_eq!(client.head().await.1, head.header.hash_slow());
     assert_head_rejected(client, head.header.hash_slow()).await;
     assert_head_rejected(client, genesis.hash()).await;
     for parent in [head, &before_terminal[0]] {
-        let child = payload_of(&genesis, &child_of(parent, &pos_blocks[0]));
-        assert_eq!(client.new_payload(&child).await, invalid(B256::ZERO));
+        let child = block_to_payload(&genesis, &reparented_block(parent, &pos_blocks[0]));
+        assert_eq!(client.new_payload(&child).await, invalid_status(B256::ZERO));
     }
     cluster.stop().await;
 
     // At the terminal block, no earlier block is accepted as the transition's parent.
-    let cluster = World::start_over(&genesis, &encoded(pow_blocks)).await;
-    let client = cluster.client(1);
+    let cluster =
+        EngineCluster::start_on_imported_chain(&genesis, &encode_blocks(pow_blocks)).await;
+    let client = cluster.consensus_client(1);
     let terminal = pow_blocks.last().unwrap().header.hash_slow();
     assert_eq!(client.head().await.1, terminal);
     assert_head_rejected(client, head.header.hash_slow()).await;
-    let child = payload_of(&genesis, &child_of(head, &pos_blocks[0]));
-    assert_eq!(client.new_payload(&child).await, invalid(B256::ZERO));
-    assert_eq!(client.set_head(terminal).await, valid(terminal));
+    let child = block_to_payload(&genesis, &reparented_block(head, &pos_blocks[0]));
+    assert_eq!(client.new_payload(&child).await, invalid_status(B256::ZERO));
+    assert_eq!(client.set_head(terminal).await, valid_status(terminal));
     // An invalid child of the terminal block has no valid proof-of-stake ancestor, so
     // `latestValidHash` is zero.
     let mut wrong = pos_blocks[0].clone();
     wrong.header.state_root = B256::repeat_byte(1);
-    assert_eq!(client.new_payload(&payload_of(&genesis, &wrong)).await, invalid(B256::ZERO));
+    assert_eq!(
+        client.new_payload(&block_to_payload(&genesis, &wrong)).await,
+        invalid_status(B256::ZERO)
+    );
     // Send the later blocks as payloads, up to the first one with execution requests, which a block
     // does not contain.
     let mut last = (0, terminal);
@@ -103,17 +108,22 @@ async fn engine_api_takes_over_at_the_terminal_total_difficulty_block() {
         if block.header.requests_hash.is_some_and(|hash| hash != EMPTY_REQUESTS_HASH) {
             break;
         }
-        let payload = payload_of(&genesis, block);
+        let payload = block_to_payload(&genesis, block);
         let hash = payload.hash();
-        assert_eq!(client.new_payload(&payload).await, valid(hash), "{}", block.header.number);
-        assert_eq!(client.set_head(hash).await, valid(hash));
+        assert_eq!(
+            client.new_payload(&payload).await,
+            valid_status(hash),
+            "{}",
+            block.header.number
+        );
+        assert_eq!(client.set_head(hash).await, valid_status(hash));
         last = (block.header.number, hash);
     }
     assert_eq!(last.0, 44, "Paris, Shanghai and Cancun");
     assert_eq!(client.head().await, last);
     // The head may move back to a post-merge block or to the terminal block, but no further.
     assert_eq!(client.set_head(pos_blocks[0].header.hash_slow()).await.0, "VALID");
-    assert_eq!(client.set_head(terminal).await, valid(terminal));
+    assert_eq!(client.set_head(terminal).await, valid_status(terminal));
     assert_head_rejected(client, head.header.hash_slow()).await;
     cluster.stop().await;
 }

@@ -2,16 +2,16 @@
 //! are not on this machine, the tests report that they are skipped.
 
 use crate::{
-    client::{Client, Payload, valid},
-    cluster::follows,
-    world::World,
+    client::{ConsensusClient, NewPayloadArgs, valid_status},
+    cluster::wait_for_head,
+    world::EngineCluster,
 };
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::eip7685::EMPTY_REQUESTS_HASH;
 use alloy_genesis::Genesis;
 use alloy_primitives::{B256, Bytes, U256};
 use alloy_rlp::Decodable;
-use blockraft_primitives::{ClusterGenesis, network};
+use blockraft_primitives::{ClusterGenesis, fixture_network_config};
 use blockraft_test_support::packs;
 use futures::StreamExt as _;
 use serde_json::{Map, Value, json};
@@ -23,26 +23,26 @@ use tempfile::TempDir;
 
 /// The number of nodes that a test runs at once, so that their elections and disk writes overlap.
 /// Three such tests together stay below the usual limit of 1,024 open files.
-const AT_A_TIME: usize = 6;
+const CONCURRENT_NODE_COUNT: usize = 6;
 
 /// Unpacks the files of a test pack whose names satisfy `is_selected`, in order of their names.
-pub(crate) fn unpacked(
+pub(crate) fn unpack_matching(
     pack: &str,
     is_selected: impl Fn(&str) -> bool,
 ) -> Option<(TempDir, Vec<PathBuf>)> {
-    sample(pack, is_selected, 1)
+    unpack_sample(pack, is_selected, 1)
 }
 
 /// Unpacks every `step`th JSON file of a test pack among those whose names satisfy `is_selected`.
-fn sample_json(
+fn unpack_json_sample(
     pack: &str,
     is_selected: impl Fn(&str) -> bool,
     step: usize,
 ) -> Option<(TempDir, Vec<PathBuf>)> {
-    sample(pack, |name| name.ends_with(".json") && is_selected(name), step)
+    unpack_sample(pack, |name| name.ends_with(".json") && is_selected(name), step)
 }
 
-fn sample(
+fn unpack_sample(
     pack: &str,
     is_selected: impl Fn(&str) -> bool,
     step: usize,
@@ -50,20 +50,20 @@ fn sample(
     let target = TempDir::new().unwrap();
     // The first pass only lists the names.
     let mut names = Vec::new();
-    packs::unpack(pack, target.path(), |name| {
+    packs::unpack_suite_files(pack, target.path(), |name| {
         names.extend(is_selected(name).then(|| name.to_owned()));
         false
     })?;
     names.sort_unstable();
     let names: BTreeSet<String> = names.into_iter().skip(step / 2).step_by(step).collect();
-    let paths = packs::unpack(pack, target.path(), |name| names.contains(name))?;
+    let paths = packs::unpack_suite_files(pack, target.path(), |name| names.contains(name))?;
     Some((target, paths))
 }
 
 /// Returns the genesis of a test fixture, or `None` if its chain starts before the merge.
-fn genesis_of(test: &Value) -> Option<ClusterGenesis> {
-    let chain_id = number(&test["config"]["chainid"]).unwrap_or(1);
-    let config = network(test["network"].as_str().unwrap(), chain_id).unwrap();
+fn fixture_genesis(test: &Value) -> Option<ClusterGenesis> {
+    let chain_id = parse_quantity(&test["config"]["chainid"]).unwrap_or(1);
+    let config = fixture_network_config(test["network"].as_str().unwrap(), chain_id).unwrap();
     if config.terminal_total_difficulty != Some(U256::ZERO) {
         return None;
     }
@@ -72,7 +72,7 @@ fn genesis_of(test: &Value) -> Option<ClusterGenesis> {
     for (hardfork, params) in test["config"]["blobSchedule"].as_object().into_iter().flatten() {
         let params = params.as_object().unwrap().iter();
         let params: Map<_, _> =
-            params.map(|(key, value)| (key.clone(), number(value).into())).collect();
+            params.map(|(key, value)| (key.clone(), parse_quantity(value).into())).collect();
         schedule.insert(hardfork.to_lowercase(), params.into());
     }
     config["blobSchedule"] = schedule.into();
@@ -109,27 +109,28 @@ fn with_padded_slots(mut genesis: Value) -> Value {
     genesis
 }
 
-fn number(value: &Value) -> Option<u64> {
+fn parse_quantity(value: &Value) -> Option<u64> {
     u64::from_str_radix(value.as_str()?.trim_start_matches("0x"), 16).ok()
 }
 
-async fn head_of(client: &Client) -> B256 {
+async fn head_hash(client: &ConsensusClient) -> B256 {
     client.head().await.1
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payloads_of_the_benchmark_suite_are_valid() {
     let is_selected = |name: &str| name.contains("/blockchain_tests_engine/");
-    let Some((_temp_dir, files)) = sample_json("eest-benchmark.tar.zst", is_selected, 1) else {
+    let Some((_temp_dir, files)) = unpack_json_sample("eest-benchmark.tar.zst", is_selected, 1)
+    else {
         return;
     };
     let mut count = 0;
     for file in files {
-        let tests = tests_in(file);
+        let tests = read_tests(file);
         let Some((name, test)) = tests.first_key_value() else { continue };
-        let genesis = genesis_of(test).expect("the suite is of Osaka");
-        let cluster = World::start(&genesis, 1).await;
-        count += drive(&cluster.client(1), name, test).await;
+        let genesis = fixture_genesis(test).expect("the suite is of Osaka");
+        let cluster = EngineCluster::start(&genesis, 1).await;
+        count += run_engine_test(&cluster.consensus_client(1), name, test).await;
         cluster.stop().await;
     }
     assert!(count >= 35, "only {count} payloads");
@@ -138,19 +139,20 @@ async fn payloads_of_the_benchmark_suite_are_valid() {
 #[tokio::test(flavor = "multi_thread")]
 async fn benchmark_payloads_are_valid_when_distributed_over_three_nodes() {
     let is_selected = |name: &str| name.contains("/blockchain_tests_engine/");
-    let Some((_temp_dir, files)) = sample_json("eest-benchmark.tar.zst", is_selected, 5) else {
+    let Some((_temp_dir, files)) = unpack_json_sample("eest-benchmark.tar.zst", is_selected, 5)
+    else {
         return;
     };
     for (round, file) in (0..).zip(files) {
-        let tests = tests_in(file);
+        let tests = read_tests(file);
         let Some((name, test)) = tests.last_key_value() else { continue };
-        let genesis = genesis_of(test).expect("the suite is of Osaka");
-        let cluster = World::start_sharing(&genesis, 3).await;
-        let client = cluster.client(1 + round % 3);
-        assert_ne!(drive(&client, name, test).await, 0);
+        let genesis = fixture_genesis(test).expect("the suite is of Osaka");
+        let cluster = EngineCluster::start_with_work_sharing(&genesis, 3).await;
+        let client = cluster.consensus_client(1 + round % 3);
+        assert_ne!(run_engine_test(&client, name, test).await, 0);
         let head = client.head().await;
         for id in 1..=3 {
-            follows(&cluster.client(id), head).await;
+            wait_for_head(&cluster.consensus_client(id), head).await;
         }
         cluster.stop().await;
     }
@@ -160,27 +162,29 @@ async fn benchmark_payloads_are_valid_when_distributed_over_three_nodes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn amsterdam_payload_statuses_match_the_fixtures() {
     let is_selected = |name: &str| name.contains("/blockchain_tests_engine/");
-    let Some((_temp_dir, files)) = sample_json("amsterdam.tar.zst", is_selected, 1) else { return };
-    let tests: Vec<_> = files.into_iter().flat_map(tests_in).collect();
+    let Some((_temp_dir, files)) = unpack_json_sample("amsterdam.tar.zst", is_selected, 1) else {
+        return;
+    };
+    let tests: Vec<_> = files.into_iter().flat_map(read_tests).collect();
     assert!(tests.len() >= 800, "only {} tests", tests.len());
     let run_test = |(name, test): (String, Value)| async move {
-        let genesis = genesis_of(&test).expect("the suite is of Amsterdam");
-        let cluster = World::start(&genesis, 1).await;
-        drive(&cluster.client(1), &name, &test).await;
+        let genesis = fixture_genesis(&test).expect("the suite is of Amsterdam");
+        let cluster = EngineCluster::start(&genesis, 1).await;
+        run_engine_test(&cluster.consensus_client(1), &name, &test).await;
         cluster.stop().await;
     };
-    let runs = futures::stream::iter(tests).map(run_test).buffer_unordered(AT_A_TIME);
+    let runs = futures::stream::iter(tests).map(run_test).buffer_unordered(CONCURRENT_NODE_COUNT);
     runs.collect::<()>().await;
 }
 
 /// Sends a test's payloads, makes each valid one the head, and checks the results. Returns the
 /// number of payloads.
-async fn drive(client: &Client, name: &str, test: &Value) -> usize {
+async fn run_engine_test(client: &ConsensusClient, name: &str, test: &Value) -> usize {
     let payloads = test["engineNewPayloads"].as_array().unwrap();
     for call in payloads {
         let version = |key: &str| call[key].as_str().unwrap().to_owned();
         let method = format!("engine_newPayloadV{}", version("newPayloadVersion"));
-        let status = client.result(&method, call["params"].clone()).await;
+        let status = client.call(&method, call["params"].clone()).await;
         let hash: B256 = serde_json::from_value(call["params"][0]["blockHash"].clone()).unwrap();
         if call.get("validationError").is_some() {
             assert_eq!(status["status"], "INVALID", "{name}: {status}");
@@ -189,21 +193,21 @@ async fn drive(client: &Client, name: &str, test: &Value) -> usize {
         assert_eq!(status["status"], "VALID", "{name}: {status}");
         let method = format!("engine_forkchoiceUpdatedV{}", version("forkchoiceUpdatedVersion"));
         let state = crate::client::forkchoice_state(hash, B256::ZERO, B256::ZERO);
-        let updated = client.result(&method, json!([state])).await;
+        let updated = client.call(&method, json!([state])).await;
         assert_eq!(updated["payloadStatus"]["status"], "VALID", "{name}: {updated}");
     }
-    assert_eq!(json!(head_of(client).await), test["lastblockhash"], "{name}");
-    check_state(client, name, test).await;
+    assert_eq!(json!(head_hash(client).await), test["lastblockhash"], "{name}");
+    check_post_state(client, name, test).await;
     payloads.len()
 }
 
 /// Checks the balances and nonces of the first 20 accounts in a test's expected post-state.
-async fn check_state(client: &Client, name: &str, test: &Value) {
+async fn check_post_state(client: &ConsensusClient, name: &str, test: &Value) {
     let Some(accounts) = test["postState"].as_object() else { return };
     for (address, account) in accounts.iter().take(20) {
         for (method, field) in [("eth_getBalance", "balance"), ("eth_getTransactionCount", "nonce")]
         {
-            let got = client.result(method, json!([address, "latest"])).await;
+            let got = client.call(method, json!([address, "latest"])).await;
             let digits = |v: &Value| {
                 let digits = v.as_str().unwrap().trim_start_matches("0x");
                 digits.trim_start_matches('0').to_owned()
@@ -215,8 +219,8 @@ async fn check_state(client: &Client, name: &str, test: &Value) {
 
 /// Sends one block of a test as a payload. Returns whether it was accepted, or `None` if it cannot
 /// be sent as a payload.
-async fn play(
-    client: &Client,
+async fn send_fixture_block(
+    client: &ConsensusClient,
     name: &str,
     block: &Value,
     genesis: &ClusterGenesis,
@@ -234,8 +238,8 @@ async fn play(
         spec if spec.is_cancun_active_at_timestamp(time) => 3,
         _ => 2,
     };
-    let payload = Payload::of_block(version, &decoded);
-    let response = client.call(payload.method(), payload.params()).await;
+    let payload = NewPayloadArgs::from_block(version, &decoded);
+    let response = client.call_raw(payload.method(), payload.params()).await;
     let status = &response["result"]["status"];
     if block.get("expectException").is_some() {
         // A payload that lacks a field of its version is refused as invalid parameters, before
@@ -249,28 +253,29 @@ async fn play(
         return Some(false);
     }
     assert_eq!(status, "VALID", "{name}: {response}");
-    assert_eq!(client.set_head(payload.hash()).await, valid(payload.hash()), "{name}");
+    assert_eq!(client.set_head(payload.hash()).await, valid_status(payload.hash()), "{name}");
     Some(true)
 }
 
 /// Runs blockchain tests concurrently, and returns the total numbers of accepted and rejected
 /// payloads.
-async fn play_tests(tests: impl Iterator<Item = (String, Value)>) -> (usize, usize) {
-    let runs = tests.map(|(name, test)| async move { play_test(&name, &test).await });
-    let counts: Vec<_> = futures::stream::iter(runs).buffer_unordered(AT_A_TIME).collect().await;
+async fn run_blockchain_tests(tests: impl Iterator<Item = (String, Value)>) -> (usize, usize) {
+    let runs = tests.map(|(name, test)| async move { run_blockchain_test(&name, &test).await });
+    let counts: Vec<_> =
+        futures::stream::iter(runs).buffer_unordered(CONCURRENT_NODE_COUNT).collect().await;
     counts.iter().fold((0, 0), |totals, count| (totals.0 + count.0, totals.1 + count.1))
 }
 
 /// Runs a blockchain test on its own node, and returns the numbers of accepted and rejected
 /// payloads.
-async fn play_test(name: &str, test: &Value) -> (usize, usize) {
+async fn run_blockchain_test(name: &str, test: &Value) -> (usize, usize) {
     let mut totals = (0, 0);
-    let Some(genesis) = genesis_of(test) else { return totals };
-    let cluster = World::start(&genesis, 1).await;
-    let client = cluster.client(1);
+    let Some(genesis) = fixture_genesis(test) else { return totals };
+    let cluster = EngineCluster::start(&genesis, 1).await;
+    let client = cluster.consensus_client(1);
     let mut is_complete = true;
     for block in test["blocks"].as_array().unwrap() {
-        match play(&client, name, block, &genesis).await {
+        match send_fixture_block(&client, name, block, &genesis).await {
             Some(true) => totals.0 += 1,
             Some(false) => totals.1 += 1,
             None => {
@@ -280,14 +285,14 @@ async fn play_test(name: &str, test: &Value) -> (usize, usize) {
         }
     }
     if is_complete {
-        assert_eq!(json!(head_of(&client).await), test["lastblockhash"], "{name}");
-        check_state(&client, name, test).await;
+        assert_eq!(json!(head_hash(&client).await), test["lastblockhash"], "{name}");
+        check_post_state(&client, name, test).await;
     }
     cluster.stop().await;
     totals
 }
 
-fn tests_in(file: PathBuf) -> BTreeMap<String, Value> {
+fn read_tests(file: PathBuf) -> BTreeMap<String, Value> {
     let Value::Object(tests) = packs::read_json(&file) else {
         panic!("{} is not an object", file.display())
     };
@@ -297,20 +302,25 @@ fn tests_in(file: PathBuf) -> BTreeMap<String, Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_payload_accepts_valid_fixture_blocks() {
     let is_selected = |name: &str| name.contains("blockchain_tests/");
-    let Some((_temp_dir, files)) = sample_json("eest-blockchain.tar.zst", is_selected, 10) else {
+    let Some((_temp_dir, files)) = unpack_json_sample("eest-blockchain.tar.zst", is_selected, 10)
+    else {
         return;
     };
-    let totals = play_tests(files.into_iter().filter_map(|file| tests_in(file).pop_last())).await;
+    let totals =
+        run_blockchain_tests(files.into_iter().filter_map(|file| read_tests(file).pop_last()))
+            .await;
     assert!(totals.0 >= 100, "{totals:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_payload_rejects_invalid_fixture_blocks() {
     // Path fragments of the suite's folders and files that test invalid blocks.
-    const ABOUT: [&str; 5] =
+    const INVALID_BLOCK_PATHS: [&str; 5] =
         ["_invalid_", "/validation/", "/stEIP1559/", "_system_contract_", "/stTransactionTest/"];
-    let is_selected = |name: &str| ABOUT.iter().any(|fragment| name.contains(fragment));
-    let Some((_temp_dir, files)) = sample_json("eest-blockchain.tar.zst", is_selected, 1) else {
+    let is_selected =
+        |name: &str| INVALID_BLOCK_PATHS.iter().any(|fragment| name.contains(fragment));
+    let Some((_temp_dir, files)) = unpack_json_sample("eest-blockchain.tar.zst", is_selected, 1)
+    else {
         return;
     };
     let tests = files.into_iter().flat_map(|file| {
@@ -318,11 +328,11 @@ async fn new_payload_rejects_invalid_fixture_blocks() {
             let blocks = test["blocks"].as_array().unwrap();
             blocks.iter().any(|block| block.get("expectException").is_some())
         };
-        let tests = tests_in(file);
+        let tests = read_tests(file);
         // Take one test of the oldest hardfork, and one of the newest.
         let invalid: Vec<_> = tests.into_iter().filter(|(_, test)| is_invalid(test)).collect();
         [invalid.first().cloned(), invalid.last().cloned()]
     });
-    let totals = play_tests(tests.flatten()).await;
+    let totals = run_blockchain_tests(tests.flatten()).await;
     assert!(totals.1 >= 40, "{totals:?}");
 }

@@ -1,7 +1,7 @@
 //! Starts in-process clusters that a consensus client drives, and builds their genesis and
 //! transactions.
 
-use crate::client::{Client, SECRET};
+use crate::client::{ConsensusClient, JWT_SECRET};
 use alloy_consensus::{
     SignableTransaction, TxEip1559, TxEip4844, TxEip4844WithSidecar, TxEnvelope,
 };
@@ -13,14 +13,14 @@ use alloy_eips::{
 use alloy_primitives::{Address, B256, TxKind, U256, hex};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_launch::{EngineApiConfig, Node, NodeConfig, RpcOptions};
+use blockraft_launch::{EngineApiConfig, LaunchedNode, NodeConfig, RpcOptions};
 use blockraft_node::{
-    BlocksOptions, Distribution, Member, RaftOptions, RecoveryPolicy,
-    import::{ChainSource, Workers, import_chain},
+    BlockProductionOptions, DistributionPolicy, MemberAddresses, RaftOptions, SenderRecoveryPolicy,
+    import::{ChainFileReader, ImportParallelism, import_chain},
 };
-use blockraft_primitives::{ClusterGenesis, network};
-use blockraft_storage::{Identity, Store, init};
-use blockraft_test_support::free_ports;
+use blockraft_primitives::{ClusterGenesis, fixture_network_config};
+use blockraft_storage::{NodeIdentity, Store, init_datadir};
+use blockraft_test_support::reserve_ports;
 use serde_json::{Value, json};
 use std::path::Path;
 use tempfile::TempDir;
@@ -29,11 +29,11 @@ use tempfile::TempDir;
 pub(crate) const BOB: Address = Address::repeat_byte(0xb0);
 
 /// An in-process cluster that serves the Engine API, with its data directories.
-pub(crate) struct World {
-    nodes: Vec<Option<Node>>,
+pub(crate) struct EngineCluster {
+    nodes: Vec<Option<LaunchedNode>>,
     datadirs: Vec<TempDir>,
-    members: Vec<(u64, Member)>,
-    distribution: Distribution,
+    members: Vec<(u64, MemberAddresses)>,
+    distribution: DistributionPolicy,
 }
 
 pub(crate) fn alice() -> PrivateKeySigner {
@@ -41,19 +41,19 @@ pub(crate) fn alice() -> PrivateKeySigner {
 }
 
 /// Returns a genesis at Osaka with the system contracts and a funded account for Alice.
-pub(crate) fn genesis() -> ClusterGenesis {
-    genesis_with(&json!({}))
+pub(crate) fn osaka_genesis() -> ClusterGenesis {
+    genesis_with_config(&json!({}))
 }
 
 /// Returns the genesis `config` of a chain that is post-merge from block 0.
-pub(crate) fn merged_config(chain_id: u64) -> Value {
-    serde_json::to_value(network("Paris", chain_id).unwrap()).unwrap()
+pub(crate) fn post_merge_config(chain_id: u64) -> Value {
+    serde_json::to_value(fixture_network_config("Paris", chain_id).unwrap()).unwrap()
 }
 
 /// Returns the test genesis with `changes` applied to its `config`.
-pub(crate) fn genesis_with(changes: &Value) -> ClusterGenesis {
+pub(crate) fn genesis_with_config(changes: &Value) -> ClusterGenesis {
     use alloy_eips::{eip2935, eip4788, eip7002, eip7251};
-    let mut config = merged_config(7);
+    let mut config = post_merge_config(7);
     for time in ["shanghaiTime", "cancunTime", "pragueTime", "osakaTime"] {
         config[time] = 0.into();
     }
@@ -93,7 +93,7 @@ pub(crate) fn genesis_with(changes: &Value) -> ClusterGenesis {
 }
 
 /// Returns the payload attributes for a block with this timestamp and fee recipient.
-pub(crate) fn attributes(timestamp: u64, fee_recipient: Address) -> Value {
+pub(crate) fn payload_attributes(timestamp: u64, fee_recipient: Address) -> Value {
     json!({
         "timestamp": format!("{timestamp:#x}"),
         "prevRandao": B256::repeat_byte(3),
@@ -104,7 +104,7 @@ pub(crate) fn attributes(timestamp: u64, fee_recipient: Address) -> Value {
 }
 
 /// Returns a signed value transfer from Alice to Bob, hex-encoded.
-pub(crate) fn transfer(nonce: u64, wei: u64) -> String {
+pub(crate) fn raw_transfer(nonce: u64, wei: u64) -> String {
     let tx = TxEip1559 {
         chain_id: 7,
         nonce,
@@ -121,7 +121,7 @@ pub(crate) fn transfer(nonce: u64, wei: u64) -> String {
 
 /// Returns a hex-encoded blob transaction from Alice with its cell proofs, and the versioned hash
 /// of its blob.
-pub(crate) fn blob_transfer(nonce: u64) -> (String, B256) {
+pub(crate) fn raw_blob_transaction(nonce: u64) -> (String, B256) {
     let sidecar = BlobTransactionSidecarEip7594::try_from_blobs(vec![Blob::repeat_byte(2)]);
     let sidecar = BlobTransactionSidecarVariant::Eip7594(sidecar.unwrap());
     let blob_versioned_hashes: Vec<B256> = sidecar.versioned_hashes().collect();
@@ -143,23 +143,23 @@ pub(crate) fn blob_transfer(nonce: u64) -> (String, B256) {
     (hex::encode_prefixed(envelope.encoded_2718()), blob)
 }
 
-impl World {
+impl EngineCluster {
     /// Starts a cluster on a new chain and waits for its leader.
     pub(crate) async fn start(genesis: &ClusterGenesis, count: u64) -> Self {
-        Self::start_with(genesis, count, Distribution::Auto, |_| ()).await
+        Self::start_with(genesis, count, DistributionPolicy::Auto, |_| ()).await
     }
 
     /// Starts a cluster that distributes the execution of every block among its members.
-    pub(crate) async fn start_sharing(genesis: &ClusterGenesis, count: u64) -> Self {
-        Self::start_with(genesis, count, Distribution::Always, |_| ()).await
+    pub(crate) async fn start_with_work_sharing(genesis: &ClusterGenesis, count: u64) -> Self {
+        Self::start_with(genesis, count, DistributionPolicy::Always, |_| ()).await
     }
 
     /// Imports RLP-encoded blocks, and starts a single node on that chain.
-    pub(crate) async fn start_over(genesis: &ClusterGenesis, blocks: &[u8]) -> Self {
-        Self::start_with(genesis, 1, Distribution::Off, |datadir| {
+    pub(crate) async fn start_on_imported_chain(genesis: &ClusterGenesis, blocks: &[u8]) -> Self {
+        Self::start_with(genesis, 1, DistributionPolicy::Off, |datadir| {
             let store = Store::open(datadir).unwrap();
-            let workers = Workers { executors: 1, threads: 1 };
-            let source = ChainSource::new(blocks);
+            let workers = ImportParallelism { executors: 1, threads: 1 };
+            let source = ChainFileReader::new(blocks);
             let imported =
                 import_chain(&store, genesis, workers, None, source, &mut |_| ()).unwrap();
             assert!(imported.failure.is_none(), "{:?}", imported.failure);
@@ -171,19 +171,19 @@ impl World {
     async fn start_with(
         genesis: &ClusterGenesis,
         count: u64,
-        distribution: Distribution,
+        distribution: DistributionPolicy,
         prepare: impl Fn(&Path),
     ) -> Self {
         let datadirs: Vec<TempDir> = (0..count).map(|_| TempDir::new().unwrap()).collect();
         // The suites start hundreds of single nodes, which have no peers and so need no reserved
         // ports.
-        let address = || format!("127.0.0.1:{}", if count == 1 { 0 } else { free_ports(1) });
-        let members =
-            (1..=count).map(|id| (id, Member { raft_addr: address(), rpc_addr: address() }));
+        let address = || format!("127.0.0.1:{}", if count == 1 { 0 } else { reserve_ports(1) });
+        let members = (1..=count)
+            .map(|id| (id, MemberAddresses { raft_addr: address(), rpc_addr: address() }));
         let members = members.collect();
         for (id, datadir) in (1..).zip(&datadirs) {
-            let identity = Identity { cluster_id: genesis.hash(), node_id: id };
-            init(datadir.path(), genesis, &identity).unwrap();
+            let identity = NodeIdentity { cluster_id: genesis.hash(), node_id: id };
+            init_datadir(datadir.path(), genesis, &identity).unwrap();
             prepare(datadir.path());
         }
         let nodes = (0..count).map(|_| None).collect();
@@ -192,7 +192,7 @@ impl World {
             cluster.start_node(id).await;
         }
         for node in cluster.nodes.iter().flatten() {
-            node.ready().await.unwrap();
+            node.wait_until_ready().await.unwrap();
         }
         cluster
     }
@@ -206,19 +206,19 @@ impl World {
             raft: RaftOptions {
                 is_standalone: true,
                 // A single member can elect itself after a short timeout.
-                election_ms: if self.members.len() == 1 { 60 } else { 400 },
+                election_timeout_ms: if self.members.len() == 1 { 60 } else { 400 },
                 ..RaftOptions::new(member.raft_addr.parse().unwrap(), self.members.clone())
             },
             rpc: RpcOptions::new(member.rpc_addr.parse().unwrap(), "blockraft/test".to_owned()),
             storage: Default::default(),
-            blocks: BlocksOptions {
+            blocks: BlockProductionOptions {
                 distribution: self.distribution,
-                recover_at: RecoveryPolicy::Auto,
-                ..BlocksOptions::default()
+                sender_recovery_policy: SenderRecoveryPolicy::Auto,
+                ..BlockProductionOptions::default()
             },
             engine_api: Some(EngineApiConfig {
                 listen: "127.0.0.1:0".parse().unwrap(),
-                secret: SECRET,
+                secret: JWT_SECRET,
                 virtual_hosts: Vec::new(),
                 commit: "0x00000000".to_owned(),
             }),
@@ -226,12 +226,12 @@ impl World {
             follow: Default::default(),
             fork: Default::default(),
         };
-        self.nodes[id as usize - 1] = Some(Node::start(config).await.unwrap());
+        self.nodes[id as usize - 1] = Some(LaunchedNode::start(config).await.unwrap());
     }
 
     /// Waits until a node knows a leader.
-    pub(crate) async fn ready(&self, id: u64) {
-        self.nodes[id as usize - 1].as_ref().unwrap().ready().await.unwrap();
+    pub(crate) async fn wait_until_ready(&self, id: u64) {
+        self.nodes[id as usize - 1].as_ref().unwrap().wait_until_ready().await.unwrap();
     }
 
     /// Stops a node.
@@ -247,12 +247,12 @@ impl World {
     }
 
     /// Returns a client of a node's public RPC port.
-    pub(crate) fn public_client(&self, id: u64) -> Client {
-        Client(self.nodes[id as usize - 1].as_ref().unwrap().rpc_addr())
+    pub(crate) fn public_client(&self, id: u64) -> ConsensusClient {
+        ConsensusClient(self.nodes[id as usize - 1].as_ref().unwrap().rpc_addr())
     }
 
     /// Returns a client of a node's Engine API port.
-    pub(crate) fn client(&self, id: u64) -> Client {
-        Client(self.nodes[id as usize - 1].as_ref().unwrap().engine_addr().unwrap())
+    pub(crate) fn consensus_client(&self, id: u64) -> ConsensusClient {
+        ConsensusClient(self.nodes[id as usize - 1].as_ref().unwrap().engine_addr().unwrap())
     }
 }

@@ -1,114 +1,128 @@
 //! Relations between two chains, and the evidence on which a member abandons its chain.
 
 use super::*;
-use crate::{LogMatch, Member, MemberStatus, Quarantine, disputed_blocks};
-use StateRelation::{Differs, Invalid, Same, Unknown};
-use blockraft_primitives::{Leaderships, LogPosition};
+use crate::{
+    MemberAddresses, MemberQuarantineState, RaftLogComparison, RaftMemberStatus,
+    find_disputed_blocks,
+};
+use PeerStateRelation::{Compatible, Diverged, InvalidStateRoot, Unknown};
+use blockraft_primitives::{LeadershipTable, LogPosition};
 
 /// A member of a chain on which every entry is a block. All chains share the first five blocks.
 #[derive(Clone, Copy, Debug)]
-struct Replica {
+struct SyntheticMember {
     /// The name of the chain. Chain `r` has refused every block after the fifth.
     chain: u8,
     index: u64,
     /// The first log index of the head history.
-    since: u64,
+    first_recorded_index: u64,
 }
 
-fn running(chain: u8, index: u64) -> Replica {
-    Replica { chain, index, since: 1 }
+fn running(chain: u8, index: u64) -> SyntheticMember {
+    SyntheticMember { chain, index, first_recorded_index: 1 }
 }
 
-fn restarted(chain: u8, index: u64) -> Replica {
-    Replica { chain, index, since: index + 1 }
+fn restarted(chain: u8, index: u64) -> SyntheticMember {
+    SyntheticMember { chain, index, first_recorded_index: index + 1 }
 }
 
-impl Replica {
-    fn point(self, index: u64) -> ChainPoint {
+impl SyntheticMember {
+    fn point(self, index: u64) -> HeadAtLogIndex {
         let number = if self.chain == b'r' { index.min(5) } else { index };
         let mut hash = B256::with_last_byte(number as u8);
         hash[0] = if number > 5 { self.chain } else { 0 };
-        ChainPoint { index, number, hash, exact: Some((1, 0)) }
+        HeadAtLogIndex { index, number, hash, exact: Some((1, 0)) }
     }
 
     fn hash(self, number: u64) -> Option<B256> {
         (number <= self.point(self.index).number).then(|| self.point(number).hash)
     }
 
-    fn journal(self) -> Journal {
-        let mut journal = Journal::default();
-        (self.since..=self.index).for_each(|index| journal.record(self.point(index)));
+    fn journal(self) -> AppliedHeadHistory {
+        let mut journal = AppliedHeadHistory::default();
+        (self.first_recorded_index..=self.index)
+            .for_each(|index| journal.record(self.point(index)));
         journal
     }
 
-    fn report(self, probed_point: &ChainPoint, can_unwind: bool) -> ChainReport {
+    fn report(self, probed_point: &HeadAtLogIndex, can_unwind: bool) -> PeerChainReport {
         let mut journal = self.journal();
-        ChainReport {
-            point: journal.current(self.point(self.index), can_unwind),
-            point_at: journal.at(probed_point.index),
-            block_hash: self.hash(probed_point.number),
+        PeerChainReport {
+            point: journal.current_point(self.point(self.index), can_unwind),
+            point_at_requested_index: journal.point_at_index(probed_point.index),
+            requested_block_hash: self.hash(probed_point.number),
             last_log_index: self.index,
-            leads: false,
-            is_confirmed: true,
+            is_leader: false,
+            is_confirmed_by_majority: true,
             can_unwind,
-            has_journal: true,
-            leaderships: None,
+            has_head_history: true,
+            leadership_digest: None,
         }
     }
 
     fn probe(
         self,
-        comparison: &mut Comparison,
+        comparison: &mut ChainDivergenceDetector,
         peer: NodeId,
         can_unwind: bool,
-        respond: impl Fn(&ChainPoint) -> ChainReport,
+        respond: impl Fn(&HeadAtLogIndex) -> PeerChainReport,
     ) {
-        let journal = &mut self.journal();
-        let stored = self.point(self.index);
-        let query = comparison.query(journal.current(stored, can_unwind));
+        let head_history = &mut self.journal();
+        let stored_point = self.point(self.index);
+        let query = comparison.start_probe(head_history.current_point(stored_point, can_unwind));
         let report = respond(&query.point);
         let hash_at_peer_head = self.hash(report.point.number);
-        let local =
-            LocalChain { journal, stored, hash_at_peer_head, can_unwind, leaderships: None };
-        comparison.observe(&view(&[]), peer, query, report, local);
+        let local = LocalChainStatus {
+            head_history,
+            stored_point,
+            hash_at_peer_head,
+            can_unwind,
+            leadership_digest: None,
+        };
+        comparison.record_response(&view(&[]), peer, query, report, local);
     }
 }
 
 /// Returns the view of member 1, whose leader is member 2.
-fn view(members: &[MemberStatus]) -> MembershipView<'_> {
-    MembershipView { id: 1, term: 1, leader: Some(2), members, ..MembershipView::default() }
+fn view(members: &[RaftMemberStatus]) -> MembershipView<'_> {
+    MembershipView { local_id: 1, term: 1, leader: Some(2), members, ..MembershipView::default() }
 }
 
-fn voters() -> [MemberStatus; 3] {
-    [1, 2, 3].map(|id| MemberStatus {
+fn voters() -> [RaftMemberStatus; 3] {
+    [1, 2, 3].map(|id| RaftMemberStatus {
         id,
-        member: Member::default(),
-        voter: true,
+        addresses: MemberAddresses::default(),
+        is_voter: true,
         matched_index: None,
-        answers: None,
+        is_responsive: None,
     })
 }
 
-fn without_journal(report: ChainReport) -> ChainReport {
-    ChainReport { has_journal: false, point_at: None, can_unwind: false, ..report }
+fn without_head_history(report: PeerChainReport) -> PeerChainReport {
+    PeerChainReport {
+        has_head_history: false,
+        point_at_requested_index: None,
+        can_unwind: false,
+        ..report
+    }
 }
 
 #[test]
 fn divergence_check_between_two_members_gives_the_same_result_whichever_one_lags() {
     for (claim, first, second, expected) in [
-        ("equal", running(b'a', 9), running(b'a', 9), [Same, Same]),
-        ("lagging", running(b'a', 9), running(b'a', 6), [Same, Same]),
-        ("behind the fork", running(b'a', 9), running(b'b', 5), [Same, Same]),
-        ("another block", running(b'a', 9), running(b'b', 6), [Differs, Differs]),
-        ("a refused block", running(b'a', 9), running(b'r', 6), [Differs, Differs]),
-        ("lagging, restarted", restarted(b'a', 9), restarted(b'a', 6), [Same, Same]),
-        ("possibly reverted", restarted(b'a', 9), running(b'b', 6), [Differs, Unknown]),
-        ("possibly unwound", restarted(b'r', 9), running(b'a', 6), [Differs, Unknown]),
-        ("possibly half applied", restarted(b'b', 9), running(b'a', 9), [Differs, Unknown]),
+        ("equal", running(b'a', 9), running(b'a', 9), [Compatible, Compatible]),
+        ("lagging", running(b'a', 9), running(b'a', 6), [Compatible, Compatible]),
+        ("behind the fork", running(b'a', 9), running(b'b', 5), [Compatible, Compatible]),
+        ("another block", running(b'a', 9), running(b'b', 6), [Diverged, Diverged]),
+        ("a refused block", running(b'a', 9), running(b'r', 6), [Diverged, Diverged]),
+        ("lagging, restarted", restarted(b'a', 9), restarted(b'a', 6), [Compatible, Compatible]),
+        ("possibly reverted", restarted(b'a', 9), running(b'b', 6), [Diverged, Unknown]),
+        ("possibly unwound", restarted(b'r', 9), running(b'a', 6), [Diverged, Unknown]),
+        ("possibly half applied", restarted(b'b', 9), running(b'a', 9), [Diverged, Unknown]),
     ] {
         for (local, remote) in [(first, second), (second, first)] {
             let found = [false, true].map(|can_unwind| {
-                let mut comparison = Comparison::default();
+                let mut comparison = ChainDivergenceDetector::default();
                 local.probe(&mut comparison, 3, can_unwind, |at| remote.report(at, can_unwind));
                 comparison.state_relations()[&3]
             });
@@ -119,9 +133,9 @@ fn divergence_check_between_two_members_gives_the_same_result_whichever_one_lags
 
 #[test]
 fn divergence_check_tolerates_a_legacy_peer_that_is_still_applying_an_entry() {
-    for (can_unwind, expected) in [(false, Differs), (true, Unknown)] {
-        let mut comparison = Comparison::default();
-        let respond = |at: &_| without_journal(running(b'r', 9).report(at, can_unwind));
+    for (can_unwind, expected) in [(false, Diverged), (true, Unknown)] {
+        let mut comparison = ChainDivergenceDetector::default();
+        let respond = |at: &_| without_head_history(running(b'r', 9).report(at, can_unwind));
         running(b'a', 9).probe(&mut comparison, 3, can_unwind, respond);
         assert_eq!(comparison.state_relations()[&3], expected);
     }
@@ -129,11 +143,11 @@ fn divergence_check_tolerates_a_legacy_peer_that_is_still_applying_an_entry() {
 
 #[test]
 fn peer_on_an_older_release_is_checked_for_divergence_only_while_idle() {
-    for (last_log_index, expected) in [(9, [Unknown, Differs]), (10, [Unknown, Unknown])] {
-        let mut comparison = Comparison::default();
-        let respond = |at: &_| ChainReport {
+    for (last_log_index, expected) in [(9, [Unknown, Diverged]), (10, [Unknown, Unknown])] {
+        let mut comparison = ChainDivergenceDetector::default();
+        let respond = |at: &_| PeerChainReport {
             last_log_index,
-            ..without_journal(running(b'b', 9).report(at, true))
+            ..without_head_history(running(b'b', 9).report(at, true))
         };
         let found = [(); 2].map(|()| {
             running(b'a', 9).probe(&mut comparison, 3, true, respond);
@@ -147,33 +161,40 @@ fn peer_on_an_older_release_is_checked_for_divergence_only_while_idle() {
 fn members_with_equal_points_differ_if_a_term_had_two_leaders() {
     // A character is the id of the next term's leadership, and `-` is a term without one.
     let digest = |ids: &str| {
-        let mut leaderships = Leaderships::default();
+        let mut leaderships = LeadershipTable::default();
         for (term, id) in (1..).zip(ids.bytes()).filter(|(_, id)| *id != b'-') {
-            leaderships.record(None, LogPosition { term, leader: 0, index: term }, id.into());
+            leaderships.record_leadership(
+                None,
+                LogPosition { term, leader: 0, index: term },
+                id.into(),
+            );
         }
-        LeadershipDigest::of(&leaderships)
+        LeadershipHistoryDigest::from_table(&leaderships)
     };
     for (claim, local, remote, expected) in [
-        ("equal", "ab", "ab", Same),
-        ("lagging", "a", "ab", Same),
-        ("before the upgrade", "", "ab", Same),
-        ("a reused term", "ab", "ac", Differs),
-        ("a reused term before the current one", "abd", "acd", Differs),
-        ("a lost leadership", "abd", "a-d", Differs),
+        ("equal", "ab", "ab", Compatible),
+        ("lagging", "a", "ab", Compatible),
+        ("before the upgrade", "", "ab", Compatible),
+        ("a reused term", "ab", "ac", Diverged),
+        ("a reused term before the current one", "abd", "acd", Diverged),
+        ("a lost leadership", "abd", "a-d", Diverged),
     ] {
         let replica = running(b'a', 9);
-        let mut comparison = Comparison::default();
-        let stored = replica.point(9);
-        let query = comparison.query(stored);
-        let report = ChainReport { leaderships: digest(remote), ..replica.report(&stored, false) };
-        let chain = LocalChain {
-            journal: &mut replica.journal(),
-            stored,
-            hash_at_peer_head: Some(stored.hash),
-            can_unwind: false,
-            leaderships: digest(local),
+        let mut comparison = ChainDivergenceDetector::default();
+        let stored_point = replica.point(9);
+        let query = comparison.start_probe(stored_point);
+        let report = PeerChainReport {
+            leadership_digest: digest(remote),
+            ..replica.report(&stored_point, false)
         };
-        comparison.observe(&view(&[]), 3, query, report, chain);
+        let chain = LocalChainStatus {
+            head_history: &mut replica.journal(),
+            stored_point,
+            hash_at_peer_head: Some(stored_point.hash),
+            can_unwind: false,
+            leadership_digest: digest(local),
+        };
+        comparison.record_response(&view(&[]), 3, query, report, chain);
         assert_eq!(comparison.state_relations()[&3], expected, "{claim}");
     }
 }
@@ -181,32 +202,35 @@ fn members_with_equal_points_differ_if_a_term_had_two_leaders() {
 #[test]
 fn member_that_has_applied_a_wrong_root_differs_although_the_points_are_equal_again() {
     let digest = |wrong_root_at: Option<u64>| {
-        let mut leaderships = Leaderships::default();
-        leaderships.record(None, LogPosition { term: 1, leader: 0, index: 1 }, 1);
+        let mut leaderships = LeadershipTable::default();
+        leaderships.record_leadership(None, LogPosition { term: 1, leader: 0, index: 1 }, 1);
         if let Some(index) = wrong_root_at {
             leaderships.record_wrong_root(index);
         }
-        LeadershipDigest::of(&leaderships)
+        LeadershipHistoryDigest::from_table(&leaderships)
     };
     for (claim, local, remote, expected) in [
-        ("both have rejected it", Some(5), Some(5), Same),
-        ("lagging", None, Some(10), Same),
-        ("the peer has applied it", Some(5), None, Same),
-        ("this member has applied it", None, Some(5), Differs),
+        ("both have rejected it", Some(5), Some(5), Compatible),
+        ("lagging", None, Some(10), Compatible),
+        ("the peer has applied it", Some(5), None, Compatible),
+        ("this member has applied it", None, Some(5), Diverged),
     ] {
         let replica = running(b'a', 9);
-        let mut comparison = Comparison::default();
-        let stored = replica.point(9);
-        let query = comparison.query(stored);
-        let report = ChainReport { leaderships: digest(remote), ..replica.report(&stored, true) };
-        let chain = LocalChain {
-            journal: &mut replica.journal(),
-            stored,
-            hash_at_peer_head: Some(stored.hash),
-            can_unwind: true,
-            leaderships: digest(local),
+        let mut comparison = ChainDivergenceDetector::default();
+        let stored_point = replica.point(9);
+        let query = comparison.start_probe(stored_point);
+        let report = PeerChainReport {
+            leadership_digest: digest(remote),
+            ..replica.report(&stored_point, true)
         };
-        comparison.observe(&view(&[]), 3, query, report, chain);
+        let chain = LocalChainStatus {
+            head_history: &mut replica.journal(),
+            stored_point,
+            hash_at_peer_head: Some(stored_point.hash),
+            can_unwind: true,
+            leadership_digest: digest(local),
+        };
+        comparison.record_response(&view(&[]), 3, query, report, chain);
         assert_eq!(comparison.state_relations()[&3], expected, "{claim}");
     }
 }
@@ -214,20 +238,20 @@ fn member_that_has_applied_a_wrong_root_differs_although_the_points_are_equal_ag
 #[test]
 fn witness_with_the_leaders_point_but_other_leaderships_condemns_nothing() {
     let digest = |id| {
-        let mut leaderships = Leaderships::default();
-        leaderships.record(None, LogPosition { term: 1, leader: 0, index: 1 }, id);
-        LeadershipDigest::of(&leaderships)
+        let mut leaderships = LeadershipTable::default();
+        leaderships.record_leadership(None, LogPosition { term: 1, leader: 0, index: 1 }, id);
+        LeadershipHistoryDigest::from_table(&leaderships)
     };
     let local = running(b'a', 9);
     let remote = running(b'b', 9);
     let members = voters();
     for (third, expected) in [(digest(1), true), (None, true), (digest(2), false)] {
-        let respond = |id: NodeId, at: &ChainPoint| ChainReport {
-            leads: id == 2,
-            leaderships: if id == 2 { digest(1) } else { third },
+        let respond = |id: NodeId, at: &HeadAtLogIndex| PeerChainReport {
+            is_leader: id == 2,
+            leadership_digest: if id == 2 { digest(1) } else { third },
             ..remote.report(at, false)
         };
-        let mut comparison = Comparison::default();
+        let mut comparison = ChainDivergenceDetector::default();
         let [.., inquiry] = [(); 4].map(|()| {
             for id in [2, 3] {
                 local.probe(&mut comparison, id, false, |at| respond(id, at));
@@ -235,28 +259,38 @@ fn witness_with_the_leaders_point_but_other_leaderships_condemns_nothing() {
             comparison.end_round(&view(&members), &BTreeSet::new(), local.point(9))
         });
         let inquiry = inquiry.unwrap();
-        let reports = [2, 3].map(|id| (id, respond(id, &inquiry.point))).into();
-        assert_eq!(inquiry.condemns(&view(&members), &reports), expected, "{third:?}");
+        let reports = [2, 3].map(|id| (id, respond(id, &inquiry.leader_point))).into();
+        assert_eq!(
+            inquiry.majority_has_leader_chain(&view(&members), &reports),
+            expected,
+            "{third:?}"
+        );
     }
 }
 
 #[test]
 fn divergence_check_ignores_an_out_of_order_peer_response() {
     let local = running(b'a', 9);
-    let mut comparison = Comparison::default();
-    let journal = &mut local.journal();
-    let stored = local.point(9);
-    let old = comparison.query(stored);
+    let mut comparison = ChainDivergenceDetector::default();
+    let head_history = &mut local.journal();
+    let stored_point = local.point(9);
+    let old = comparison.start_probe(stored_point);
     local.probe(&mut comparison, 3, false, |at| local.report(at, false));
-    let chain = LocalChain {
-        journal,
-        stored,
+    let chain = LocalChainStatus {
+        head_history,
+        stored_point,
         hash_at_peer_head: None,
         can_unwind: false,
-        leaderships: None,
+        leadership_digest: None,
     };
-    comparison.observe(&view(&[]), 3, old, running(b'b', 9).report(&stored, false), chain);
-    assert_eq!(comparison.state_relations()[&3], Same);
+    comparison.record_response(
+        &view(&[]),
+        3,
+        old,
+        running(b'b', 9).report(&stored_point, false),
+        chain,
+    );
+    assert_eq!(comparison.state_relations()[&3], Compatible);
 }
 
 #[test]
@@ -273,12 +307,15 @@ fn member_abandons_its_chain_only_if_a_majority_shares_a_different_one() {
         ("three chains", b'a', (b'b', 9), Some((b'c', 9)), false),
         ("three chains, one a prefix", b'a', (b'r', 9), Some((b'c', 9)), false),
     ] {
-        for release in [std::convert::identity, without_journal] {
+        for release in [std::convert::identity, without_head_history] {
             let local = running(local, 9);
-            let mut comparison = Comparison::default();
+            let mut comparison = ChainDivergenceDetector::default();
             let peers: Vec<_> = (2..).zip(std::iter::once(leader).chain(third)).collect();
             let respond = |(id, (chain, index)), at: &_| {
-                release(ChainReport { leads: id == 2, ..running(chain, index).report(at, false) })
+                release(PeerChainReport {
+                    is_leader: id == 2,
+                    ..running(chain, index).report(at, false)
+                })
             };
             let rounds = [(); 4].map(|()| {
                 for peer in &peers {
@@ -287,8 +324,9 @@ fn member_abandons_its_chain_only_if_a_majority_shares_a_different_one() {
                 let inquiry =
                     comparison.end_round(&view(&members), &BTreeSet::new(), local.point(9));
                 inquiry.is_some_and(|inquiry| {
-                    let reports = peers.iter().map(|peer| (peer.0, respond(*peer, &inquiry.point)));
-                    inquiry.condemns(&view(&members), &reports.collect())
+                    let reports =
+                        peers.iter().map(|peer| (peer.0, respond(*peer, &inquiry.leader_point)));
+                    inquiry.majority_has_leader_chain(&view(&members), &reports.collect())
                 })
             });
             assert_eq!((rounds[0], rounds[3]), (false, expected), "{claim}");
@@ -301,19 +339,19 @@ fn diverged_member_resyncs_from_a_stable_leader_that_no_follower_contradicts() {
     let local = running(b'r', 7);
     let leader = running(b'a', 9);
     let members = voters();
-    for (third, expected) in [(restarted(b'a', 9), Same), (running(b'a', 9), Differs)] {
-        let mut comparison = Comparison::default();
-        for _ in 0..=OUTLASTING_ROUND_COUNT {
-            local.probe(&mut comparison, 2, false, |at| ChainReport {
-                leads: true,
+    for (third, expected) in [(restarted(b'a', 9), Compatible), (running(b'a', 9), Diverged)] {
+        let mut comparison = ChainDivergenceDetector::default();
+        for _ in 0..=STABLE_LEADER_ROUND_COUNT {
+            local.probe(&mut comparison, 2, false, |at| PeerChainReport {
+                is_leader: true,
                 ..leader.report(at, false)
             });
             local.probe(&mut comparison, 3, false, |at| third.report(at, false));
-            assert_eq!(comparison.state_relations()[&2], Differs);
+            assert_eq!(comparison.state_relations()[&2], Diverged);
             comparison.end_round(&view(&members), &BTreeSet::new(), local.point(7));
         }
         assert_eq!(comparison.state_relations()[&2], expected);
-        assert!(comparison.differing_leader(&view(&members)).is_some(), "it is not ready");
+        assert!(comparison.diverged_leader(&view(&members)).is_some(), "it is not ready");
     }
 }
 
@@ -322,23 +360,28 @@ fn diverged_member_delays_rejoining_while_the_leader_can_still_catch_up_a_laggin
     let local = running(b'r', 9);
     let conflicting_leader = running(b'a', 9);
     let members = voters();
-    for (claim, third, leads, expected) in [
+    for (claim, third, is_leader, expected) in [
         ("it has refused the block too", running(b'r', 9), true, 0),
-        ("it stays behind", running(b'a', 5), true, OUTLASTING_ROUND_COUNT),
+        ("it stays behind", running(b'a', 5), true, STABLE_LEADER_ROUND_COUNT),
         ("the leader has lost its majority", running(b'a', 5), false, 0),
     ] {
-        let mut comparison = Comparison::default();
-        let mut quarantine = Quarantine::new(true);
+        let mut comparison = ChainDivergenceDetector::default();
+        let mut quarantine = MemberQuarantineState::new(true);
         let ended_in_round = (0..20).find(|_| {
-            local.probe(&mut comparison, 2, false, |at| ChainReport {
-                leads,
+            local.probe(&mut comparison, 2, false, |at| PeerChainReport {
+                is_leader,
                 ..conflicting_leader.report(at, false)
             });
             local.probe(&mut comparison, 3, false, |at| third.report(at, false));
             quarantine.set_relations(comparison.state_relations());
-            quarantine.review(&view(&members), &[2, 3].map(|id| (id, LogMatch::Agrees)).into());
-            assert!(!quarantine.contradicted_by().contains(&3), "{claim}");
-            comparison.end_round(&view(&members), quarantine.contradicted_by(), local.point(9));
+            quarantine
+                .review(&view(&members), &[2, 3].map(|id| (id, RaftLogComparison::Agrees)).into());
+            assert!(!quarantine.contradicting_voters().contains(&3), "{claim}");
+            comparison.end_round(
+                &view(&members),
+                quarantine.contradicting_voters(),
+                local.point(9),
+            );
             !quarantine.is_active()
         });
         assert_eq!(ended_in_round, Some(expected), "{claim}");
@@ -348,9 +391,9 @@ fn diverged_member_delays_rejoining_while_the_leader_can_still_catch_up_a_laggin
 #[test]
 fn peer_that_served_invalid_state_is_distrusted_until_the_local_applied_index_advances() {
     let local = running(b'a', 4);
-    let mut comparison = Comparison::default();
-    comparison.refute(2, 6, local.index);
-    for (index, expected) in [(4, Invalid), (5, Same)] {
+    let mut comparison = ChainDivergenceDetector::default();
+    comparison.record_invalid_chain(2, 6, local.index);
+    for (index, expected) in [(4, InvalidStateRoot), (5, Compatible)] {
         local.probe(&mut comparison, 2, false, |at| running(b'a', 9).report(at, false));
         comparison.end_round(&view(&voters()), &BTreeSet::new(), local.point(index));
         assert_eq!(comparison.state_relations()[&2], expected);
@@ -365,7 +408,7 @@ fn divergence_check_flags_the_first_block_that_a_voter_lacks_and_no_majority_has
         ("a majority has it", &[(1, 8), (2, 9), (3, 5)], None),
         ("no voter lacks it", &[(2, 9), (4, 5)], None),
     ] {
-        let found = disputed_blocks(&view(&voters()), &common.iter().copied().collect(), 9);
+        let found = find_disputed_blocks(&view(&voters()), &common.iter().copied().collect(), 9);
         assert_eq!(found, BTreeSet::from_iter(expected), "{claim}");
     }
 }

@@ -6,16 +6,19 @@
 //! length (8 bytes), and the part or the text of an error. It retains its history until the
 //! connection ends.
 
-use super::socket::{self, AskError, SocketPath};
+use super::socket::{self, OperatorRequestError, UnixSocketPath};
 use crate::{
     chain::ChainMode,
-    health::faults::{Fault, Faults},
+    health::faults::{ActiveFaults, ReadinessFault},
 };
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::limits::OPERATOR_REQUEST_BYTES_MAX;
 use blockraft_storage::{
     Store,
-    transfer::{Part, Request, Source, TransferError, backup::BackupSource},
+    transfer::{
+        StateTransferError, StateTransferPart, StateTransferRequest, StateTransferSource,
+        backup::BackupSource,
+    },
 };
 use std::{
     io::{self, Read, Write},
@@ -32,51 +35,52 @@ use tokio::{
 };
 
 /// The kind byte of a response that carries a part.
-const PART: u8 = 0;
+const PART_RESPONSE_KIND: u8 = 0;
 /// The kind byte of a response that carries the text of an error.
-const ERROR: u8 = 1;
+const ERROR_RESPONSE_KIND: u8 = 1;
 /// The opening response for a chain that a consensus client drives. Other chains, and release
 /// 0.2.0, respond with 0.
 const HAS_CONSENSUS_CLIENT: u8 = 1;
 /// The faults under which a member's data may differ from the cluster's. A member without a leader
 /// can still be backed up.
-const DISQUALIFYING_FAULTS: [Fault; 6] = [
-    Fault::Damage,
-    Fault::Program,
-    Fault::Transfer,
-    Fault::ContestedChain,
-    Fault::LeadersChain,
-    Fault::Quarantine,
+const DISQUALIFYING_FAULTS: [ReadinessFault; 6] = [
+    ReadinessFault::StateDamaged,
+    ReadinessFault::MissingFeatures,
+    ReadinessFault::StateTransferPending,
+    ReadinessFault::ContestedChain,
+    ReadinessFault::LeaderChainDiffers,
+    ReadinessFault::Quarantined,
 ];
 /// How long the command may take to write a part or to sync a file.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A connection to the node running on a data directory, used as the source of a backup.
 #[derive(Debug)]
-pub struct NodeSource {
+pub struct LiveBackupSource {
     stream: UnixStream,
     datadir: PathBuf,
     has_consensus_client: bool,
 }
 
-impl NodeSource {
+impl LiveBackupSource {
     /// Connects to the node and requests a backup. A node of a release before 0.2.0 closes the
     /// connection.
-    pub fn connect(datadir: &Path) -> Result<Self, AskError> {
-        let not_running = |source| AskError::NoNode { datadir: datadir.to_owned(), source };
-        let socket_path = SocketPath::new(datadir).map_err(not_running)?;
+    pub fn connect(datadir: &Path) -> Result<Self, OperatorRequestError> {
+        let not_running =
+            |source| OperatorRequestError::NodeNotRunning { datadir: datadir.to_owned(), source };
+        let socket_path = UnixSocketPath::new(datadir).map_err(not_running)?;
         let mut stream = UnixStream::connect(&socket_path.path).map_err(not_running)?;
-        stream.write_all(&socket::line(&socket::Request::Backup))?;
+        stream.write_all(&socket::encode_json_line(&socket::OperatorRequest::Backup))?;
         let mut kind = [0];
         if stream.read(&mut kind)? == 0 {
-            return Err(AskError::Closed);
+            return Err(OperatorRequestError::ConnectionClosed);
         }
         let has_consensus_client = kind == [HAS_CONSENSUS_CLIENT];
         Ok(Self { stream, datadir: datadir.to_owned(), has_consensus_client })
     }
 
-    fn exchange(&mut self, request: &Request) -> io::Result<(u8, Vec<u8>)> {
-        self.stream.write_all(&socket::line(request))?;
+    fn send_request(&mut self, request: &StateTransferRequest) -> io::Result<(u8, Vec<u8>)> {
+        self.stream.write_all(&socket::encode_json_line(request))?;
         let mut header = [0; 9];
         self.stream.read_exact(&mut header)?;
         let [kind, length @ ..] = header;
@@ -86,19 +90,26 @@ impl NodeSource {
     }
 }
 
-impl Source for NodeSource {
-    fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
-        match self.exchange(request) {
-            Ok((PART, bytes)) => Ok(Part::decode(&bytes, "the node's response")?),
-            Ok((_, text)) => Err(TransferError::Unavailable(String::from_utf8_lossy(&text).into())),
-            Err(error) => Err(TransferError::Unavailable(format!(
+impl StateTransferSource for LiveBackupSource {
+    fn fetch(
+        &mut self,
+        request: &StateTransferRequest,
+    ) -> Result<StateTransferPart, StateTransferError> {
+        match self.send_request(request) {
+            Ok((PART_RESPONSE_KIND, bytes)) => {
+                Ok(StateTransferPart::decode(&bytes, "the node's response")?)
+            }
+            Ok((_, text)) => {
+                Err(StateTransferError::Unavailable(String::from_utf8_lossy(&text).into()))
+            }
+            Err(error) => Err(StateTransferError::Unavailable(format!(
                 "lost the connection to the node during the backup: {error}"
             ))),
         }
     }
 }
 
-impl BackupSource for NodeSource {
+impl BackupSource for LiveBackupSource {
     fn datadir(&self) -> &Path {
         &self.datadir
     }
@@ -112,57 +123,62 @@ impl BackupSource for NodeSource {
 pub(crate) struct BackupService {
     pub(crate) store: Store,
     pub(crate) mode: ChainMode,
-    pub(crate) faults: Faults,
-    pub(crate) cluster: watch::Receiver<ClusterStatus>,
+    pub(crate) faults: ActiveFaults,
+    pub(crate) cluster_status: watch::Receiver<ClusterStatus>,
 }
 
 impl BackupService {
     /// Serves the parts of one backup until the client closes the connection.
-    pub(super) async fn serve(
+    pub(super) async fn serve_backup(
         &self,
         mut stream: BufReader<tokio::net::UnixStream>,
     ) -> io::Result<()> {
         let store = self.store.clone();
-        let donor = Arc::new(spawn_blocking(move || store.donor().for_backup()).await?);
+        let donor =
+            Arc::new(spawn_blocking(move || store.state_transfer_donor().for_backup()).await?);
         let has_consensus_client =
             matches!(self.mode, ChainMode::ConsensusClient | ChainMode::Follower)
-                || self.store.settings().is_following();
+                || self.store.settings().is_following_upstream();
         stream.write_u8(if has_consensus_client { HAS_CONSENSUS_CLIENT } else { 0 }).await?;
         // Falling behind later does no harm: the backup's position is fixed by its first request.
-        let lag = lag(&self.cluster.borrow(), self.store.head_number(), self.has_chain());
+        let lag =
+            describe_lag(&self.cluster_status.borrow(), self.store.head_number(), self.has_chain());
         loop {
             let mut line = String::new();
             let mut limited = (&mut stream).take(OPERATOR_REQUEST_BYTES_MAX);
-            if timeout(IDLE_TIMEOUT, limited.read_line(&mut line)).await?? == 0 {
+            if timeout(BACKUP_IDLE_TIMEOUT, limited.read_line(&mut line)).await?? == 0 {
                 return Ok(());
             }
             let request = serde_json::from_str(&line)?;
             let donor = donor.clone();
-            let refusal = self.fault().or_else(|| lag.clone());
+            let refusal = self.disqualifying_fault().or_else(|| lag.clone());
             let served = spawn_blocking(move || match refusal {
                 Some(reason) => Err(format!("this member cannot be backed up: {reason}")),
-                None => donor.serve(&request).map(|part| part.encode()).map_err(explain),
+                None => {
+                    donor.serve(&request).map(|part| part.encode()).map_err(describe_transfer_error)
+                }
             });
             let (kind, bytes) = match served.await? {
-                Ok(part) => (PART, part),
-                Err(reason) => {
-                    (ERROR, format!("{reason}. Take the backup from another member").into_bytes())
-                }
+                Ok(part) => (PART_RESPONSE_KIND, part),
+                Err(reason) => (
+                    ERROR_RESPONSE_KIND,
+                    format!("{reason}. Take the backup from another member").into_bytes(),
+                ),
             };
             stream.write_u8(kind).await?;
             stream.write_u64(bytes.len() as u64).await?;
-            timeout(IDLE_TIMEOUT, stream.write_all(&bytes)).await??;
+            timeout(BACKUP_IDLE_TIMEOUT, stream.write_all(&bytes)).await??;
         }
     }
 
     /// Returns whether this member has applied a log entry, or has a block after its genesis.
     fn has_chain(&self) -> bool {
-        self.store.applied().position.is_some()
+        self.store.applied_position().position.is_some()
             || self.store.head_number() > self.store.genesis().header.number
     }
 
     /// Returns the text of a fault that rules out a backup.
-    fn fault(&self) -> Option<String> {
+    fn disqualifying_fault(&self) -> Option<String> {
         let faults = self.faults.subscribe();
         let faults = faults.borrow();
         DISQUALIFYING_FAULTS.iter().find_map(|fault| faults.get(fault).cloned())
@@ -170,7 +186,7 @@ impl BackupService {
 }
 
 /// Describes how a member at block `head` is behind its cluster; `None` if it is not known to be.
-fn lag(status: &ClusterStatus, head: u64, has_chain: bool) -> Option<String> {
+fn describe_lag(status: &ClusterStatus, head: u64, has_chain: bool) -> Option<String> {
     let highest = status.syncing.map_or(0, |range| range.highest_block);
     if status.transfers.iter().any(|transfer| transfer.id == status.node_id) {
         Some("it is waiting for the state from another member".to_owned())
@@ -184,9 +200,9 @@ fn lag(status: &ClusterStatus, head: u64, has_chain: bool) -> Option<String> {
 }
 
 /// Formats the error of an unreadable part, with advice on the next step.
-fn explain(error: TransferError) -> String {
+fn describe_transfer_error(error: StateTransferError) -> String {
     match error {
-        TransferError::Storage(error) => {
+        StateTransferError::Storage(error) => {
             format!("{error}. Stop this member and check it with `blockraft db scrub`")
         }
         error => error.to_string(),
@@ -196,7 +212,7 @@ fn explain(error: TransferError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_api::{SyncRange, Transfer};
+    use blockraft_api::{StateTransferStatus, SyncRange};
 
     #[test]
     fn backup_is_refused_only_on_a_member_known_to_lag() {
@@ -204,7 +220,10 @@ mod tests {
             node_id: 1,
             syncing: highest_block
                 .map(|highest_block| SyncRange { starting_block: 0, highest_block }),
-            transfers: pulling.iter().map(|&id| Transfer { id, ..Transfer::default() }).collect(),
+            transfers: pulling
+                .iter()
+                .map(|&id| StateTransferStatus { id, ..StateTransferStatus::default() })
+                .collect(),
             ..ClusterStatus::default()
         };
         for (case, status, head, has_chain, is_refused) in [
@@ -215,7 +234,7 @@ mod tests {
             ("catches up", status(Some(9), &[]), 5, true, true),
             ("waits to be added", status(Some(0), &[]), 0, false, true),
         ] {
-            assert_eq!(lag(&status, head, has_chain).is_some(), is_refused, "{case}");
+            assert_eq!(describe_lag(&status, head, has_chain).is_some(), is_refused, "{case}");
         }
     }
 }

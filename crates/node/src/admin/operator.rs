@@ -1,22 +1,22 @@
 //! The operator's socket of a running node, in its data directory. Only the directory's owner may
 //! use it. A connection carries one request and its response, each a line of JSON.
 
-pub use super::socket::{AskError, SocketPath};
+pub use super::socket::{OperatorRequestError, UnixSocketPath};
 pub use crate::follow::TakeOverReport;
 
 use super::{
     backup::BackupService,
-    socket::{Request, line},
+    socket::{OperatorRequest, encode_json_line},
 };
 use crate::{
     follow::FollowService,
-    membership::changes::{self, Command, Reply},
-    peers::Peers,
+    membership::changes::{self, MembershipCommand, MembershipCommandResponse},
+    peers::PeerClient,
     settings::{self, ClusterSettings, SettingsService},
 };
 use alloy_primitives::B256;
 use blockraft_api::ClusterStatus;
-use blockraft_primitives::limits::{OPERATOR_COUNT_MAX, OPERATOR_REQUEST_BYTES_MAX};
+use blockraft_primitives::limits::{OPERATOR_REQUEST_BYTES_MAX, OPERATOR_REQUEST_COUNT_MAX};
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde::de::DeserializeOwned;
 use std::{
@@ -34,13 +34,13 @@ use tokio::{
 };
 
 /// How long a client may take to send its request after connecting.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, for example when file descriptors are exhausted.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Handles the requests on the operator's socket, with the services that they need.
-pub(crate) struct AdminContext {
-    pub(crate) peers: Peers,
+pub(crate) struct OperatorRequestHandler {
+    pub(crate) peers: PeerClient,
     pub(crate) backups: BackupService,
     pub(crate) settings: SettingsService,
     pub(crate) follow: Arc<FollowService>,
@@ -48,69 +48,80 @@ pub(crate) struct AdminContext {
 
 /// Sends a membership command to the node running on `datadir`. Returns the leader's view of the
 /// cluster afterwards.
-pub async fn change_members(datadir: &Path, command: Command) -> Result<ClusterStatus, AskError> {
-    match ask(datadir, &Request::Members(command)).await? {
-        Reply::Done(cluster) => Ok(*cluster),
-        Reply::Refused(reason) => Err(AskError::Refused(reason)),
-        Reply::NotLeader => Err(AskError::NoLeader),
+pub async fn change_members(
+    datadir: &Path,
+    command: MembershipCommand,
+) -> Result<ClusterStatus, OperatorRequestError> {
+    match send_operator_request(datadir, &OperatorRequest::Members(command)).await? {
+        MembershipCommandResponse::Done(cluster) => Ok(*cluster),
+        MembershipCommandResponse::Refused(reason) => Err(OperatorRequestError::Refused(reason)),
+        MembershipCommandResponse::NotLeader => Err(OperatorRequestError::NoLeader),
     }
 }
 
 /// Reads or changes the cluster's settings through the node running on `datadir`. Returns the
 /// resulting settings.
-pub async fn settings(
+pub async fn send_settings_command(
     datadir: &Path,
-    command: settings::Command,
-) -> Result<ClusterSettings, AskError> {
-    match ask(datadir, &Request::Settings(command)).await? {
-        settings::Reply::Done(settings) => Ok(*settings),
-        settings::Reply::Refused(reason) => Err(AskError::Refused(reason)),
-        settings::Reply::Allowlist { list, error } => {
-            Err(AskError::Refused(settings::allowlist_refusal(&list, error)))
+    command: settings::ClusterSettingsCommand,
+) -> Result<ClusterSettings, OperatorRequestError> {
+    match send_operator_request(datadir, &OperatorRequest::Settings(command)).await? {
+        settings::SettingsCommandResponse::Done(settings) => Ok(*settings),
+        settings::SettingsCommandResponse::Refused(reason) => {
+            Err(OperatorRequestError::Refused(reason))
         }
-        settings::Reply::NotLeader => Err(AskError::NoLeader),
+        settings::SettingsCommandResponse::Allowlist { list, error } => {
+            Err(OperatorRequestError::Refused(settings::allowlist_refusal_message(&list, error)))
+        }
+        settings::SettingsCommandResponse::NotLeader => Err(OperatorRequestError::NoLeader),
     }
 }
 
 /// Makes the cluster of the node running on `datadir` stop following its upstream and take the
 /// chain over. `expected_hash` is the hash that the operator expects as the head.
-pub async fn take_over(
+pub async fn request_take_over(
     datadir: &Path,
     expected_hash: Option<B256>,
-) -> Result<TakeOverReport, AskError> {
+) -> Result<TakeOverReport, OperatorRequestError> {
     let response: Result<TakeOverReport, String> =
-        ask(datadir, &Request::TakeOver(expected_hash)).await?;
-    response.map_err(AskError::Refused)
+        send_operator_request(datadir, &OperatorRequest::TakeOver(expected_hash)).await?;
+    response.map_err(OperatorRequestError::Refused)
 }
 
 /// Returns the status of the node running on `datadir`. No leader is needed.
-pub async fn status(datadir: &Path) -> Result<ClusterStatus, AskError> {
-    ask(datadir, &Request::Status).await
+pub async fn query_node_status(datadir: &Path) -> Result<ClusterStatus, OperatorRequestError> {
+    send_operator_request(datadir, &OperatorRequest::Status).await
 }
 
 /// Returns whether a node accepts commands on `datadir`.
-pub fn is_running(datadir: &Path) -> bool {
-    SocketPath::new(datadir)
+pub fn is_node_running(datadir: &Path) -> bool {
+    UnixSocketPath::new(datadir)
         .is_ok_and(|socket| std::os::unix::net::UnixStream::connect(&socket.path).is_ok())
 }
 
-async fn ask<T: DeserializeOwned>(datadir: &Path, request: &Request) -> Result<T, AskError> {
-    let not_running = |source| AskError::NoNode { datadir: datadir.to_owned(), source };
-    let mut stream = UnixStream::connect(&SocketPath::new(datadir).map_err(not_running)?.path)
+async fn send_operator_request<T: DeserializeOwned>(
+    datadir: &Path,
+    request: &OperatorRequest,
+) -> Result<T, OperatorRequestError> {
+    let not_running =
+        |source| OperatorRequestError::NodeNotRunning { datadir: datadir.to_owned(), source };
+    let mut stream = UnixStream::connect(&UnixSocketPath::new(datadir).map_err(not_running)?.path)
         .await
         .map_err(not_running)?;
-    stream.write_all(&line(request)).await?;
+    stream.write_all(&encode_json_line(request)).await?;
     let mut response = String::new();
     if BufReader::new(stream).read_line(&mut response).await? == 0 {
-        return Err(AskError::Closed);
+        return Err(OperatorRequestError::ConnectionClosed);
     }
     Ok(serde_json::from_str(&response).map_err(io::Error::from)?)
 }
 
 /// Serves the operator's socket until the future is dropped. This process must hold the lock of
 /// `datadir`.
-pub(crate) async fn serve(datadir: PathBuf, handler: AdminContext) {
-    let listener = match SocketPath::new(&datadir).and_then(|socket| listen(&socket.path)) {
+pub(crate) async fn serve_operator_socket(datadir: PathBuf, handler: OperatorRequestHandler) {
+    let listener = match UnixSocketPath::new(&datadir)
+        .and_then(|socket| bind_operator_socket(&socket.path))
+    {
         Ok(listener) => listener,
         Err(error) => {
             tracing::warn!(
@@ -124,13 +135,13 @@ pub(crate) async fn serve(datadir: PathBuf, handler: AdminContext) {
     let mut connections = FuturesUnordered::new();
     loop {
         let failure = tokio::select! {
-            accepted = listener.accept(), if connections.len() < OPERATOR_COUNT_MAX => match accepted {
+            accepted = listener.accept(), if connections.len() < OPERATOR_REQUEST_COUNT_MAX => match accepted {
                 Ok((stream, _)) => {
-                    connections.push(handler.answer(stream));
+                    connections.push(handler.handle_connection(stream));
                     continue;
                 }
                 Err(error) => {
-                    sleep(RETRY_PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                     error
                 }
             },
@@ -146,35 +157,40 @@ pub(crate) async fn serve(datadir: PathBuf, handler: AdminContext) {
     }
 }
 
-fn listen(path: &Path) -> io::Result<UnixListener> {
+fn bind_operator_socket(path: &Path) -> io::Result<UnixListener> {
     // Remove the stale socket of a killed process.
-    blockraft_storage::remove_file(path).map_err(io::Error::other)?;
+    blockraft_storage::remove_file_if_exists(path).map_err(io::Error::other)?;
     let listener = UnixListener::bind(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o600))?;
     Ok(listener)
 }
 
-impl AdminContext {
-    async fn answer(&self, stream: UnixStream) -> io::Result<()> {
+impl OperatorRequestHandler {
+    async fn handle_connection(&self, stream: UnixStream) -> io::Result<()> {
         let mut stream = BufReader::new(stream);
         let mut request = String::new();
         let mut limited = (&mut stream).take(OPERATOR_REQUEST_BYTES_MAX);
         // `is_running` connects without sending a request.
-        if timeout(REQUEST_TIMEOUT, limited.read_line(&mut request)).await?? == 0 {
+        if timeout(REQUEST_READ_TIMEOUT, limited.read_line(&mut request)).await?? == 0 {
             return Ok(());
         }
         let response = match serde_json::from_str(&request)? {
-            Request::Members(command) => {
-                line(&changes::carry_out(&self.peers, &self.backups.store, &command).await)
+            OperatorRequest::Members(command) => encode_json_line(
+                &changes::execute_membership_command(&self.peers, &self.backups.store, &command)
+                    .await,
+            ),
+            OperatorRequest::Backup => return self.backups.serve_backup(stream).await,
+            OperatorRequest::Settings(command) => {
+                encode_json_line(&self.settings.execute(&command).await)
             }
-            Request::Backup => return self.backups.serve(stream).await,
-            Request::Settings(command) => line(&self.settings.carry_out(&command).await),
-            Request::TakeOver(expected_hash) => {
-                line(&self.follow.take_over(expected_hash).await.map_err(|error| error.to_string()))
-            }
-            Request::Status => {
-                let BackupService { cluster, store, .. } = &self.backups;
-                line(&cluster.borrow().at(Instant::now(), store.head_number()))
+            OperatorRequest::TakeOver(expected_hash) => encode_json_line(
+                &self.follow.take_over(expected_hash).await.map_err(|error| error.to_string()),
+            ),
+            OperatorRequest::Status => {
+                let BackupService { cluster_status, store, .. } = &self.backups;
+                encode_json_line(
+                    &cluster_status.borrow().valid_at(Instant::now(), store.head_number()),
+                )
             }
         };
         stream.write_all(&response).await

@@ -4,22 +4,25 @@
 //! callers within a fifth of a second share one.
 
 use crate::{
-    blocks::{executor::ExecutorHandle, producer::ProducerHandle},
-    chain::Chain,
-    clock::BlockClock,
-    peers::{Kind, Malformed, PeerError, PeerRequest, Peers, wire},
+    blocks::{executor::WorkUnitExecutorHandle, producer::BlockProducerHandle},
+    chain::ReplicatedChain,
+    clock::BlockTimestampClock,
+    peers::{
+        MalformedMessageError, PeerClient, PeerMessageKind, PeerRequestError, TypedPeerRequest,
+        wire,
+    },
 };
 use alloy_primitives::B256;
 use blockraft_api::{
-    BlockReport, BuildReport, ClusterReport, ClusterStatus, MemberReport, NodeReport, NodeStatus,
-    PartitionMapReport, QueueReport, Submission, TxTimeline,
+    BlockBuildReport, BlockReport, ClusterReport, ClusterStatus, MemberReport, NodeReport,
+    NodeStatus, PartitionMapReport, QueueLengthReport, TxSubmission, TxTimeline,
 };
 use blockraft_primitives::{
     NodeId,
-    limits::{PEER_REPORT_WAIT_MS, TIMELINE_BLOCK_COUNT_MAX},
+    limits::{PEER_REPORT_TIMEOUT_MS, TIMELINE_BLOCK_COUNT_MAX},
     node_number,
 };
-use blockraft_raft::{HandlerError, RaftStatus};
+use blockraft_raft::{PeerHandlerError, RaftStatus};
 use bytes::Bytes;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -38,13 +41,13 @@ use tokio::{
 const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
 /// How long the process's CPU and memory usage is cached. It is slower to read than the rest of a
 /// report.
-const PROCESS_AGE_MAX: Duration = Duration::from_secs(1);
+const PROCESS_USAGE_AGE_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of non-empty blocks that a report lists. The live page has as many rows.
 const TRANSACTION_BLOCK_COUNT_MAX: usize = 8;
 
 /// A postcard-encoded request for another member's report or transaction timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Question {
+enum PeerReportRequest {
     /// Requests the member's report and its build reports for blocks from this number on.
     Node { blocks_from: u64 },
     /// Requests the member's timeline of this transaction.
@@ -55,82 +58,82 @@ enum Question {
 /// fields that they know.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct NodeAnswer {
+struct NodeReportResponse {
     report: NodeReport,
-    builds: Vec<(B256, BuildReport)>,
+    builds: Vec<(B256, BlockBuildReport)>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition_map: Option<PartitionMapReport>,
 }
 
 /// A request for a member's report, sent as [`Question::Node`].
-struct NodeQuestion {
+struct NodeReportRequest {
     blocks_from: u64,
 }
 
-impl PeerRequest for NodeQuestion {
-    const KIND: Kind = Kind::Report;
-    type Response = NodeAnswer;
+impl TypedPeerRequest for NodeReportRequest {
+    const KIND: PeerMessageKind = PeerMessageKind::Report;
+    type Response = NodeReportResponse;
 
     fn timeout(&self) -> Duration {
-        Duration::from_millis(PEER_REPORT_WAIT_MS)
+        Duration::from_millis(PEER_REPORT_TIMEOUT_MS)
     }
 
     fn encode(&self) -> Bytes {
-        wire::to_postcard(&Question::Node { blocks_from: self.blocks_from })
+        wire::to_postcard(&PeerReportRequest::Node { blocks_from: self.blocks_from })
     }
 
     /// A member whose report does not decode still counts as responding.
-    fn decode_response(bytes: Bytes) -> Result<NodeAnswer, Malformed> {
+    fn decode_response(bytes: Bytes) -> Result<NodeReportResponse, MalformedMessageError> {
         Ok(wire::from_json(&bytes).unwrap_or_default())
     }
 }
 
 /// A request for a member's timeline of a transaction, sent as [`Question::Transaction`].
-struct TimelineQuestion(B256);
+struct TxTimelineRequest(B256);
 
-impl PeerRequest for TimelineQuestion {
-    const KIND: Kind = Kind::Report;
+impl TypedPeerRequest for TxTimelineRequest {
+    const KIND: PeerMessageKind = PeerMessageKind::Report;
     type Response = Option<TxTimeline>;
 
     fn timeout(&self) -> Duration {
-        Duration::from_millis(PEER_REPORT_WAIT_MS)
+        Duration::from_millis(PEER_REPORT_TIMEOUT_MS)
     }
 
     fn encode(&self) -> Bytes {
-        wire::to_postcard(&Question::Transaction(self.0))
+        wire::to_postcard(&PeerReportRequest::Transaction(self.0))
     }
 
-    fn decode_response(bytes: Bytes) -> Result<Option<TxTimeline>, Malformed> {
+    fn decode_response(bytes: Bytes) -> Result<Option<TxTimeline>, MalformedMessageError> {
         wire::from_json(&bytes)
     }
 }
 
 /// Builds the reports on this member and its cluster.
-pub(crate) struct Reporter {
-    pub(crate) chain: Arc<Chain>,
-    pub(crate) peers: Peers,
+pub(crate) struct ClusterReporter {
+    pub(crate) chain: Arc<ReplicatedChain>,
+    pub(crate) peers: PeerClient,
     pub(crate) cluster: watch::Receiver<ClusterStatus>,
-    pub(crate) producer: ProducerHandle,
-    pub(crate) executor: ExecutorHandle,
+    pub(crate) producer: BlockProducerHandle,
+    pub(crate) executor: WorkUnitExecutorHandle,
     /// The gateway's queue.
-    pub(crate) submissions: WeakSender<Submission>,
+    pub(crate) submissions: WeakSender<TxSubmission>,
     pub(crate) client_version: String,
-    pub(crate) last: Mutex<LastReport>,
-    /// The last result of [`Self::process_use`], with the time at which it was read.
-    pub(crate) process: parking_lot::Mutex<Option<(Instant, (u64, u64))>>,
+    pub(crate) report_cache: Mutex<ClusterReportCache>,
+    /// The last result of [`Self::process_usage`], with the time at which it was read.
+    pub(crate) process_usage_cache: parking_lot::Mutex<Option<(Instant, (u64, u64))>>,
 }
 
 /// The cached report and the state carried over to the next one.
 #[derive(Debug, Default)]
-pub(crate) struct LastReport {
-    made_at: Option<Instant>,
+pub(crate) struct ClusterReportCache {
+    created_at: Option<Instant>,
     report: Arc<ClusterReport>,
     blocks: VecDeque<BlockReport>,
     /// The sequence number of the last block that was read, which may have been unwound since.
-    sequence: u64,
+    last_block_sequence: u64,
 }
 
-impl LastReport {
+impl ClusterReportCache {
     /// Appends newly applied blocks, and drops those that were unwound.
     fn add_blocks(
         &mut self,
@@ -141,7 +144,7 @@ impl LastReport {
         for block in new_blocks {
             is_consecutive &= self.blocks.back().is_none_or(|last| last.number + 1 == block.number);
             self.blocks.truncate(self.blocks.partition_point(|old| old.number < block.number));
-            self.sequence = block.sequence;
+            self.last_block_sequence = block.sequence;
             self.blocks.push_back(block);
         }
         let surplus = self.blocks.len().saturating_sub(TIMELINE_BLOCK_COUNT_MAX);
@@ -155,37 +158,37 @@ impl LastReport {
 }
 
 /// A member's id, with its response and the round-trip time.
-type TimedAnswer = (NodeId, Result<(NodeAnswer, Duration), PeerError>);
+type TimedReportResponse = (NodeId, Result<(NodeReportResponse, Duration), PeerRequestError>);
 
-impl fmt::Debug for Reporter {
+impl fmt::Debug for ClusterReporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reporter").finish_non_exhaustive()
+        f.debug_struct("ClusterReporter").finish_non_exhaustive()
     }
 }
 
-impl Reporter {
+impl ClusterReporter {
     /// Returns a current report on the cluster.
-    pub(crate) async fn report(&self) -> Arc<ClusterReport> {
-        let mut cache = self.last.lock().await;
-        if cache.made_at.is_some_and(|created_at| created_at.elapsed() < REPORT_AGE_MAX) {
+    pub(crate) async fn cluster_report(&self) -> Arc<ClusterReport> {
+        let mut cache = self.report_cache.lock().await;
+        if cache.created_at.is_some_and(|created_at| created_at.elapsed() < REPORT_AGE_MAX) {
             return cache.report.clone();
         }
         let raft = self.peers.raft.status().borrow().clone();
         // Read the blocks first, so that the members' responses cover how they were built.
-        let new_blocks = self.chain.timelines.blocks_after(cache.sequence);
+        let new_blocks = self.chain.timelines.blocks_after(cache.last_block_sequence);
         let blocks_from = new_blocks.iter().map(|block| block.number).min().unwrap_or(u64::MAX);
         let peer_ids = raft.members.iter().map(|member| member.id);
         let peer_ids = peer_ids.filter(|id| *id != raft.id);
-        let responses = join_all(peer_ids.map(|id| self.ask_node(id, blocks_from))).await;
+        let responses = join_all(peer_ids.map(|id| self.query_node_report(id, blocks_from))).await;
 
-        let mut nodes: BTreeMap<NodeId, (NodeAnswer, Option<Duration>)> = responses
+        let mut nodes: BTreeMap<NodeId, (NodeReportResponse, Option<Duration>)> = responses
             .into_iter()
             .filter_map(|(id, response)| {
                 response.ok().map(|(response, round_trip)| (id, (response, Some(round_trip))))
             })
             .collect();
-        nodes.insert(raft.id, (self.own_answer(blocks_from), None));
-        let mut builds: BTreeMap<B256, BuildReport> = nodes
+        nodes.insert(raft.id, (self.local_node_report(blocks_from), None));
+        let mut builds: BTreeMap<B256, BlockBuildReport> = nodes
             .values_mut()
             .flat_map(|(response, _)| std::mem::take(&mut response.builds))
             .collect();
@@ -206,78 +209,87 @@ impl Reporter {
         let partition_map = leader_response.and_then(|response| response.partition_map.take());
         cache.report = Arc::new(ClusterReport {
             node_id: local_status.node_id,
-            unix_ms: BlockClock::wall_clock_ms(),
+            unix_ms: BlockTimestampClock::wall_clock_ms(),
             chain_id: self.chain.store.genesis().spec.chain_id,
-            block_time_ms: self.chain.timing().block_time_ms,
+            block_time_ms: self.chain.block_timing().block_time_ms,
             leader: local_status.leader,
             term: local_status.term,
-            members: members(&raft, local_status.leader, nodes),
+            members: build_member_reports(&raft, local_status.leader, nodes),
             blocks: cache.blocks.iter().cloned().collect(),
             transaction_blocks,
             elections: self.chain.timelines.elections(),
             partition_map,
         });
-        cache.made_at = Some(Instant::now());
+        cache.created_at = Some(Instant::now());
         cache.report.clone()
     }
 
     /// Collects every member's timeline of a transaction.
-    pub(crate) async fn timelines(&self, transaction: B256) -> Vec<TxTimeline> {
+    pub(crate) async fn collect_timelines(&self, transaction: B256) -> Vec<TxTimeline> {
         let raft = self.peers.raft.status().borrow().clone();
-        let queries = raft.members.iter().map(|member| self.timeline_at(member.id, transaction));
+        let queries = raft.members.iter().map(|member| self.query_timeline(member.id, transaction));
         join_all(queries).await.into_iter().flatten().collect()
     }
 
-    async fn timeline_at(&self, member: NodeId, transaction: B256) -> Option<TxTimeline> {
-        if member == self.peers.own_id() {
-            self.own_timeline(transaction).await.ok()?
+    async fn query_timeline(&self, member: NodeId, transaction: B256) -> Option<TxTimeline> {
+        if member == self.peers.local_id() {
+            self.local_timeline(transaction).await.ok()?
         } else {
-            self.peers.ask(member, &TimelineQuestion(transaction)).await.ok()?
+            self.peers.request(member, &TxTimelineRequest(transaction)).await.ok()?
         }
     }
 
     /// Responds to another member's request for a report or a transaction timeline.
-    pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
+    pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, PeerHandlerError> {
         Ok(match wire::from_postcard(request)? {
-            Question::Node { blocks_from } => wire::to_json(&self.own_answer(blocks_from)),
-            Question::Transaction(hash) => wire::to_json(&self.own_timeline(hash).await?),
+            PeerReportRequest::Node { blocks_from } => {
+                wire::to_json(&self.local_node_report(blocks_from))
+            }
+            PeerReportRequest::Transaction(hash) => {
+                wire::to_json(&self.local_timeline(hash).await?)
+            }
         })
     }
 
-    async fn ask_node(&self, peer: NodeId, blocks_from: u64) -> TimedAnswer {
+    async fn query_node_report(&self, peer: NodeId, blocks_from: u64) -> TimedReportResponse {
         let sent_at = Instant::now();
-        let response = self.peers.ask(peer, &NodeQuestion { blocks_from }).await;
+        let response = self.peers.request(peer, &NodeReportRequest { blocks_from }).await;
         (peer, response.map(|response| (response, sent_at.elapsed())))
     }
 
-    async fn own_timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, HandlerError> {
+    async fn local_timeline(
+        &self,
+        transaction: B256,
+    ) -> Result<Option<TxTimeline>, PeerHandlerError> {
         let chain = self.chain.clone();
         let number = node_number(chain.store.identity().node_id);
-        let task = tokio::task::spawn_blocking(move || chain.timeline(transaction, number));
-        let timeline = task.await.map_err(|error| HandlerError(error.to_string()))?;
-        timeline.map_err(|error| HandlerError(error.to_string()))
+        let task =
+            tokio::task::spawn_blocking(move || chain.transaction_timeline(transaction, number));
+        let timeline = task.await.map_err(|error| PeerHandlerError(error.to_string()))?;
+        timeline.map_err(|error| PeerHandlerError(error.to_string()))
     }
 
     /// Returns whether a block is in this member's chain.
     fn is_canonical(&self, number: u64, hash: B256) -> bool {
         let store = &self.chain.store;
-        number <= store.head_number() && store.number_of(&hash).is_ok_and(|it| it == Some(number))
+        number <= store.head_number()
+            && store.block_number_by_hash(&hash).is_ok_and(|it| it == Some(number))
     }
 
     fn cluster_status(&self) -> ClusterStatus {
-        self.cluster.borrow().at(Instant::now(), self.chain.store.head().number)
+        self.cluster.borrow().valid_at(Instant::now(), self.chain.store.head().number)
     }
 
-    fn own_answer(&self, blocks_from: u64) -> NodeAnswer {
+    fn local_node_report(&self, blocks_from: u64) -> NodeReportResponse {
         let mut cluster = self.cluster_status();
         if cluster.leader != Some(cluster.node_id) {
             cluster.members.clear();
         }
         let head = self.chain.store.head();
-        let (pool_pending, pool_queued) = self.chain.pool.read().status();
-        let silences = self.peers.raft.silences().into_iter();
+        let (pool_pending, pool_queued) = self.chain.pool.read().executable_and_queued_counts();
+        let silences = self.peers.raft.time_since_peer_contact().into_iter();
         let gateway = self.submissions.upgrade();
-        let (cpu_ms, memory_bytes) = self.process_use();
+        let (cpu_ms, memory_bytes) = self.process_usage();
         let report = NodeReport {
             status: NodeStatus {
                 cluster,
@@ -286,38 +298,41 @@ impl Reporter {
                 pool_pending: pool_pending as u64,
                 pool_queued: pool_queued as u64,
                 client_version: self.client_version.clone(),
-                upstream_failure: self.chain.fork().and_then(|base| base.failure()),
-                retired_generations: self.chain.store.retired_generations(),
+                upstream_failure: self
+                    .chain
+                    .fork_backend()
+                    .and_then(|base| base.last_fetch_error()),
+                retired_generations: self.chain.store.retired_generation_names(),
             },
             heard_ms: silences
                 .map(|(id, silence)| (node_number(id), silence.as_millis() as u64))
                 .collect(),
-            queues: QueueReport {
+            queues: QueueLengthReport {
                 gateway: gateway
                     .map_or(0, |queue| (queue.max_capacity() - queue.capacity()) as u64),
                 admission: self.producer.queue_len() as u64,
                 proposed_blocks: self.chain.timelines.proposed_count() as u64,
                 units: self.executor.queue_len() as u64,
-                unwritten_blocks: self.chain.store.backlog().blocks as u64,
+                unwritten_blocks: self.chain.store.unpersisted_backlog().block_count as u64,
             },
-            stages: self.chain.timelines.stages(),
+            stages: self.chain.timelines.stage_reports(),
             helped: self.chain.shared_work.report(),
             cpu_ms,
             memory_bytes,
         };
         let timelines = &self.chain.timelines;
-        NodeAnswer {
+        NodeReportResponse {
             report,
-            builds: timelines.builds_from(blocks_from),
+            builds: timelines.build_reports_from(blocks_from),
             partition_map: timelines.partition_map(),
         }
     }
 
     /// Returns the milliseconds of CPU that the process has used, and its resident bytes.
-    fn process_use(&self) -> (u64, u64) {
-        let mut cache = self.process.lock();
+    fn process_usage(&self) -> (u64, u64) {
+        let mut cache = self.process_usage_cache.lock();
         match *cache {
-            Some((read_at, cached)) if read_at.elapsed() < PROCESS_AGE_MAX => cached,
+            Some((read_at, cached)) if read_at.elapsed() < PROCESS_USAGE_AGE_MAX => cached,
             _ => {
                 let metrics = metrics_process::collector::collect();
                 let cpu_ms = metrics.cpu_seconds_total.unwrap_or_default() * 1000.0;
@@ -330,10 +345,10 @@ impl Reporter {
 }
 
 /// Returns a report for each Raft member, sorted by id, including members that did not respond.
-fn members(
+fn build_member_reports(
     raft: &RaftStatus,
     leader: Option<u64>,
-    mut nodes: BTreeMap<NodeId, (NodeAnswer, Option<Duration>)>,
+    mut nodes: BTreeMap<NodeId, (NodeReportResponse, Option<Duration>)>,
 ) -> Vec<MemberReport> {
     let report_of = |id| {
         nodes
@@ -357,9 +372,9 @@ fn members(
             let (node, round_trip) = nodes.remove(&member.id).unzip();
             MemberReport {
                 id,
-                raft_addr: member.member.raft_addr.clone(),
-                rpc_addr: member.member.rpc_addr.clone(),
-                voter: member.voter,
+                raft_addr: member.addresses.raft_addr.clone(),
+                rpc_addr: member.addresses.rpc_addr.clone(),
+                voter: member.is_voter,
                 lag: matched.map(|matched| cluster.last_log_index.saturating_sub(matched)),
                 heard_ms: leader_contacts.get(&id).or_else(|| local_contacts.get(&id)).copied(),
                 round_trip_us: round_trip.flatten().map(|elapsed| elapsed.as_micros() as u64),
@@ -374,30 +389,30 @@ fn members(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_raft::{Member, MemberStatus};
+    use blockraft_raft::{MemberAddresses, RaftMemberStatus};
 
-    fn answer(id: u64, contacts: &[(u64, u64)]) -> NodeAnswer {
+    fn node_response(id: u64, contacts: &[(u64, u64)]) -> NodeReportResponse {
         let mut report = NodeReport::default();
         report.status.cluster.node_id = id;
         report.heard_ms = contacts.iter().copied().collect();
-        NodeAnswer { report, ..NodeAnswer::default() }
+        NodeReportResponse { report, ..NodeReportResponse::default() }
     }
 
     #[test]
     fn cluster_status_from_the_leader_lists_all_members_including_unresponsive_ones() {
-        let member = |id: u64| MemberStatus {
+        let member = |id: u64| RaftMemberStatus {
             id,
-            member: Member { raft_addr: format!("r{id}"), rpc_addr: format!("c{id}") },
-            voter: true,
+            addresses: MemberAddresses { raft_addr: format!("r{id}"), rpc_addr: format!("c{id}") },
+            is_voter: true,
             matched_index: None,
-            answers: None,
+            is_responsive: None,
         };
         let raft = RaftStatus {
             id: 2,
             members: vec![member(1), member(2), member(3)],
             ..RaftStatus::default()
         };
-        let mut leader = answer(1, &[(2, 7), (3, 900)]);
+        let mut leader = node_response(1, &[(2, 7), (3, 900)]);
         leader.report.status.cluster.last_log_index = 50;
         leader.report.status.cluster.members = [(2, 49), (3, 20)]
             .map(|(id, matched)| blockraft_api::MemberStatus {
@@ -408,9 +423,9 @@ mod tests {
             .to_vec();
         let nodes = BTreeMap::from([
             (1, (leader, Some(Duration::from_micros(300)))),
-            (2, (answer(2, &[(1, 12)]), None)),
+            (2, (node_response(2, &[(1, 12)]), None)),
         ]);
-        let reports = members(&raft, Some(1), nodes);
+        let reports = build_member_reports(&raft, Some(1), nodes);
         let seen: Vec<_> = reports
             .iter()
             .map(|m| (m.id, m.lag, m.heard_ms, m.round_trip_us, m.node.is_some()))
@@ -438,7 +453,7 @@ mod tests {
                 hash: hash(branch),
                 ..BlockReport::default()
             };
-            let mut cache = LastReport::default();
+            let mut cache = ClusterReportCache::default();
             cache.add_blocks((1..=4).map(|number| block(number, number, 0)), |_, _| true);
             let chain: Vec<_> = (1..=retained + added)
                 .map(|number| (number, hash(if number <= retained { 0 } else { branch })))
@@ -446,25 +461,33 @@ mod tests {
             let new = (1..=added).map(|step| block(4 + step, retained + step, branch));
             cache.add_blocks(new, |number, hash| chain.contains(&(number, hash)));
             let reported: Vec<_> = cache.blocks.iter().map(|it| (it.number, it.hash)).collect();
-            assert_eq!((reported, cache.sequence), (chain, 4 + added));
+            assert_eq!((reported, cache.last_block_sequence), (chain, 4 + added));
         }
     }
 
     #[test]
     fn member_reports_decode_across_releases() {
-        let mut answer = serde_json::to_value(answer(3, &[(1, 8)])).unwrap();
+        let mut answer = serde_json::to_value(node_response(3, &[(1, 8)])).unwrap();
         let report = answer["report"].as_object_mut().unwrap();
         report.remove("cpuMs");
         report.insert("new".to_owned(), 1.into());
-        let read: NodeAnswer = serde_json::from_value(answer).unwrap();
+        let read: NodeReportResponse = serde_json::from_value(answer).unwrap();
         assert_eq!((read.report.status.cluster.node_id, read.report.heard_ms[&1]), (3, 8));
     }
 
     #[test]
     fn member_report_wire_format_is_stable() {
-        wire::golden(Kind::Report, "node_request", &NodeQuestion { blocks_from: 300 }.encode());
-        let timeline = TimelineQuestion(B256::repeat_byte(7));
-        wire::golden(Kind::Report, "timeline_request", &timeline.encode());
-        wire::golden(Kind::Report, "node_response", &wire::to_json(&answer(3, &[(1, 8)])));
+        wire::assert_golden_bytes(
+            PeerMessageKind::Report,
+            "node_request",
+            &NodeReportRequest { blocks_from: 300 }.encode(),
+        );
+        let timeline = TxTimelineRequest(B256::repeat_byte(7));
+        wire::assert_golden_bytes(PeerMessageKind::Report, "timeline_request", &timeline.encode());
+        wire::assert_golden_bytes(
+            PeerMessageKind::Report,
+            "node_response",
+            &wire::to_json(&node_response(3, &[(1, 8)])),
+        );
     }
 }

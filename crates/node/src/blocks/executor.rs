@@ -3,11 +3,12 @@
 use crate::{chain::BlockBuilder, clock::Stopwatch, observe::shared_work::SharedWorkTotals};
 use blockraft_primitives::{
     NodeId,
-    limits::{UNIT_PARENT_WAIT_MS, UNIT_QUEUE_LEN_MAX},
+    limits::{WORK_UNIT_PARENT_TIMEOUT_MS, WORK_UNIT_QUEUE_LEN_MAX},
 };
-use blockraft_raft::{RaftStatus, Spawner};
+use blockraft_raft::{RaftStatus, TaskSpawner};
 use blockraft_scheduler::{
-    Response, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusal, UnitRefusalReply,
+    PeerResponse, RefusedWorkUnit, WorkUnit, WorkUnitDecision, WorkUnitGuard, WorkUnitRefusal,
+    WorkUnitResult,
 };
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
@@ -16,83 +17,83 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Sends work units to the [`Executor`] task. Cheap to clone.
+/// Sends work units to the [`WorkUnitExecutor`] task. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct ExecutorHandle {
+pub(crate) struct WorkUnitExecutorHandle {
     node_id: NodeId,
-    calls: mpsc::Sender<UnitCall>,
+    queue_sender: mpsc::Sender<QueuedWorkUnit>,
 }
 
 /// A work unit that waits for execution, with the channel for its response.
 #[derive(Debug)]
-struct UnitCall {
-    unit: Unit,
-    reply: oneshot::Sender<Response>,
+struct QueuedWorkUnit {
+    unit: WorkUnit,
+    response_sender: oneshot::Sender<PeerResponse>,
 }
 
 /// The task that executes other members' work units on this member's state.
 #[derive(Clone)]
-pub(crate) struct Executor {
+pub(crate) struct WorkUnitExecutor {
     pub(crate) builder: Arc<BlockBuilder>,
     pub(crate) node_id: NodeId,
-    pub(crate) raft: watch::Receiver<RaftStatus>,
+    pub(crate) raft_status: watch::Receiver<RaftStatus>,
     /// Index of the last applied log entry.
-    pub(crate) progress: watch::Receiver<u64>,
-    pub(crate) spawner: Spawner,
-    guard: Arc<Mutex<UnitGuard>>,
+    pub(crate) applied_index: watch::Receiver<u64>,
+    pub(crate) spawner: TaskSpawner,
+    guard: Arc<Mutex<WorkUnitGuard>>,
 }
 
-impl ExecutorHandle {
+impl WorkUnitExecutorHandle {
     /// Creates a handle, and the queue for [`Executor::run`].
-    pub(crate) fn channel(node_id: NodeId) -> (Self, ExecutorQueue) {
-        let (queue_sender, queue) = mpsc::channel(UNIT_QUEUE_LEN_MAX);
-        (Self { node_id, calls: queue_sender }, ExecutorQueue(queue))
+    pub(crate) fn channel(node_id: NodeId) -> (Self, WorkUnitQueue) {
+        let (queue_sender, queue) = mpsc::channel(WORK_UNIT_QUEUE_LEN_MAX);
+        (Self { node_id, queue_sender }, WorkUnitQueue(queue))
     }
 
     /// Returns the number of work units that wait for the executor.
     pub(crate) fn queue_len(&self) -> usize {
-        self.calls.max_capacity() - self.calls.capacity()
+        self.queue_sender.max_capacity() - self.queue_sender.capacity()
     }
 
     /// Queues a work unit and returns its response. If the queue is full, the work unit is refused
     /// at once, so that the sender can try another member.
-    pub(crate) async fn work(&self, unit: Unit) -> Response {
+    pub(crate) async fn execute(&self, unit: WorkUnit) -> PeerResponse {
         let unit_id = unit.id;
         let refuse = |refusal| {
-            Response::NotExecuted(UnitRefusalReply {
+            PeerResponse::WorkUnitRefused(RefusedWorkUnit {
                 echo: unit_id,
                 executor: self.node_id,
                 refusal,
             })
         };
         let (response_sender, response_receiver) = oneshot::channel();
-        match self.calls.try_send(UnitCall { unit, reply: response_sender }) {
-            Ok(()) => response_receiver.await.unwrap_or_else(|_| refuse(UnitRefusal::Failed)),
-            Err(_) => refuse(UnitRefusal::Busy),
+        match self.queue_sender.try_send(QueuedWorkUnit { unit, response_sender }) {
+            Ok(()) => response_receiver.await.unwrap_or_else(|_| refuse(WorkUnitRefusal::Failed)),
+            Err(_) => refuse(WorkUnitRefusal::Busy),
         }
     }
 }
 
-/// The receiving end of the queue that an [`ExecutorHandle`] sends work units to.
+/// The receiving end of the queue that an [`WorkUnitExecutorHandle`] sends work units to.
 #[derive(Debug)]
-pub(crate) struct ExecutorQueue(mpsc::Receiver<UnitCall>);
+pub(crate) struct WorkUnitQueue(mpsc::Receiver<QueuedWorkUnit>);
 
-impl Executor {
+impl WorkUnitExecutor {
     pub(crate) fn new(
         builder: Arc<BlockBuilder>,
         node_id: NodeId,
-        raft: watch::Receiver<RaftStatus>,
+        raft_status: watch::Receiver<RaftStatus>,
         applied_index: watch::Receiver<u64>,
-        spawner: Spawner,
+        spawner: TaskSpawner,
     ) -> Self {
-        Self { builder, node_id, raft, progress: applied_index, spawner, guard: Arc::default() }
+        Self { builder, node_id, raft_status, applied_index, spawner, guard: Arc::default() }
     }
 
     /// Executes queued work units until the node stops. As many run concurrently as the node has
     /// block-building threads, which are idle on a follower.
-    pub(crate) async fn run(self, mut queue: ExecutorQueue) {
-        let permits = Arc::new(Semaphore::new(self.builder.threads()));
-        let stop = self.spawner.stop.clone();
+    pub(crate) async fn run(self, mut queue: WorkUnitQueue) {
+        let permits = Arc::new(Semaphore::new(self.builder.thread_count()));
+        let stop = self.spawner.shutdown.clone();
         loop {
             let next = async {
                 // The semaphore is never closed.
@@ -103,25 +104,25 @@ impl Executor {
             metrics::gauge!("blockraft_queue_length", "queue" => "units").set(queue.0.len() as f64);
             let executor = self.clone();
             self.spawner.tasks.spawn(async move {
-                let response = executor.answer(queued.unit).await;
+                let response = executor.handle_work_unit(queued.unit).await;
                 drop(permit);
                 // The connection may be gone.
-                let _ = queued.reply.send(response);
+                let _ = queued.response_sender.send(response);
             });
         }
     }
 
-    async fn answer(mut self, unit: Unit) -> Response {
+    async fn handle_work_unit(mut self, unit: WorkUnit) -> PeerResponse {
         let unit_id = unit.id;
         let executor = self.node_id;
         let result = match self.wait_for_parent(&unit).await {
             Ok(()) => {
                 let builder = self.builder.clone();
-                let raft = self.raft.clone();
-                let work = move || do_work(&builder, &unit, executor, &raft);
+                let raft = self.raft_status.clone();
+                let work = move || execute_work_unit(&builder, &unit, executor, &raft);
                 let running = self.spawner.tasks.spawn_blocking(work);
                 // A panic has been reported; the sender does the work itself.
-                running.await.unwrap_or(Err(UnitRefusal::Failed))
+                running.await.unwrap_or(Err(WorkUnitRefusal::Failed))
             }
             Err(refusal) => Err(refusal),
         };
@@ -132,23 +133,23 @@ impl Executor {
             );
             metrics::counter!("blockraft_execution_units_not_run_total", "reason" => refusal.name())
                 .increment(1);
-            Response::NotExecuted(UnitRefusalReply { echo: unit_id, executor, refusal })
+            PeerResponse::WorkUnitRefused(RefusedWorkUnit { echo: unit_id, executor, refusal })
         })
     }
 
     /// Waits, with a timeout, until this member has applied the work unit's parent block and
     /// admitted its transactions.
-    async fn wait_for_parent(&mut self, unit: &Unit) -> Result<(), UnitRefusal> {
-        let deadline = Instant::now() + Duration::from_millis(UNIT_PARENT_WAIT_MS);
+    async fn wait_for_parent(&mut self, unit: &WorkUnit) -> Result<(), WorkUnitRefusal> {
+        let deadline = Instant::now() + Duration::from_millis(WORK_UNIT_PARENT_TIMEOUT_MS);
         loop {
-            self.progress.borrow_and_update();
-            let sync_state = self.builder.chain.position(&self.raft.borrow());
+            self.applied_index.borrow_and_update();
+            let sync_state = self.builder.chain.executor_sync_state(&self.raft_status.borrow());
             match self.guard.lock().check(unit, &sync_state) {
-                UnitDecision::Run => return Ok(()),
-                UnitDecision::Refuse(refusal) => return Err(refusal),
-                UnitDecision::Wait => {}
+                WorkUnitDecision::Run => return Ok(()),
+                WorkUnitDecision::Refuse(refusal) => return Err(refusal),
+                WorkUnitDecision::Wait => {}
             }
-            match timeout_at(deadline, self.progress.changed()).await {
+            match timeout_at(deadline, self.applied_index.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => return Err(sync_state.lag_refusal()),
             }
@@ -157,23 +158,27 @@ impl Executor {
 }
 
 /// Executes a work unit on the calling thread, and records its metrics.
-fn do_work(
+fn execute_work_unit(
     builder: &BlockBuilder,
-    unit: &Unit,
+    unit: &WorkUnit,
     executor: NodeId,
     raft: &watch::Receiver<RaftStatus>,
-) -> Result<Response, UnitRefusal> {
+) -> Result<PeerResponse, WorkUnitRefusal> {
     let stopwatch = Stopwatch::start();
-    let result = builder.run_unit(unit, raft)?.into();
-    let unit_result =
-        UnitAnswer { echo: unit.id, executor, run_us: stopwatch.elapsed_ns() / 1000, result };
+    let result = builder.run_work_unit(unit, raft)?.into();
+    let unit_result = WorkUnitResult {
+        unit_id: unit.id,
+        executor,
+        run_us: stopwatch.elapsed_ns() / 1000,
+        result,
+    };
     stopwatch.record_stage("unit");
     // A probe's outcomes are discarded, so it is not work for another member.
     let is_probe = unit.id.job.is_probe();
-    let count = if is_probe { 0 } else { unit.work.transaction_count() };
+    let count = if is_probe { 0 } else { unit.task.transaction_count() };
     metrics::counter!("blockraft_execution_probes_run_total").increment(is_probe.into());
     metrics::counter!("blockraft_execution_units_run_total").increment((!is_probe).into());
     metrics::counter!("blockraft_execution_unit_txs_total").increment(count as u64);
-    SharedWorkTotals::add(&builder.chain.shared_work.transactions, count);
-    Ok(Response::Executed(unit_result))
+    SharedWorkTotals::add(&builder.chain.shared_work.executed_transactions, count);
+    Ok(PeerResponse::WorkUnitExecuted(unit_result))
 }

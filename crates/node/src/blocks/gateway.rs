@@ -14,22 +14,24 @@
 //! transaction.
 
 use crate::{
-    blocks::producer::ProducerHandle,
-    chain::Chain,
-    health::faults::{Fault, Faults},
-    peers::{Peers, PendingVerdicts},
-    sharing::senders::{CorePermit, Recovery, Results},
+    blocks::producer::BlockProducerHandle,
+    chain::ReplicatedChain,
+    health::faults::{ActiveFaults, ReadinessFault},
+    peers::{AdmissionResultsFuture, PeerClient},
+    sharing::senders::{CpuCorePermit, SenderRecoveryService, TransactionDecodeResults},
 };
 use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
 use alloy_primitives::Bytes;
-use blockraft_api::{Deadline, Submission, SubmitError, Verdict};
+use blockraft_api::{RequestDeadline, TxSubmission, TxSubmitError, TxSubmitResult};
 use blockraft_primitives::{
-    AdmitBatch, NodeId, Transaction,
-    limits::{ADMIT_BYTES_MAX, ADMIT_TX_COUNT_MAX, LEADER_WAIT_MS},
+    AdmissionBatch, NodeId, Transaction,
+    limits::{ADMIT_ENTRY_BYTES_MAX, ADMIT_ENTRY_TX_COUNT_MAX, NO_LEADER_TIMEOUT_MS},
 };
 use blockraft_raft::RaftStatus;
-use blockraft_replica::{Forwarding, SubmitFailure, admission_rules, least_fee};
-use blockraft_txpool::{AdmissionRules, PoolError, Refusal, SubmissionRules};
+use blockraft_replica::{
+    BatchForwardingState, TxSubmissionFailure, current_admission_rules, minimum_admission_fee,
+};
+use blockraft_txpool::{AdmissionRules, PoolError, SubmissionRules, TxBatchRefusal};
 use futures::{
     future::{BoxFuture, FutureExt, join_all},
     stream::{FuturesOrdered, FuturesUnordered, StreamExt},
@@ -42,68 +44,72 @@ use tokio::{
 };
 
 /// Maximum number of batches that are being decoded or wait to be submitted.
-const DECODING_COUNT_MAX: usize = 8;
+const DECODING_BATCH_COUNT_MAX: usize = 8;
 /// Delay before a batch is submitted again after a leader was lost.
-const RETRY_PAUSE: Duration = Duration::from_millis(25);
+const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// How long a follower waits for an accepted transaction to be applied locally before it falls back
 /// to a read barrier at the leader.
-const APPLY_WAIT: Duration = Duration::from_millis(250);
+const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The task that validates clients' raw transactions and submits them to the leader.
-pub(crate) struct Gateway {
-    pub(crate) chain: Arc<Chain>,
+pub(crate) struct TransactionGateway {
+    pub(crate) chain: Arc<ReplicatedChain>,
     pub(crate) node_id: NodeId,
-    pub(crate) raft: watch::Receiver<RaftStatus>,
-    pub(crate) producer: ProducerHandle,
-    pub(crate) peers: Peers,
-    pub(crate) faults: Faults,
-    pub(crate) submission: SubmissionRules,
-    pub(crate) recovery: Arc<Recovery>,
+    pub(crate) raft_status: watch::Receiver<RaftStatus>,
+    pub(crate) producer: BlockProducerHandle,
+    pub(crate) peers: PeerClient,
+    pub(crate) faults: ActiveFaults,
+    pub(crate) submission_rules: SubmissionRules,
+    pub(crate) sender_recovery: Arc<SenderRecoveryService>,
 }
 
 /// Collects the verdicts of one submission and responds to the client when the last one has
 /// arrived.
-struct Answer {
-    verdicts: Vec<Option<Verdict>>,
-    missing: usize,
-    reply: Option<oneshot::Sender<Vec<Verdict>>>,
+struct SubmissionResultCollector {
+    verdicts: Vec<Option<TxSubmitResult>>,
+    missing_count: usize,
+    response_sender: Option<oneshot::Sender<Vec<TxSubmitResult>>>,
 }
 
 /// Delivers the verdict on one transaction to its position in the submission's response.
-struct Reply {
-    answer: Arc<Mutex<Answer>>,
-    place: usize,
+struct TransactionResponder {
+    collector: Arc<Mutex<SubmissionResultCollector>>,
+    index: usize,
     /// The deadline of the submission, if it has one.
-    deadline: Option<Deadline>,
+    deadline: Option<RequestDeadline>,
 }
 
-impl Reply {
+impl TransactionResponder {
     /// Creates one responder for each of a submission's `count` transactions. If one is dropped
     /// without a verdict, the client's channel closes.
-    fn all(
+    fn for_submission(
         count: usize,
-        deadline: Option<Deadline>,
-        response_sender: oneshot::Sender<Vec<Verdict>>,
+        deadline: Option<RequestDeadline>,
+        response_sender: oneshot::Sender<Vec<TxSubmitResult>>,
     ) -> impl Iterator<Item = Self> {
         let verdicts = (0..count).map(|_| None).collect();
-        let collector = Answer { verdicts, missing: count, reply: Some(response_sender) };
+        let collector = SubmissionResultCollector {
+            verdicts,
+            missing_count: count,
+            response_sender: Some(response_sender),
+        };
         let collector = Arc::new(Mutex::new(collector));
         (0..count).map(move |index| Self {
-            answer: collector.clone(),
-            place: index,
+            collector: collector.clone(),
+            index,
             deadline: deadline.clone(),
         })
     }
 
-    fn send(self, verdict: Verdict) {
-        let mut collector = self.answer.lock();
-        collector.verdicts[self.place] = Some(verdict);
-        collector.missing -= 1;
-        if collector.missing > 0 {
+    fn send(self, verdict: TxSubmitResult) {
+        let mut collector = self.collector.lock();
+        collector.verdicts[self.index] = Some(verdict);
+        collector.missing_count -= 1;
+        if collector.missing_count > 0 {
             return;
         }
         let verdicts = std::mem::take(&mut collector.verdicts).into_iter().flatten().collect();
-        if let Some(response_sender) = collector.reply.take() {
+        if let Some(response_sender) = collector.response_sender.take() {
             // The client may be gone; that changes nothing.
             let _ = response_sender.send(verdicts);
         }
@@ -112,29 +118,29 @@ impl Reply {
 
 /// Transactions that passed all stateless checks, each with its responder.
 #[derive(Default)]
-struct DecodedBatch {
+struct DecodedTransactionBatch {
     transactions: Vec<Transaction>,
-    replies: Vec<Reply>,
+    responders: Vec<TransactionResponder>,
 }
 
-impl DecodedBatch {
-    /// Returns the batch's deadline. The batch must come from [`parts`], so that all its
-    /// transactions have the same one.
-    fn deadline(&self) -> Option<&Deadline> {
-        self.replies.first()?.deadline.as_ref()
+impl DecodedTransactionBatch {
+    /// Returns the batch's deadline. The batch must come from [`split_into_entry_batches`], so that
+    /// all its transactions have the same one.
+    fn deadline(&self) -> Option<&RequestDeadline> {
+        self.responders.first()?.deadline.as_ref()
     }
 }
 
 /// Raw transactions that are invalid at this node's head, and are validated again once the node has
 /// caught up with the leader.
-struct DeferredBatch {
+struct DeferredTransactionBatch {
     rules: AdmissionRules,
-    transactions: Vec<(Bytes, PoolError, Reply)>,
+    transactions: Vec<(Bytes, PoolError, TransactionResponder)>,
 }
 
-impl Gateway {
+impl TransactionGateway {
     /// Handles submissions until their channel is closed.
-    pub(crate) async fn run(self, mut submissions: mpsc::Receiver<Submission>) {
+    pub(crate) async fn run(self, mut submissions: mpsc::Receiver<TxSubmission>) {
         let blob_permits = Semaphore::new(1);
         let mut decoding = FuturesOrdered::new();
         let mut in_flight = FuturesUnordered::<BoxFuture<'_, ()>>::new();
@@ -144,11 +150,11 @@ impl Gateway {
                 biased;
                 Some(()) = in_flight.next() => {}
                 Some((decoded, deferred)) = decoding.next() => {
-                    for (part, first_attempt) in self.offer(decoded).await {
-                        in_flight.push(self.finish(part, first_attempt).boxed());
+                    for (part, first_attempt) in self.split_and_submit(decoded).await {
+                        in_flight.push(self.await_verdicts(part, first_attempt).boxed());
                     }
                     if let Some(deferred) = deferred {
-                        in_flight.push(self.reconsider(deferred).boxed());
+                        in_flight.push(self.revalidate_deferred(deferred).boxed());
                     }
                 }
                 first = submissions.recv(), if waiting.is_none() => {
@@ -159,16 +165,16 @@ impl Gateway {
                 }
                 // Submissions that arrive while all cores are busy recovering senders are merged:
                 // one batch is faster than many.
-                permit = self.recovery.permit(), if waiting.is_some() && decoding.len() < DECODING_COUNT_MAX => {
+                permit = self.sender_recovery.acquire_core_permit(), if waiting.is_some() && decoding.len() < DECODING_BATCH_COUNT_MAX => {
                     let Some(first) = waiting.take() else { continue };
-                    let mut batch = merge_waiting(first, &mut submissions);
+                    let mut batch = drain_queued_submissions(first, &mut submissions);
                     metrics::gauge!("blockraft_queue_length", "queue" => "submissions")
                         .set(submissions.len() as f64);
                     for with_blobs in batch.extract_if(.., |submission| has_blobs(submission)) {
-                        in_flight.push(self.admit_blobs(with_blobs, &blob_permits).boxed());
+                        in_flight.push(self.admit_blob_submission(with_blobs, &blob_permits).boxed());
                     }
                     if !batch.is_empty() {
-                        decoding.push_back(self.decode(batch, permit));
+                        decoding.push_back(self.decode_submissions(batch, permit));
                     }
                 }
             }
@@ -176,47 +182,54 @@ impl Gateway {
     }
 
     /// Decodes and checks a batch, and responds to the transactions that are permanently invalid.
-    async fn decode(
+    async fn decode_submissions(
         &self,
-        batch: Vec<Submission>,
-        permit: CorePermit,
-    ) -> (DecodedBatch, Option<DeferredBatch>) {
-        let rules = self.rules();
+        batch: Vec<TxSubmission>,
+        permit: CpuCorePermit,
+    ) -> (DecodedTransactionBatch, Option<DeferredTransactionBatch>) {
+        let rules = self.stateless_admission_rules();
         let received = self.chain.timelines.now();
-        let raw = batch.iter().flat_map(|submission| submission.raw.iter().cloned()).collect();
-        let (results, recovered_by) = self.recovery.decode(raw, rules.clone(), permit).await;
-        let (decoded, transactions) = answer_refusals(batch, results);
+        let raw = batch
+            .iter()
+            .flat_map(|submission| submission.raw_transactions.iter().cloned())
+            .collect();
+        let (results, recovered_by) =
+            self.sender_recovery.decode_and_recover(raw, rules.clone(), permit).await;
+        let (decoded, transactions) = refuse_invalid_transactions(batch, results);
         self.chain.timelines.record_arrival(&decoded.transactions, received, recovered_by);
-        (decoded, (!transactions.is_empty()).then_some(DeferredBatch { rules, transactions }))
+        (
+            decoded,
+            (!transactions.is_empty()).then_some(DeferredTransactionBatch { rules, transactions }),
+        )
     }
 
     /// Admits a submission that carries blobs. Such submissions keep their order among themselves,
     /// but do not delay others.
-    async fn admit_blobs(&self, submission: Submission, blob_permits: &Semaphore) {
+    async fn admit_blob_submission(&self, submission: TxSubmission, blob_permits: &Semaphore) {
         let permit = blob_permits.acquire().await;
-        let (decoded, deferred) = self.decode(vec![submission], None).await;
-        let submitted = self.offer(decoded).await;
+        let (decoded, deferred) = self.decode_submissions(vec![submission], None).await;
+        let submitted = self.split_and_submit(decoded).await;
         drop(permit);
-        self.finish_all(submitted).await;
+        self.await_all_verdicts(submitted).await;
         if let Some(deferred) = deferred {
-            self.reconsider(deferred).await;
+            self.revalidate_deferred(deferred).await;
         }
     }
 
     /// Returns this node's rules for stateless transaction validation.
-    fn rules(&self) -> AdmissionRules {
-        let mut rules = admission_rules(&*self.chain);
-        rules.submission = self.submission;
-        rules.base_fee = least_fee(&*self.chain);
+    fn stateless_admission_rules(&self) -> AdmissionRules {
+        let mut rules = current_admission_rules(&*self.chain);
+        rules.submission = self.submission_rules;
+        rules.base_fee = minimum_admission_fee(&*self.chain);
         rules
     }
 
     /// Catches up with the leader, then validates the deferred transactions again.
-    async fn reconsider(&self, deferred: DeferredBatch) {
-        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+    async fn revalidate_deferred(&self, deferred: DeferredTransactionBatch) {
+        let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let is_current = self.peers.read_barrier(deadline).await.is_ok();
-        let rules = self.rules();
-        let mut decoded = DecodedBatch::default();
+        let rules = self.stateless_admission_rules();
+        let mut decoded = DecodedTransactionBatch::default();
         let (raw, refused): (Vec<_>, Vec<_>) = deferred
             .transactions
             .into_iter()
@@ -224,32 +237,32 @@ impl Gateway {
             .unzip();
         let mut results: Vec<_> = Vec::new();
         if rules != deferred.rules {
-            let permit = self.recovery.permit().await;
-            (results, _) = self.recovery.decode(raw, rules, permit).await;
+            let permit = self.sender_recovery.acquire_core_permit().await;
+            (results, _) = self.sender_recovery.decode_and_recover(raw, rules, permit).await;
         }
         let mut results = results.into_iter();
         for (error, responder) in refused {
             match results.next().unwrap_or(Err(error)) {
                 Ok(tx) => {
                     decoded.transactions.push(tx);
-                    decoded.replies.push(responder);
+                    decoded.responders.push(responder);
                 }
                 Err(error) if is_current => responder.send(Err(error.into())),
-                Err(_) => responder.send(Err(self.no_leader())),
+                Err(_) => responder.send(Err(self.no_leader_error())),
             }
         }
-        self.finish_all(self.offer(decoded).await).await;
+        self.await_all_verdicts(self.split_and_submit(decoded).await).await;
     }
 
     /// Returns whether this node is not a member of the cluster, so that waiting for a leader is
     /// useless.
-    fn is_removed(&self) -> bool {
-        self.faults.has(Fault::NotMember)
+    fn is_removed_from_cluster(&self) -> bool {
+        self.faults.contains(ReadinessFault::NotMember)
     }
 
-    fn no_leader(&self) -> SubmitError {
-        let status = self.raft.borrow();
-        SubmitError::NoLeader {
+    fn no_leader_error(&self) -> TxSubmitError {
+        let status = self.raft_status.borrow();
+        TxSubmitError::NoLeader {
             term: status.term,
             last_leader: status.leader,
             retry_after_ms: 1000,
@@ -258,62 +271,72 @@ impl Gateway {
 
     /// Splits a batch into parts that each fit a log entry, and submits them to the leader in
     /// order. Returns each part with its pending verdicts.
-    async fn offer(&self, mut decoded: DecodedBatch) -> Vec<(DecodedBatch, PendingVerdicts)> {
-        self.answer_known(&mut decoded);
+    async fn split_and_submit(
+        &self,
+        mut decoded: DecodedTransactionBatch,
+    ) -> Vec<(DecodedTransactionBatch, AdmissionResultsFuture)> {
+        self.respond_to_known_transactions(&mut decoded);
         let mut submitted = Vec::new();
-        for part in parts(decoded) {
-            let first_attempt = self.start(&part).await;
+        for part in split_into_entry_batches(decoded) {
+            let first_attempt = self.submit_to_leader(&part).await;
             submitted.push((part, first_attempt));
         }
         submitted
     }
 
-    async fn finish_all(&self, submitted: Vec<(DecodedBatch, PendingVerdicts)>) {
+    async fn await_all_verdicts(
+        &self,
+        submitted: Vec<(DecodedTransactionBatch, AdmissionResultsFuture)>,
+    ) {
         join_all(
-            submitted.into_iter().map(|(part, first_attempt)| self.finish(part, first_attempt)),
+            submitted
+                .into_iter()
+                .map(|(part, first_attempt)| self.await_verdicts(part, first_attempt)),
         )
         .await;
     }
 
     /// Responds to transactions that are already in the pool or the chain: resending one to any
     /// member returns the same hash.
-    fn answer_known(&self, decoded: &mut DecodedBatch) {
-        let known = self.chain.are_known(&decoded.transactions);
+    fn respond_to_known_transactions(&self, decoded: &mut DecodedTransactionBatch) {
+        let known = self.chain.are_pooled_or_included(&decoded.transactions);
         if !known.contains(&true) {
             return;
         }
         let all = std::mem::take(decoded);
-        for ((tx, responder), known) in all.transactions.into_iter().zip(all.replies).zip(known) {
+        for ((tx, responder), known) in all.transactions.into_iter().zip(all.responders).zip(known)
+        {
             if known {
                 responder.send(Ok(*tx.tx_hash()));
             } else {
                 decoded.transactions.push(tx);
-                decoded.replies.push(responder);
+                decoded.responders.push(responder);
             }
         }
     }
 
     /// Sends the batch to the leader that this node knows of, in the order of these calls. The
     /// verdicts arrive later.
-    async fn start(&self, part: &DecodedBatch) -> PendingVerdicts {
+    async fn submit_to_leader(&self, part: &DecodedTransactionBatch) -> AdmissionResultsFuture {
         let transactions = &part.transactions;
         let deadline = part.deadline().cloned();
-        let leader = self.raft.borrow().leader.filter(|_| !self.is_removed());
-        let not_proposed = || futures::future::ready(Err(Refusal::NotLeader { leader })).boxed();
+        let leader = self.raft_status.borrow().leader.filter(|_| !self.is_removed_from_cluster());
+        let not_proposed =
+            || futures::future::ready(Err(TxBatchRefusal::NotLeader { leader })).boxed();
         match leader {
             None => not_proposed(),
             Some(id) if id == self.node_id => {
-                let submitted = self.producer.submit_before(transactions.clone(), deadline);
+                let submitted = self.producer.submit_with_deadline(transactions.clone(), deadline);
                 let Some(verdicts) = submitted.await else {
                     return not_proposed();
                 };
-                verdicts.map(|v| v.unwrap_or(Err(Refusal::OutcomeUnknown))).boxed()
+                verdicts.map(|v| v.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown))).boxed()
             }
             Some(id) => {
                 metrics::counter!("blockraft_rpc_server_forwarded_total")
                     .increment(transactions.len() as u64);
-                let batch = AdmitBatch { transactions: transactions.clone() };
-                let mut pending = self.peers.submit(id, batch, deadline);
+                let batch = AdmissionBatch { transactions: transactions.clone() };
+                let mut pending = self.peers.submit_transactions(id, batch, deadline);
                 match (&mut pending).now_or_never() {
                     Some(verdicts) => futures::future::ready(verdicts).boxed(),
                     None => pending,
@@ -323,24 +346,29 @@ impl Gateway {
     }
 
     /// Waits for the leader's verdicts on a batch and responds to its clients. If the leader is
-    /// lost, the batch is submitted again until [`LEADER_WAIT_MS`] has passed.
-    async fn finish(&self, part: DecodedBatch, first_attempt: PendingVerdicts) {
-        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+    /// lost, the batch is submitted again until [`NO_LEADER_TIMEOUT_MS`] has passed.
+    async fn await_verdicts(
+        &self,
+        part: DecodedTransactionBatch,
+        first_attempt: AdmissionResultsFuture,
+    ) {
+        let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let mut pending = first_attempt;
-        let mut forwarding = Forwarding::default();
+        let mut forwarding = BatchForwardingState::default();
         loop {
             // A leader that has lost its majority may hold a batch for as long as that lasts.
             let response = timeout_at(deadline, pending).await;
-            let response = response.unwrap_or(Err(Refusal::OutcomeUnknown));
-            let is_expired = part.deadline().is_some_and(Deadline::is_expired);
-            let is_late = is_expired || Instant::now() >= deadline || self.is_removed();
+            let response = response.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown));
+            let is_expired = part.deadline().is_some_and(RequestDeadline::is_expired);
+            let is_late =
+                is_expired || Instant::now() >= deadline || self.is_removed_from_cluster();
             if let Some(results) =
                 forwarding.on_response(&*self.chain, &part.transactions, response, is_late)
             {
                 return self.respond(part, results, deadline).await;
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
-            pending = self.start(&part).await;
+            tokio::time::sleep(SUBMIT_RETRY_DELAY).await;
+            pending = self.submit_to_leader(&part).await;
         }
     }
 
@@ -348,14 +376,14 @@ impl Gateway {
     /// transaction, because the client's next request asks for it, or for the nonce after it.
     async fn respond(
         &self,
-        part: DecodedBatch,
-        results: Vec<Result<(), SubmitFailure>>,
+        part: DecodedTransactionBatch,
+        results: Vec<Result<(), TxSubmissionFailure>>,
         deadline: Instant,
     ) {
         let mut accepted = Vec::new();
         let mut responders = Vec::new();
         for ((tx, responder), result) in
-            part.transactions.into_iter().zip(part.replies).zip(results)
+            part.transactions.into_iter().zip(part.responders).zip(results)
         {
             let Err(failure) = result else {
                 accepted.push(tx);
@@ -363,42 +391,47 @@ impl Gateway {
                 continue;
             };
             responder.send(Err(match failure {
-                SubmitFailure::Refused(error) => error.into(),
-                SubmitFailure::Busy => SubmitError::Busy,
-                SubmitFailure::StateRead => SubmitError::StateRead,
-                SubmitFailure::NoLeader => self.no_leader(),
-                SubmitFailure::OutcomeUnknown => {
-                    SubmitError::OutcomeUnknown { hash: *tx.tx_hash() }
+                TxSubmissionFailure::Refused(error) => error.into(),
+                TxSubmissionFailure::Busy => TxSubmitError::QueueFull,
+                TxSubmissionFailure::StateReadFailed => TxSubmitError::StateReadFailed,
+                TxSubmissionFailure::NoLeader => self.no_leader_error(),
+                TxSubmissionFailure::OutcomeUnknown => {
+                    TxSubmitError::OutcomeUnknown { hash: *tx.tx_hash() }
                 }
             }));
         }
         let is_applied = self.wait_until_applied(&accepted, deadline).await;
         for (tx, responder) in accepted.iter().zip(responders) {
             let hash = *tx.tx_hash();
-            responder.send(if is_applied { Ok(hash) } else { Err(SubmitError::Behind { hash }) });
+            responder.send(if is_applied {
+                Ok(hash)
+            } else {
+                Err(TxSubmitError::NotAppliedInTime { hash })
+            });
         }
     }
 
     /// Waits until this member has applied the entries that admitted these transactions. Returns
     /// `false` at the deadline.
     async fn wait_until_applied(&self, mut accepted: &[Transaction], deadline: Instant) -> bool {
-        let mut applied_index = self.peers.progress.clone();
-        let barrier_at = deadline.min(Instant::now() + APPLY_WAIT);
+        let mut applied_index = self.peers.applied_index.clone();
+        let barrier_at = deadline.min(Instant::now() + LOCAL_APPLY_TIMEOUT);
         loop {
             applied_index.mark_unchanged();
             // The last transaction is usually in the latest entry, so the others are looked up only
             // once it is known.
             if let Some((last, before)) = accepted.split_last()
-                && self.chain.are_known(std::slice::from_ref(last)) == [true]
+                && self.chain.are_pooled_or_included(std::slice::from_ref(last)) == [true]
             {
-                let missing = self.chain.are_known(before).iter().rposition(|known| !known);
+                let missing =
+                    self.chain.are_pooled_or_included(before).iter().rposition(|known| !known);
                 accepted = &before[..missing.map_or(0, |at| at + 1)];
             }
             let Some(missing) = accepted.last() else { return true };
             // A transaction that has left the pool may have left before this submission, and one
             // that was admitted and removed within a snapshot leaves no trace. A read barrier at
             // the leader settles both cases.
-            let has_left = self.chain.pool.read().departure(missing.tx_hash()).is_some();
+            let has_left = self.chain.pool.read().removal_reason(missing.tx_hash()).is_some();
             if has_left
                 || !matches!(timeout_at(barrier_at, applied_index.changed()).await, Ok(Ok(())))
             {
@@ -414,23 +447,26 @@ impl Gateway {
     async fn wait_until_removed(&self) {
         let mut faults = self.faults.subscribe();
         // The wait cannot fail, because `self` holds the sender.
-        let _ = faults.wait_for(|all| all.contains_key(&Fault::NotMember)).await;
+        let _ = faults.wait_for(|all| all.contains_key(&ReadinessFault::NotMember)).await;
     }
 }
 
-fn has_blobs(submission: &Submission) -> bool {
-    submission.raw.iter().any(|raw| raw.first() == Some(&EIP4844_TX_TYPE_ID))
+fn has_blobs(submission: &TxSubmission) -> bool {
+    submission.raw_transactions.iter().any(|raw| raw.first() == Some(&EIP4844_TX_TYPE_ID))
 }
 
 /// Returns `first` and the submissions that are already queued behind it, up to about the size of a
 /// log entry.
-fn merge_waiting(first: Submission, queue: &mut mpsc::Receiver<Submission>) -> Vec<Submission> {
-    let mut count = first.raw.len();
+fn drain_queued_submissions(
+    first: TxSubmission,
+    queue: &mut mpsc::Receiver<TxSubmission>,
+) -> Vec<TxSubmission> {
+    let mut count = first.raw_transactions.len();
     let mut batch = vec![first];
-    while count < ADMIT_TX_COUNT_MAX
+    while count < ADMIT_ENTRY_TX_COUNT_MAX
         && let Ok(next) = queue.try_recv()
     {
-        count += next.raw.len();
+        count += next.raw_transactions.len();
         batch.push(next);
     }
     batch
@@ -438,24 +474,31 @@ fn merge_waiting(first: Submission, queue: &mut mpsc::Receiver<Submission>) -> V
 
 /// Responds to permanently invalid transactions. Returns the valid ones and, with their errors,
 /// those that may become valid after a later block.
-fn answer_refusals(
-    batch: Vec<Submission>,
-    results: Results,
-) -> (DecodedBatch, Vec<(Bytes, PoolError, Reply)>) {
-    let all = batch.into_iter().flat_map(|Submission { raw, deadline, reply }| {
-        let responders = Reply::all(raw.len(), deadline, reply);
-        raw.into_iter().zip(responders)
-    });
-    let mut decoded = DecodedBatch::default();
+fn refuse_invalid_transactions(
+    batch: Vec<TxSubmission>,
+    results: TransactionDecodeResults,
+) -> (DecodedTransactionBatch, Vec<(Bytes, PoolError, TransactionResponder)>) {
+    let all =
+        batch.into_iter().flat_map(|TxSubmission { raw_transactions, deadline, result_sender }| {
+            let responders = TransactionResponder::for_submission(
+                raw_transactions.len(),
+                deadline,
+                result_sender,
+            );
+            raw_transactions.into_iter().zip(responders)
+        });
+    let mut decoded = DecodedTransactionBatch::default();
     let mut deferred = Vec::new();
-    for ((raw, reply), result) in all.zip(results) {
+    for ((raw_transactions, result_sender), result) in all.zip(results) {
         match result {
             Ok(tx) => {
                 decoded.transactions.push(tx);
-                decoded.replies.push(reply);
+                decoded.responders.push(result_sender);
             }
-            Err(error) if error.may_pass_later() => deferred.push((raw, error, reply)),
-            Err(error) => reply.send(Err(error.into())),
+            Err(error) if error.may_pass_later() => {
+                deferred.push((raw_transactions, error, result_sender))
+            }
+            Err(error) => result_sender.send(Err(error.into())),
         }
     }
     (decoded, deferred)
@@ -463,24 +506,24 @@ fn answer_refusals(
 
 /// Splits a batch into parts that each fit one `Admit` entry and whose transactions share a
 /// deadline.
-fn parts(decoded: DecodedBatch) -> Vec<DecodedBatch> {
-    let mut parts: Vec<DecodedBatch> = Vec::new();
+fn split_into_entry_batches(decoded: DecodedTransactionBatch) -> Vec<DecodedTransactionBatch> {
+    let mut parts: Vec<DecodedTransactionBatch> = Vec::new();
     let mut bytes = 0;
-    for (tx, responder) in decoded.transactions.into_iter().zip(decoded.replies) {
+    for (tx, responder) in decoded.transactions.into_iter().zip(decoded.responders) {
         let length = alloy_eips::Encodable2718::encode_2718_len(tx.inner());
         let fits = parts.last().is_some_and(|part| {
-            bytes + length <= ADMIT_BYTES_MAX
-                && part.transactions.len() < ADMIT_TX_COUNT_MAX
+            bytes + length <= ADMIT_ENTRY_BYTES_MAX
+                && part.transactions.len() < ADMIT_ENTRY_TX_COUNT_MAX
                 && part.deadline() == responder.deadline.as_ref()
         });
         if !fits {
-            parts.push(DecodedBatch::default());
+            parts.push(DecodedTransactionBatch::default());
             bytes = 0;
         }
         bytes += length;
         let part = parts.last_mut().expect("one was pushed if there was none");
         part.transactions.push(tx);
-        part.replies.push(responder);
+        part.responders.push(responder);
     }
     parts
 }

@@ -1,25 +1,26 @@
-//! The task that runs the `replica` crate's [`Producer`]: it reports Raft's state, submissions and
-//! timers to it, and performs its actions.
+//! The task that runs the `replica` crate's [`BlockProducer`]: it reports Raft's state, submissions
+//! and timers to it, and performs its actions.
 
 use crate::{
-    chain::{BlockBuilder, Chain},
-    clock::BlockClock,
-    health::fitness::Fitness,
-    observe::timeline::BuildStages,
-    peers::deadline::PendingWrite,
+    chain::{BlockBuilder, ReplicatedChain},
+    clock::BlockTimestampClock,
+    health::fitness::LeaderFitness,
+    observe::timeline::BlockBuildTimes,
+    peers::deadline::PendingWriteGuard,
 };
 use alloy_primitives::{B256, Bytes};
-use blockraft_api::Deadline;
+use blockraft_api::RequestDeadline;
 use blockraft_primitives::{
-    LogEntry, NodeId, Tick, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX, node_number,
+    LogEntry, MonotonicMillis, NodeId, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX, node_number,
 };
-use blockraft_raft::{BarrierError, ProposeError, RaftNode, RaftStatus, Spawner};
+use blockraft_raft::{ProposeError, RaftNode, RaftStatus, ReadBarrierError, TaskSpawner};
 use blockraft_replica::{
-    Action, BuildId, BuildOrder, Input, PendingVerdicts, Producer, Proposal, ProposalFailure,
-    ProposalId, Tip, Verdicts,
+    BatchAdmissionResponse, BlockBuildId, BlockBuildRequest, BlockProducer, BlockProducerAction,
+    BlockProducerInput, BlockProposal, ChainTipSnapshot, ProposalFailure, ProposedEntryId,
+    UnmergedAdmissionVerdicts,
 };
-use blockraft_scheduler::Distribution;
-use blockraft_txpool::Refusal;
+use blockraft_scheduler::DistributionPolicy;
+use blockraft_txpool::TxBatchRefusal;
 use futures::{
     future::{BoxFuture, FutureExt},
     stream::{FuturesUnordered, StreamExt},
@@ -32,50 +33,50 @@ use tokio::{
 };
 
 /// The delay before a failed barrier is retried.
-const BARRIER_RETRY: Duration = Duration::from_millis(50);
+const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The interval at which the producer receives [`Input::Tick`].
-const TICK_INTERVAL: Duration = Duration::from_millis(500);
+const PRODUCER_TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// The largest number of transactions that are checked directly on the async worker thread. Larger
 /// batches use `block_in_place`.
-const INLINE_TX_COUNT_MAX: usize = 32;
+const INLINE_PRECHECK_TX_COUNT_MAX: usize = 32;
 
 /// A gateway that waits for the verdicts on its batch.
 #[derive(Debug)]
-struct Client {
-    reply: oneshot::Sender<Verdicts>,
+struct BatchSubmitter {
+    response_sender: oneshot::Sender<BatchAdmissionResponse>,
     /// The registration of the batch's deadline; `None` if it has none.
-    write: Option<PendingWrite>,
+    pending_write: Option<PendingWriteGuard>,
 }
 
-impl Client {
-    fn send(self, verdicts: Verdicts) {
+impl BatchSubmitter {
+    fn respond(self, verdicts: BatchAdmissionResponse) {
         // The gateway may have given up, which is harmless.
-        let _ = self.reply.send(verdicts);
+        let _ = self.response_sender.send(verdicts);
     }
 
     fn is_expired(&self) -> bool {
-        self.write.as_ref().is_some_and(|write| write.deadline.is_expired())
+        self.pending_write.as_ref().is_some_and(|write| write.deadline.is_expired())
     }
 }
 
 /// Sends messages to the producer; cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct ProducerHandle {
-    messages: mpsc::Sender<Message>,
+pub(crate) struct BlockProducerHandle {
+    messages: mpsc::Sender<ProducerTaskMessage>,
 }
 
 #[derive(Debug)]
-enum Message {
-    Submit(Vec<Transaction>, Option<Deadline>, oneshot::Sender<Verdicts>),
-    Built(BuildId, Option<(Proposal, BuildStages)>),
-    Input(Input<Client>),
+enum ProducerTaskMessage {
+    SubmitBatch(Vec<Transaction>, Option<RequestDeadline>, oneshot::Sender<BatchAdmissionResponse>),
+    BuildFinished(BlockBuildId, Option<(BlockProposal, BlockBuildTimes)>),
+    Input(BlockProducerInput<BatchSubmitter>),
 }
 
-impl ProducerHandle {
+impl BlockProducerHandle {
     /// Creates a handle, and the queue from which [`ProducerTask::run`] receives its messages.
-    pub(crate) fn channel() -> (Self, ProducerQueue) {
-        let (messages, queue) = mpsc::channel(SUBMISSION_QUEUE_LEN_MAX);
-        (Self { messages: messages.clone() }, ProducerQueue { queue, messages })
+    pub(crate) fn channel() -> (Self, ProducerMessageQueue) {
+        let (sender, receiver) = mpsc::channel(SUBMISSION_QUEUE_LEN_MAX);
+        (Self { messages: sender.clone() }, ProducerMessageQueue { receiver, sender })
     }
 
     /// Returns the number of messages that wait for the producer.
@@ -89,169 +90,184 @@ impl ProducerHandle {
     pub(crate) async fn submit(
         &self,
         transactions: Vec<Transaction>,
-    ) -> Option<oneshot::Receiver<Verdicts>> {
-        self.submit_before(transactions, None).await
+    ) -> Option<oneshot::Receiver<BatchAdmissionResponse>> {
+        self.submit_with_deadline(transactions, None).await
     }
 
     /// Submits a batch like [`Self::submit`]. If its deadline passes before it is proposed, it is
     /// refused as on a follower.
-    pub(crate) async fn submit_before(
+    pub(crate) async fn submit_with_deadline(
         &self,
         transactions: Vec<Transaction>,
-        deadline: Option<Deadline>,
-    ) -> Option<oneshot::Receiver<Verdicts>> {
+        deadline: Option<RequestDeadline>,
+    ) -> Option<oneshot::Receiver<BatchAdmissionResponse>> {
         let (response_sender, verdicts) = oneshot::channel();
-        self.messages.send(Message::Submit(transactions, deadline, response_sender)).await.ok()?;
+        self.messages
+            .send(ProducerTaskMessage::SubmitBatch(transactions, deadline, response_sender))
+            .await
+            .ok()?;
         Some(verdicts)
     }
 
     /// Notifies the producer that clients can reach this node.
-    pub(crate) async fn serve(&self) {
+    pub(crate) async fn notify_serving_clients(&self) {
         // Fails only when the producer has stopped.
-        let _ = self.messages.send(Message::Input(Input::Serving)).await;
+        let _ = self
+            .messages
+            .send(ProducerTaskMessage::Input(BlockProducerInput::ServingClients))
+            .await;
     }
 }
 
-/// The receiving end of a [`ProducerHandle`], with a sender for the producer's own background
+/// The receiving end of a [`BlockProducerHandle`], with a sender for the producer's own background
 /// tasks.
 #[derive(Debug)]
-pub(crate) struct ProducerQueue {
-    queue: mpsc::Receiver<Message>,
-    messages: mpsc::Sender<Message>,
+pub(crate) struct ProducerMessageQueue {
+    receiver: mpsc::Receiver<ProducerTaskMessage>,
+    sender: mpsc::Sender<ProducerTaskMessage>,
 }
 
 /// The producer's configuration on this member.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ProducerOptions {
+pub(crate) struct BlockProducerOptions {
     /// Whether the producer may build blocks. Otherwise it only admits transactions.
     pub(crate) builds_blocks: bool,
     /// Whether this member is configured with an upstream.
     pub(crate) has_upstream: bool,
     /// When execution is shared with other members.
-    pub(crate) distribution: Distribution,
+    pub(crate) distribution: DistributionPolicy,
 }
 
-/// The async task that drives the [`Producer`] and performs its actions.
-pub(crate) struct ProducerTask {
-    producer: Producer<Client>,
-    chain: Arc<Chain>,
+/// The async task that drives the [`BlockProducer`] and performs its actions.
+pub(crate) struct BlockProducerTask {
+    producer: BlockProducer<BatchSubmitter>,
+    chain: Arc<ReplicatedChain>,
     builder: Arc<BlockBuilder>,
     raft: RaftNode,
-    fitness: Arc<Fitness>,
-    clock: BlockClock,
-    spawner: Spawner,
-    messages: mpsc::Sender<Message>,
+    fitness: Arc<LeaderFitness>,
+    clock: BlockTimestampClock,
+    spawner: TaskSpawner,
+    messages: mpsc::Sender<ProducerTaskMessage>,
     /// The term in which this node leads, according to Raft.
     term: Option<u64>,
     /// The hash and the stage times of the block that was built last.
-    built: Option<(B256, BuildStages)>,
-    wake_at: Option<Tick>,
-    handover: Option<JoinHandle<()>>,
+    last_built_block: Option<(B256, BlockBuildTimes)>,
+    timer_at: Option<MonotonicMillis>,
+    leadership_transfer: Option<JoinHandle<()>>,
     /// The outcomes of proposed entries. This task awaits them itself, which spares each a task and
     /// a message.
-    outcomes: FuturesUnordered<BoxFuture<'static, Input<Client>>>,
+    proposal_outcomes: FuturesUnordered<BoxFuture<'static, BlockProducerInput<BatchSubmitter>>>,
 }
 
-impl ProducerTask {
+impl BlockProducerTask {
     /// Creates the producer task, which does nothing until [`Self::run`] is called.
     pub(crate) fn new(
         builder: Arc<BlockBuilder>,
         raft: RaftNode,
         node_id: NodeId,
-        ProducerOptions { builds_blocks, has_upstream, distribution }: ProducerOptions,
-        fitness: Arc<Fitness>,
-        spawner: Spawner,
-        queue: &ProducerQueue,
+        BlockProducerOptions { builds_blocks, has_upstream, distribution }: BlockProducerOptions,
+        fitness: Arc<LeaderFitness>,
+        spawner: TaskSpawner,
+        queue: &ProducerMessageQueue,
     ) -> Self {
         let chain = builder.chain.clone();
-        let clock = fitness.clock();
+        let clock = fitness.block_clock();
         let proposer = node_number(node_id);
         Self {
-            producer: Producer::new(&*chain, clock.now(), proposer, chain.local, builds_blocks)
-                .with_upstream(has_upstream)
-                .with_distribution(distribution),
+            producer: BlockProducer::new(
+                &*chain,
+                clock.now(),
+                proposer,
+                chain.local_options,
+                builds_blocks,
+            )
+            .with_upstream(has_upstream)
+            .with_distribution(distribution),
             chain,
             builder,
             raft,
             fitness,
             clock,
             spawner,
-            messages: queue.messages.clone(),
+            messages: queue.sender.clone(),
             term: None,
-            built: None,
-            wake_at: None,
-            handover: None,
-            outcomes: FuturesUnordered::new(),
+            last_built_block: None,
+            timer_at: None,
+            leadership_transfer: None,
+            proposal_outcomes: FuturesUnordered::new(),
         }
     }
 
     /// Runs until the node stops. `progress` changes with every applied entry.
     pub(crate) async fn run(
         mut self,
-        mut queue: ProducerQueue,
+        mut queue: ProducerMessageQueue,
         mut progress: watch::Receiver<u64>,
     ) {
         let mut status = self.raft.status();
-        let mut fitness = self.fitness.changes();
-        let stop = self.spawner.stop.clone();
-        let mut ticks = tokio::time::interval(TICK_INTERVAL);
+        let mut fitness = self.fitness.subscribe();
+        let stop = self.spawner.shutdown.clone();
+        let mut ticks = tokio::time::interval(PRODUCER_TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        self.step(Input::Applied).await;
+        self.step(BlockProducerInput::EntriesApplied).await;
         status.mark_changed();
         loop {
-            let wake = self.wake_at.map(|at| self.clock.instant(at));
+            let wake = self.timer_at.map(|at| self.clock.instant_at_tick(at));
             let input = tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
                 changed = status.changed() => match changed {
-                    Ok(()) => self.on_status(&status.borrow_and_update()),
+                    Ok(()) => self.on_raft_status(&status.borrow_and_update()),
                     Err(_) => return,
                 },
-                is_fit = fitness.next() => Input::Fitness { is_fit },
+                is_fit = fitness.next() => BlockProducerInput::FitnessChecked { is_fit },
                 changed = progress.changed() => match changed {
-                    Ok(()) => Input::Applied,
+                    Ok(()) => BlockProducerInput::EntriesApplied,
                     Err(_) => return,
                 },
-                Some(outcome) = self.outcomes.next() => outcome,
-                _ = ticks.tick() => Input::Tick,
-                Some(message) = queue.queue.recv() => {
+                Some(outcome) = self.proposal_outcomes.next() => outcome,
+                _ = ticks.tick() => BlockProducerInput::Tick,
+                Some(message) = queue.receiver.recv() => {
                     metrics::gauge!("blockraft_queue_length", "queue" => "producer")
-                        .set(queue.queue.len() as f64);
+                        .set(queue.receiver.len() as f64);
                     let Some(input) = self.on_message(message) else { continue };
                     input
                 }
-                () = sleep_until(wake) => {
-                    self.wake_at = None;
-                    Input::Timer
+                () = sleep_until_or_forever(wake) => {
+                    self.timer_at = None;
+                    BlockProducerInput::TimerFired
                 }
             };
             self.step(input).await;
         }
     }
 
-    fn on_status(&mut self, status: &RaftStatus) -> Input<Client> {
+    fn on_raft_status(&mut self, status: &RaftStatus) -> BlockProducerInput<BatchSubmitter> {
         let term = status.is_leader().then_some(status.term);
         if std::mem::replace(&mut self.term, term) != term {
-            self.chain.own_entries.clear();
-            self.record_pipeline(0);
+            self.chain.proposed_entries.clear();
+            self.record_pipeline_depth(0);
         }
-        Input::Role { term, leader: status.leader }
+        BlockProducerInput::RoleChanged { term, leader: status.leader }
     }
 
-    fn on_message(&mut self, message: Message) -> Option<Input<Client>> {
+    fn on_message(
+        &mut self,
+        message: ProducerTaskMessage,
+    ) -> Option<BlockProducerInput<BatchSubmitter>> {
         match message {
-            Message::Submit(transactions, deadline, response_sender) => {
-                let write = deadline.map(|it| self.chain.pending_writes.register(it));
-                let client = Client { reply: response_sender, write };
-                let is_long = transactions.len() > INLINE_TX_COUNT_MAX;
-                match blocking_if(is_long, || self.chain.precheck(transactions)) {
+            ProducerTaskMessage::SubmitBatch(transactions, deadline, response_sender) => {
+                let pending_write = deadline.map(|it| self.chain.pending_writes.register(it));
+                let client = BatchSubmitter { response_sender, pending_write };
+                let is_long = transactions.len() > INLINE_PRECHECK_TX_COUNT_MAX;
+                match block_in_place_if(is_long, || self.chain.precheck_batch(transactions)) {
                     Ok(_) if client.is_expired() => {
-                        client.send(Err(Refusal::NotLeader { leader: None }));
+                        client.respond(Err(TxBatchRefusal::NotLeader { leader: None }));
                         None
                     }
                     Ok(batch) => {
-                        let last_index = self.raft.last_log_index().unwrap_or(0);
-                        Some(Input::Submitted { client, batch, last_index })
+                        let last_log_index = self.raft.last_log_index().unwrap_or(0);
+                        Some(BlockProducerInput::BatchSubmitted { client, batch, last_log_index })
                     }
                     Err(error) => {
                         tracing::error!(
@@ -259,91 +275,103 @@ impl ProducerTask {
                             "rejected a batch of transactions because the state could not be read; if this recurs, \
                              stop the node and run `blockraft db scrub`"
                         );
-                        client.send(Err(Refusal::StateRead));
+                        client.respond(Err(TxBatchRefusal::StateRead));
                         None
                     }
                 }
             }
-            Message::Built(build, built) => {
-                self.built = built.as_ref().map(|(it, stages)| (it.block.header.hash(), *stages));
-                Some(Input::Built(build, built.map(|(proposal, _)| proposal)))
+            ProducerTaskMessage::BuildFinished(build, built) => {
+                self.last_built_block =
+                    built.as_ref().map(|(it, stages)| (it.block.header.hash(), *stages));
+                Some(BlockProducerInput::BuildFinished(build, built.map(|(proposal, _)| proposal)))
             }
-            Message::Input(input) => Some(input),
+            ProducerTaskMessage::Input(input) => Some(input),
         }
     }
 
-    async fn step(&mut self, input: Input<Client>) {
+    async fn step(&mut self, input: BlockProducerInput<BatchSubmitter>) {
         if self.chain.pending_writes.has_overdue() {
-            for client in self.producer.withdraw(Client::is_expired) {
-                client.send(Err(Refusal::NotLeader { leader: None }));
+            for client in self.producer.withdraw_expired(BatchSubmitter::is_expired) {
+                client.respond(Err(TxBatchRefusal::NotLeader { leader: None }));
             }
         }
-        let proposed_count = self.producer.proposed_count();
+        let proposed_count = self.producer.proposed_block_count();
         for action in self.producer.step(&*self.chain, self.clock.now(), input) {
             match action {
-                Action::Barrier { term } => self.barrier(term),
-                Action::Propose { id, bytes, entry } => self.propose(id, bytes, entry).await,
-                Action::Build(build, request) => self.build(build, request),
-                Action::Abandon(hash) => self.abandon(hash),
-                Action::Respond(client, verdicts) => self.respond(client, verdicts),
-                Action::Refuse(client, refusal) => client.send(Err(refusal)),
-                Action::Wake(at) => self.wake_at = Some(at),
-                Action::StepDown { term } => self.hand_over(term),
+                BlockProducerAction::AwaitBarrier { term } => self.spawn_barrier(term),
+                BlockProducerAction::ProposeEntry { id, bytes, entry } => {
+                    self.propose(id, bytes, entry).await
+                }
+                BlockProducerAction::BuildBlock(build, request) => {
+                    self.spawn_block_build(build, request)
+                }
+                BlockProducerAction::DiscardBlock(hash) => self.spawn_block_discard(hash),
+                BlockProducerAction::Respond(client, verdicts) => self.respond(client, verdicts),
+                BlockProducerAction::Refuse(client, refusal) => client.respond(Err(refusal)),
+                BlockProducerAction::SetTimer(at) => self.timer_at = Some(at),
+                BlockProducerAction::StepDown { term } => self.transfer_leadership(term),
             }
         }
-        if self.producer.proposed_count() != proposed_count {
-            self.record_pipeline(self.producer.proposed_count());
+        if self.producer.proposed_block_count() != proposed_count {
+            self.record_pipeline_depth(self.producer.proposed_block_count());
         }
     }
 
-    fn record_pipeline(&self, count: usize) {
+    fn record_pipeline_depth(&self, count: usize) {
         metrics::gauge!("blockraft_pipeline_proposed_blocks").set(count as f64);
     }
 
-    async fn propose(&mut self, id: Option<ProposalId>, bytes: Bytes, entry: LogEntry) {
+    async fn propose(&mut self, id: Option<ProposedEntryId>, bytes: Bytes, entry: LogEntry) {
         let is_block = matches!(entry, LogEntry::Block(_) | LogEntry::InstantBlock(_));
-        if let Some((hash, stages)) = self.built.take_if(|_| is_block) {
+        if let Some((hash, stages)) = self.last_built_block.take_if(|_| is_block) {
             self.chain.timelines.record_proposal(hash, stages);
         }
-        self.chain.own_entries.keep(bytes.clone(), entry);
-        let proposal = self.raft.propose_ff(bytes.into()).await;
+        self.chain.proposed_entries.insert(bytes.clone(), entry);
+        let proposal = self.raft.submit_proposal(bytes.into()).await;
         let Some(id) = id else { return };
         let outcome = async move { proposal?.await }.map(move |outcome| {
             let result = match outcome {
                 // An entry that this member skipped has no result.
-                Ok(output) => output.downcast().ok_or(ProposalFailure::Unknown),
+                Ok(output) => output.downcast().ok_or(ProposalFailure::OutcomeUnknown),
                 Err(ProposeError::NotLeader { leader }) => {
                     Err(ProposalFailure::NotProposed { leader })
                 }
-                Err(ProposeError::Unknown | ProposeError::Fatal) => Err(ProposalFailure::Unknown),
+                Err(ProposeError::OutcomeUnknown | ProposeError::Fatal) => {
+                    Err(ProposalFailure::OutcomeUnknown)
+                }
             };
-            Input::Outcome(id, result)
+            BlockProducerInput::ProposalOutcome(id, result)
         });
-        self.outcomes.push(outcome.boxed());
+        self.proposal_outcomes.push(outcome.boxed());
     }
 
     /// Sends verdicts, after a majority has confirmed this leader if they need that.
-    fn respond(&self, client: Client, verdicts: PendingVerdicts) {
+    fn respond(&self, client: BatchSubmitter, verdicts: UnmergedAdmissionVerdicts) {
         let refused = verdicts.refused_count();
-        let needs_confirmation = verdicts.needs_confirmation();
-        let verdicts = blocking_if(refused > INLINE_TX_COUNT_MAX, || verdicts.merge(&*self.chain));
+        let needs_confirmation = verdicts.needs_leader_confirmation();
+        let verdicts = block_in_place_if(refused > INLINE_PRECHECK_TX_COUNT_MAX, || {
+            verdicts.merge(&*self.chain)
+        });
         if !needs_confirmation {
-            client.send(Ok(verdicts));
+            client.respond(Ok(verdicts));
             return;
         }
         let raft = self.raft.clone();
         self.spawner.tasks.spawn(async move {
-            client.send(match raft.barrier().await {
+            client.respond(match raft.read_barrier().await {
                 Ok(_) => Ok(verdicts),
-                Err(_) => Err(Refusal::NotLeader { leader: None }),
+                Err(_) => Err(TxBatchRefusal::NotLeader { leader: None }),
             });
         });
     }
 
     /// Transfers leadership to a member that is fit to lead, if there is one.
-    fn hand_over(&mut self, term: u64) {
-        let is_in_progress = self.handover.as_ref().is_some_and(|task| !task.is_finished());
-        let Some(successor) = self.fitness.successor().filter(|_| !is_in_progress) else { return };
+    fn transfer_leadership(&mut self, term: u64) {
+        let is_in_progress =
+            self.leadership_transfer.as_ref().is_some_and(|task| !task.is_finished());
+        let Some(successor) = self.fitness.best_successor().filter(|_| !is_in_progress) else {
+            return;
+        };
         let to = node_number(successor);
         tracing::warn!(
             term,
@@ -351,7 +379,7 @@ impl ProducerTask {
             "transferring leadership because this node cannot make progress as leader; check it with `blockraft status`"
         );
         let raft = self.raft.clone();
-        self.handover = Some(self.spawner.tasks.spawn(async move {
+        self.leadership_transfer = Some(self.spawner.tasks.spawn(async move {
             if let Err(error) = raft.transfer_leadership(Some(successor)).await {
                 tracing::warn!(
                     %error,
@@ -361,46 +389,48 @@ impl ProducerTask {
         }));
     }
 
-    fn barrier(&self, term: u64) {
+    fn spawn_barrier(&self, term: u64) {
         let raft = self.raft.clone();
         let fitness = self.fitness.clone();
         let messages = self.messages.clone();
-        let guard = self.spawner.guard("term barrier task");
+        let guard = self.spawner.panic_guard("term barrier task");
         self.spawner.tasks.spawn(async move {
             let _guard = guard;
             // Fails only when the producer has stopped.
-            let _ = messages.send(Message::Input(pass_barrier(&raft, &fitness, term).await)).await;
+            let _ = messages
+                .send(ProducerTaskMessage::Input(await_term_barrier(&raft, &fitness, term).await))
+                .await;
         });
     }
 
-    fn build(&self, build: BuildId, request: BuildOrder) {
+    fn spawn_block_build(&self, build: BlockBuildId, request: BlockBuildRequest) {
         let builder = self.builder.clone();
         let messages = self.messages.clone();
-        let guard = self.spawner.guard("block building task");
+        let guard = self.spawner.panic_guard("block building task");
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
             let built = builder.build(&request).inspect_err(|error| {
                 // After an instant build has failed, the batch is admitted. An ordinary build then
                 // reports any persistent error.
-                if request.batch.is_none() && !request.is_superseded(&Tip::of(&*builder.chain)) {
+                if request.instant_batch.is_none() && !request.is_superseded(&ChainTipSnapshot::read(&*builder.chain)) {
                     tracing::error!(
-                        %error, parent = %request.parent,
+                        %error, parent = %request.parent_hash,
                         "failed to build a block; if this recurs, check this node with `blockraft status`"
                     );
                 }
             });
             // Fails only when the producer has stopped.
-            let _ = messages.blocking_send(Message::Built(build, built.ok()));
-            builder.learn_deferred();
+            let _ = messages.blocking_send(ProducerTaskMessage::BuildFinished(build, built.ok()));
+            builder.apply_deferred_feedback();
         });
     }
 
-    fn abandon(&self, hash: B256) {
+    fn spawn_block_discard(&self, hash: B256) {
         let chain = self.chain.clone();
-        let guard = self.spawner.guard("block discarding task");
+        let guard = self.spawner.panic_guard("block discarding task");
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
-            if let Err(error) = chain.trie.abandon(hash) {
+            if let Err(error) = chain.trie.abandon_block(hash) {
                 tracing::error!(
                     %error,
                     "failed to revert the state trie to the head after discarding a block; restart this node"
@@ -412,34 +442,40 @@ impl ProducerTask {
 
 /// Waits until this node has applied all committed entries and checked its fitness, or until its
 /// term has ended.
-async fn pass_barrier(raft: &RaftNode, fitness: &Fitness, term: u64) -> Input<Client> {
+async fn await_term_barrier(
+    raft: &RaftNode,
+    fitness: &LeaderFitness,
+    term: u64,
+) -> BlockProducerInput<BatchSubmitter> {
     loop {
-        match raft.barrier().await {
+        match raft.read_barrier().await {
             Ok(_) => match fitness.check_now().await {
-                Some(is_fit) => return Input::CaughtUp { term, is_fit },
-                None => tokio::time::sleep(BARRIER_RETRY).await,
+                Some(is_fit) => return BlockProducerInput::CaughtUp { term, is_fit },
+                None => tokio::time::sleep(BARRIER_RETRY_DELAY).await,
             },
-            Err(BarrierError::NoQuorum) => tokio::time::sleep(BARRIER_RETRY).await,
-            Err(BarrierError::NotLeader { leader }) => {
+            Err(ReadBarrierError::NoQuorum) => tokio::time::sleep(BARRIER_RETRY_DELAY).await,
+            Err(ReadBarrierError::NotLeader { leader }) => {
                 // Right after an election the lease may not be there yet.
-                tokio::time::sleep(BARRIER_RETRY).await;
+                tokio::time::sleep(BARRIER_RETRY_DELAY).await;
                 let status = raft.status().borrow().clone();
                 if !status.is_leader() || status.term != term {
-                    return Input::BarrierFailed { term, leader };
+                    return BlockProducerInput::BarrierFailed { term, leader };
                 }
             }
-            Err(BarrierError::Fatal) => return Input::BarrierFailed { term, leader: None },
+            Err(ReadBarrierError::Fatal) => {
+                return BlockProducerInput::BarrierFailed { term, leader: None };
+            }
         }
     }
 }
 
 /// Runs `work` on this thread. If it may take milliseconds, the thread's other tasks first move to
 /// another thread.
-fn blocking_if<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
+fn block_in_place_if<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
     if is_long { tokio::task::block_in_place(work) } else { work() }
 }
 
-async fn sleep_until(at: Option<tokio::time::Instant>) {
+async fn sleep_until_or_forever(at: Option<tokio::time::Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at).await,
         None => std::future::pending().await,

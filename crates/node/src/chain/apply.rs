@@ -4,46 +4,48 @@
 //! Locks are acquired in one order: the trie, then the pool. Both are held until the store has the
 //! step, so that the three are always at the same head.
 
-use super::{Chain, divergence::FailedEntry, trie::TrieUpdate};
-use crate::{clock::Stopwatch, error::NodeError, observe::serial::TimedGuard};
+use super::{ReplicatedChain, divergence::FailedLogEntry, trie::TrieBlockUpdate};
+use crate::{clock::Stopwatch, error::NodeError, observe::serial::TimedLockGuard};
 use alloy_eips::BlockNumHash;
 use blockraft_api::HeadChange;
-use blockraft_primitives::{AppliedPosition, AppliedStep, LogEntry, LogPosition, SealedBlock};
+use blockraft_primitives::{AppliedPosition, LogEntry, LogPosition, SealedBlock, StateMachineStep};
 use blockraft_replica::{
-    Append, Applied, ChainEvent, EntryResult, Rejection, SerialStage, Step, Transition, Unwind,
-    Update,
+    AppendBlockStep, AppliedEntryResult, AppliedStepEffects, ChainEvent, EntryRejection,
+    LogEntryStep, LogEntryTransition, PoolLockStage, StateUpdateStep, UnwindChainStep,
 };
 use std::sync::Arc;
 
 /// The event to publish and the entry's result, if any, after a step has been stored.
-pub(super) type Stored = (Option<ChainEvent>, Option<EntryResult>);
+pub(super) type StoredStepOutput = (Option<ChainEvent>, Option<AppliedEntryResult>);
 
-impl Chain {
+impl ReplicatedChain {
     /// Applies a log entry without application data: a new leader's blank entry, or a membership
     /// change.
-    pub(crate) fn apply_blank(&self, applied: AppliedPosition) {
-        self.store.apply(AppliedStep::blank(applied));
-        self.record_point();
+    pub(crate) fn apply_blank_entry(&self, applied: AppliedPosition) {
+        self.store.apply(StateMachineStep::position_only(applied));
+        self.record_chain_point();
     }
 
     /// Applies an application entry. An error is fatal: a node that cannot apply a committed entry
     /// must stop.
-    pub(crate) fn apply(
+    pub(crate) fn apply_log_entry(
         &self,
         position: LogPosition,
         bytes: &[u8],
-    ) -> Result<EntryResult, NodeError> {
+    ) -> Result<AppliedEntryResult, NodeError> {
         let stopwatch = Stopwatch::start();
         let index = position.index;
         let result = self.run_transition(position, bytes);
         stopwatch.record_stage("apply");
-        self.record_pool();
+        self.record_pool_metrics();
         match &result {
             Ok(result) => {
-                self.record_point();
+                self.record_chain_point();
                 result.rejection().into_iter().for_each(|it| self.log_rejection(index, it))
             }
-            Err(error) => self.divergence.check(error, Some(FailedEntry { index, bytes })),
+            Err(error) => {
+                self.divergence.report_if_wrong_state(error, Some(FailedLogEntry { index, bytes }))
+            }
         }
         result
     }
@@ -52,12 +54,12 @@ impl Chain {
         &self,
         position: LogPosition,
         bytes: &[u8],
-    ) -> Result<EntryResult, NodeError> {
-        let cached_entry = self.own_entries.take(bytes);
+    ) -> Result<AppliedEntryResult, NodeError> {
+        let cached_entry = self.proposed_entries.take(bytes);
         let is_local_proposal = cached_entry.is_some();
         let mut transition = match cached_entry.map_or_else(|| LogEntry::decode(bytes), Ok) {
             Ok(entry) => {
-                self.read_ahead.entry(&entry);
+                self.read_ahead.prefetch_for_entry(&entry);
                 // The timeline of a block includes the admission of its transactions, so that is
                 // recorded first.
                 if let LogEntry::InstantBlock(entry) = &entry {
@@ -68,18 +70,19 @@ impl Chain {
                         is_local_proposal,
                     );
                 }
-                Transition::new(self, position, entry)?
+                LogEntryTransition::new(self, position, entry)?
             }
-            Err(error) => Transition::undecodable(position, error)?,
+            Err(error) => LogEntryTransition::for_undecodable_entry(position, error)?,
         };
         // Clients see a reorganization as one change, so its notifications wait for its last step.
-        let head_change = transition.is_reorganization().then(|| self.store.begin_head_change());
+        let head_change = transition.is_reorg().then(|| self.store.begin_head_change());
         let mut events = Vec::new();
         let mut unwound_to = None;
         let result = loop {
             let step = transition.next_step(self)?;
-            let appends = matches!(step, Step::Append(_) | Step::Restore(_));
-            let unwinds = matches!(step, Step::Unwind(_) | Step::Restart(_));
+            let appends =
+                matches!(step, LogEntryStep::AppendBlock(_) | LogEntryStep::RestoreBlock(_));
+            let unwinds = matches!(step, LogEntryStep::Unwind(_) | LogEntryStep::ReplaceChain(_));
             let (event, result) = self.run_step(position.index, step)?;
             if unwinds {
                 let head = self.store.shared_head();
@@ -89,10 +92,10 @@ impl Chain {
             if head_change.is_none() {
                 events
                     .drain(..)
-                    .for_each(|event| self.publish(event, position.index, is_local_proposal));
+                    .for_each(|event| self.publish_event(event, position.index, is_local_proposal));
             }
             if appends {
-                self.trie.after_block()?;
+                self.trie.maintain_after_block()?;
             }
             if let Some(result) = result {
                 break result;
@@ -109,94 +112,104 @@ impl Chain {
             });
             self.head_history.record_unwind(position.index, head, removed.unwrap_or_default());
         }
-        events.into_iter().for_each(|event| self.publish(event, position.index, is_local_proposal));
+        events
+            .into_iter()
+            .for_each(|event| self.publish_event(event, position.index, is_local_proposal));
         Ok(result)
     }
 
-    fn run_step(&self, index: u64, step: Step) -> Result<Stored, NodeError> {
+    fn run_step(&self, index: u64, step: LogEntryStep) -> Result<StoredStepOutput, NodeError> {
         match step {
-            Step::Update(update) => return Ok(self.update(*update)),
-            Step::Append(append) => return self.append(index, *append),
-            Step::Restore(restore) => {
+            LogEntryStep::Update(update) => return Ok(self.apply_update(*update)),
+            LogEntryStep::AppendBlock(append) => return self.append_block(index, *append),
+            LogEntryStep::RestoreBlock(restore) => {
                 let head = self.store.head_number();
-                let root = self.simulated_root(head, restore.diff(), &|| false)?;
-                return self.append(index, restore.with_root(root));
+                let root = self.simulated_state_root(head, restore.diff(), &|| false)?;
+                return self.append_block(index, restore.with_state_root(root));
             }
-            Step::Unwind(unwind) => return self.unwind(*unwind),
-            Step::Restart(restart) => return self.restart(*restart),
-            Step::BaseValues(values) => {
-                if self.fork().is_none_or(|base| base.owns(&values)) {
-                    self.store.add_base_values(&values)?;
+            LogEntryStep::Unwind(unwind) => return self.unwind_blocks(*unwind),
+            LogEntryStep::ReplaceChain(restart) => return self.restart_from_genesis(*restart),
+            LogEntryStep::StoreBaseValues(values) => {
+                if self.fork_backend().is_none_or(|base| base.matches_origin_tag(&values)) {
+                    self.store.add_fork_base_values(&values)?;
                 }
             }
-            Step::Finality(finality) => self.store.set_finality(finality),
-            Step::Payload(payload) => self.named.lock().insert(*payload),
-            Step::Build(build) => self.named.lock().begin(*build),
+            LogEntryStep::SetFinality(finality) => self.store.set_finality(finality),
+            LogEntryStep::StorePayload(payload) => self.submitted_payloads.lock().insert(*payload),
+            LogEntryStep::StoreBuildRequest(build) => {
+                self.submitted_payloads.lock().insert_build_request(*build)
+            }
         }
         Ok((None, None))
     }
 
-    pub(super) fn update(&self, update: Update) -> Stored {
-        let mut pool = TimedGuard::new(self.pool.write(), SerialStage::Admit);
-        let Applied { step, event, result } = update.apply(self, &mut pool);
-        self.store.apply(step);
+    pub(super) fn apply_update(&self, update: StateUpdateStep) -> StoredStepOutput {
+        let mut pool = TimedLockGuard::new(self.pool.write(), PoolLockStage::Admit);
+        let AppliedStepEffects { changes, event, result } = update.apply(self, &mut pool);
+        self.store.apply(changes);
         (event, result)
     }
 
-    fn append(&self, index: u64, append: Append) -> Result<Stored, NodeError> {
+    fn append_block(
+        &self,
+        index: u64,
+        append: AppendBlockStep,
+    ) -> Result<StoredStepOutput, NodeError> {
         let hash = append.hash();
         let header = append.header();
         let diff = append.diff();
-        self.read_ahead.diff(diff);
-        let committed = self.timelines.committed(index, diff);
-        let trie = match self.trie.apply(TrieUpdate { hash, header, diff }) {
+        self.read_ahead.prefetch_changed_keys(diff);
+        let committed = self.timelines.record_commit(index, diff);
+        let trie = match self.trie.apply_block(TrieBlockUpdate { hash, header, diff }) {
             // The trie has verified the parent's root. The block's builder has applied it without
             // this check, and is repaired once the members have compared their chains.
-            Err(error @ NodeError::WrongRoot { number, got, .. }) if number == header.number => {
+            Err(error @ NodeError::StateRootMismatch { number, got, .. })
+                if number == header.number =>
+            {
                 return append
-                    .rejection(self, got)?
-                    .map(|rejection| self.update(rejection))
+                    .reject_for_state_root(self, got)?
+                    .map(|rejection| self.apply_update(rejection))
                     .ok_or(error);
             }
             trie => trie?,
         };
-        let mut pool = TimedGuard::new(self.pool.write(), SerialStage::Include);
-        let Applied { step, event, result } = append.apply(self, &mut pool);
-        let block = step.block.as_ref().expect("the step appends a block").block.clone();
-        self.store.apply(step);
+        let mut pool = TimedLockGuard::new(self.pool.write(), PoolLockStage::IncludeBlock);
+        let AppliedStepEffects { changes, event, result } = append.apply(self, &mut pool);
+        let block = changes.block.as_ref().expect("the step appends a block").block.clone();
+        self.store.apply(changes);
         drop((pool, trie));
-        self.timelines.applied(&block, committed);
-        self.named.lock().prune(block.number());
-        record_block(&block);
+        self.timelines.record_applied(&block, committed);
+        self.submitted_payloads.lock().prune(block.number());
+        record_block_metrics(&block);
         Ok((event, result))
     }
 
     /// Unwinds the chain. If this member has pruned the target's state, it fails before it changes
     /// anything.
-    fn unwind(&self, unwind: Unwind) -> Result<Stored, NodeError> {
+    fn unwind_blocks(&self, unwind: UnwindChainStep) -> Result<StoredStepOutput, NodeError> {
         let from = self.store.head_number();
         let to = unwind.target.number;
-        let _hold = (to < from).then(|| self.store.hold_history());
-        self.store.view_with(to, None)?;
-        if self.store.settings().is_following() {
+        let _hold = (to < from).then(|| self.store.suspend_pruning());
+        self.store.state_view_with_edits(to, None)?;
+        if self.store.settings().is_following_upstream() {
             tracing::info!(
                 from,
                 to,
                 "unwinding blocks after a reorganisation of the followed chain"
             );
             metrics::counter!("blockraft_follow_reorgs_total").increment(1);
-        } else if !self.store.settings().is_for_development() {
+        } else if !self.store.settings().is_development_in_replicated_state() {
             tracing::info!(from, to, "unwinding blocks at the request of the consensus client");
             metrics::counter!("blockraft_engine_unwound_blocks_total").increment(from - to);
         }
         let mut trie = self.trie.lock();
         let is_trie_unwound = self.trie.unwind(&mut trie, &unwind.target)?;
         let mut pool = self.pool.write();
-        let Applied { step, event, result } = unwind.apply(self, &mut pool)?;
+        let AppliedStepEffects { changes, event, result } = unwind.apply(self, &mut pool)?;
         if to < from {
-            self.store.unwind(to, step)?
+            self.store.unwind(to, changes)?
         } else {
-            self.store.apply(step)
+            self.store.apply(changes)
         }
         drop(pool);
         if !is_trie_unwound {
@@ -207,15 +220,15 @@ impl Chain {
 
     /// Notifies subscribers of an event of the entry at `index`. A message without subscribers is
     /// dropped.
-    fn publish(&self, event: ChainEvent, index: u64, is_local_proposal: bool) {
+    fn publish_event(&self, event: ChainEvent, index: u64, is_local_proposal: bool) {
         match event {
-            ChainEvent::Admitted { entered, executable } => {
+            ChainEvent::TransactionsAdmitted { entered, executable } => {
                 self.timelines.record_admission(entered.iter(), index, is_local_proposal);
-                if self.pending.receiver_count() > 0 && !executable.is_empty() {
-                    let _ = self.pending.send(executable.into());
+                if self.pending_transactions.receiver_count() > 0 && !executable.is_empty() {
+                    let _ = self.pending_transactions.send(executable.into());
                 }
             }
-            ChainEvent::Evicted(changes) => {
+            ChainEvent::TransactionsEvicted(changes) => {
                 tracing::warn!(
                     changes,
                     "evicting transactions because the transaction pool is nearly full; check for \
@@ -224,8 +237,8 @@ impl Chain {
             }
             ChainEvent::BlockAdded(block) => self.publish_block(block, index),
             ChainEvent::InstantBlockAdded(block) => {
-                if self.pending.receiver_count() > 0 {
-                    let _ = self.pending.send(block.transactions.as_slice().into());
+                if self.pending_transactions.receiver_count() > 0 {
+                    let _ = self.pending_transactions.send(block.transactions.as_slice().into());
                 }
                 self.publish_block(block, index);
             }
@@ -234,7 +247,7 @@ impl Chain {
                 // the channel.
                 blocks.retain(|block| !block.header.logs_bloom.is_zero());
                 if !blocks.is_empty() {
-                    let _ = self.heads.send(HeadChange::Removed(blocks.into()));
+                    let _ = self.head_changes.send(HeadChange::BlocksUnwound(blocks.into()));
                 }
             }
             ChainEvent::SettingsChanged(content) => self.log_settings_change(&content),
@@ -243,32 +256,36 @@ impl Chain {
 
     fn publish_block(&self, block: Arc<SealedBlock>, index: u64) {
         self.head_history.record_block(index, &block);
-        let _ = self.heads.send(HeadChange::Added(block));
+        let _ = self.head_changes.send(HeadChange::BlockAdded(block));
     }
 
-    fn log_rejection(&self, index: u64, rejection: &Rejection) {
+    fn log_rejection(&self, index: u64, rejection: &EntryRejection) {
         let head = self.store.head_number();
         match rejection {
-            Rejection::Stale | Rejection::OtherHead => tracing::debug!(index, head, "{rejection}"),
-            Rejection::NotOnHead | Rejection::OtherSource | Rejection::Settings(_) => {
+            EntryRejection::StaleBlock | EntryRejection::HeadChanged => {
+                tracing::debug!(index, head, "{rejection}")
+            }
+            EntryRejection::ParentNotHead
+            | EntryRejection::WrongBlockSource
+            | EntryRejection::InvalidSettings(_) => {
                 tracing::warn!(index, head, "{rejection}");
             }
-            Rejection::Malformed(_) => tracing::error!(index, head, "{rejection}"),
-            Rejection::Invalid { origin, .. } => {
-                let builder = origin.map(|origin| origin.proposer);
+            EntryRejection::Malformed(_) => tracing::error!(index, head, "{rejection}"),
+            EntryRejection::InvalidBlock { proposer, .. } => {
+                let builder = proposer.map(|proposer| proposer.member_number);
                 tracing::error!(index, number = head + 1, builder, "{rejection}");
             }
         }
     }
 
-    fn record_pool(&self) {
-        let (pending, queued) = self.pool.read().status();
+    fn record_pool_metrics(&self) {
+        let (pending, queued) = self.pool.read().executable_and_queued_counts();
         metrics::gauge!("blockraft_txpool_pending_transactions").set(pending as f64);
         metrics::gauge!("blockraft_txpool_queued_transactions").set(queued as f64);
     }
 }
 
-fn record_block(block: &SealedBlock) {
+fn record_block_metrics(block: &SealedBlock) {
     metrics::gauge!("blockraft_block_height").set(block.number() as f64);
     metrics::gauge!("blockraft_block_gas_used").set(block.header.gas_used as f64);
     metrics::counter!("blockraft_block_txs_total").increment(block.transactions.len() as u64);

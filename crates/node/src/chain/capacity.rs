@@ -6,15 +6,16 @@ use blockraft_primitives::Transaction;
 use std::time::Duration;
 
 /// The fixed-point value of a gas ratio of 1.
-const ONE: u64 = 1024;
+const GAS_RATIO_SCALE: u64 = 1024;
 /// Maximum ratio of summed gas limits to gas used. A higher one would waste work on candidates that
 /// do not fit.
-const RATIO_MAX: u64 = 2;
+const GAS_RATIO_MAX: u64 = 2;
 
 /// Estimates the capacity of the next block from the last one, as a sum of gas limits.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct BlockCapacity {
-    /// The summed gas limits of the last block relative to its gas used, in units of [`ONE`].
+pub(super) struct BlockCapacityEstimator {
+    /// The summed gas limits of the last block relative to its gas used, in units of
+    /// [`GAS_RATIO_SCALE`].
     gas_ratio: u64,
     /// The summed gas limits that run in a second. Present only while time limits the blocks.
     gas_per_second: Option<u64>,
@@ -22,53 +23,57 @@ pub(super) struct BlockCapacity {
 
 /// An estimate of how many leading candidates a block will include.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FittingCandidates {
+pub(super) struct BlockCapacityEstimate {
     pub(super) count: usize,
     /// Whether further candidates would fit the gas limit, but not the time limit.
     pub(super) is_limited_by_time: bool,
 }
 
-impl Default for BlockCapacity {
+impl Default for BlockCapacityEstimator {
     fn default() -> Self {
-        Self { gas_ratio: ONE, gas_per_second: None }
+        Self { gas_ratio: GAS_RATIO_SCALE, gas_per_second: None }
     }
 }
 
-impl BlockCapacity {
+impl BlockCapacityEstimator {
     /// Estimates how many candidates fit a block's gas limit and time limit.
-    pub(super) fn fitting(
+    pub(super) fn estimate(
         &self,
         candidates: &[Transaction],
         gas_limit: u64,
         time_max: Option<Duration>,
-    ) -> FittingCandidates {
-        let by_gas = count_within(candidates, scale(gas_limit, self.gas_ratio.into(), ONE.into()));
+    ) -> BlockCapacityEstimate {
+        let by_gas = count_within_gas(
+            candidates,
+            saturating_mul_div(gas_limit, self.gas_ratio.into(), GAS_RATIO_SCALE.into()),
+        );
         let count = match self.gas_per_second.zip(time_max) {
-            Some((rate, time)) => {
-                count_within(&candidates[..by_gas], scale(rate, time.as_micros(), 1_000_000))
-            }
+            Some((rate, time)) => count_within_gas(
+                &candidates[..by_gas],
+                saturating_mul_div(rate, time.as_micros(), 1_000_000),
+            ),
             None => by_gas,
         };
-        FittingCandidates { count, is_limited_by_time: count < by_gas }
+        BlockCapacityEstimate { count, is_limited_by_time: count < by_gas }
     }
 
     /// Records the summed gas limits and the gas used of a block.
     pub(super) fn record_gas(&mut self, gas_limits: u64, gas_used: u64) {
         if gas_used > 0 {
-            let ratio = scale(gas_limits, ONE.into(), gas_used.into());
-            self.gas_ratio = ratio.clamp(ONE, ONE * RATIO_MAX);
+            let ratio = saturating_mul_div(gas_limits, GAS_RATIO_SCALE.into(), gas_used.into());
+            self.gas_ratio = ratio.clamp(GAS_RATIO_SCALE, GAS_RATIO_SCALE * GAS_RATIO_MAX);
         }
     }
 
     /// Records the summed gas limits of a block, and its execution time if time has limited it.
     pub(super) fn record_time(&mut self, gas_limits: u64, limited_after: Option<Duration>) {
         self.gas_per_second =
-            limited_after.map(|time| scale(gas_limits, 1_000_000, time.as_micros()));
+            limited_after.map(|time| saturating_mul_div(gas_limits, 1_000_000, time.as_micros()));
     }
 }
 
 /// Returns how many of the first candidates have gas limits that sum to at most `gas`.
-fn count_within(candidates: &[Transaction], gas: u64) -> usize {
+fn count_within_gas(candidates: &[Transaction], gas: u64) -> usize {
     let take = |left: &mut u64, tx: &Transaction| {
         left.checked_sub(tx.gas_limit()).map(|rest| *left = rest)
     };
@@ -76,7 +81,7 @@ fn count_within(candidates: &[Transaction], gas: u64) -> usize {
 }
 
 /// Multiplies a value by a fraction, saturating.
-fn scale(value: u64, numerator: u128, denominator: u128) -> u64 {
+fn saturating_mul_div(value: u64, numerator: u128, denominator: u128) -> u64 {
     let scaled = u128::from(value).saturating_mul(numerator) / denominator.max(1);
     scaled.try_into().unwrap_or(u64::MAX)
 }
@@ -91,38 +96,46 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// Returns the estimate for 100 candidates with a gas limit of 1,000 each.
-    fn fitting(capacity: &BlockCapacity, gas: u64, time_max: Option<Duration>) -> (usize, bool) {
+    fn estimate_for_uniform_txs(
+        capacity: &BlockCapacityEstimator,
+        gas: u64,
+        time_max: Option<Duration>,
+    ) -> (usize, bool) {
         let tx = TxEip1559 { gas_limit: 1_000, ..TxEip1559::default() };
         let tx = tx.into_signed(Signature::test_signature()).into();
         let tx = Arc::new(Recovered::new_unchecked(tx, Address::ZERO));
         let candidates = vec![tx; 100];
-        let estimate = capacity.fitting(&candidates, gas, time_max);
+        let estimate = capacity.estimate(&candidates, gas, time_max);
         (estimate.count, estimate.is_limited_by_time)
     }
 
     #[test]
     fn capacity_follows_the_ratio_of_declared_to_used_gas() {
-        let mut capacity = BlockCapacity::default();
-        assert_eq!(fitting(&capacity, 20_000, None), (20, false));
+        let mut capacity = BlockCapacityEstimator::default();
+        assert_eq!(estimate_for_uniform_txs(&capacity, 20_000, None), (20, false));
         for (gas_limits, gas_used, count) in
             [(60_000, 40_000, 30), (0, 0, 30), (u64::MAX, 1, 40), (21_000, 21_000, 20)]
         {
             capacity.record_gas(gas_limits, gas_used);
-            assert_eq!(fitting(&capacity, 20_000, None), (count, false), "{gas_limits}");
-            assert_eq!(fitting(&capacity, u64::MAX, None), (100, false));
+            assert_eq!(
+                estimate_for_uniform_txs(&capacity, 20_000, None),
+                (count, false),
+                "{gas_limits}"
+            );
+            assert_eq!(estimate_for_uniform_txs(&capacity, u64::MAX, None), (100, false));
         }
     }
 
     #[test]
     fn time_limits_only_timed_blocks_after_one_that_it_has_limited() {
-        let mut capacity = BlockCapacity::default();
+        let mut capacity = BlockCapacityEstimator::default();
         capacity.record_time(50_000, Some(2 * SECOND));
-        assert_eq!(fitting(&capacity, 80_000, Some(SECOND)), (25, true));
-        assert_eq!(fitting(&capacity, 10_000, Some(SECOND)), (10, false));
-        assert_eq!(fitting(&capacity, 80_000, None), (80, false));
+        assert_eq!(estimate_for_uniform_txs(&capacity, 80_000, Some(SECOND)), (25, true));
+        assert_eq!(estimate_for_uniform_txs(&capacity, 10_000, Some(SECOND)), (10, false));
+        assert_eq!(estimate_for_uniform_txs(&capacity, 80_000, None), (80, false));
         capacity.record_time(25_000, Some(SECOND / 2));
-        assert_eq!(fitting(&capacity, 80_000, Some(SECOND)), (50, true));
+        assert_eq!(estimate_for_uniform_txs(&capacity, 80_000, Some(SECOND)), (50, true));
         capacity.record_time(1_000, None);
-        assert_eq!(fitting(&capacity, 80_000, Some(SECOND)), (80, false));
+        assert_eq!(estimate_for_uniform_txs(&capacity, 80_000, Some(SECOND)), (80, false));
     }
 }

@@ -4,14 +4,14 @@
 use crate::error::NodeError;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::Address;
-use blockraft_execution::request_contracts;
+use blockraft_execution::request_contract_addresses;
 use blockraft_primitives::StateReader;
 use blockraft_storage::Store;
 
 /// Logs a warning for each missing system contract, because other clients reject every block
 /// without it.
-pub(super) fn warn_of_missing(store: &Store) -> Result<(), NodeError> {
-    for address in missing_contracts(store)? {
+pub(super) fn warn_of_missing_system_contracts(store: &Store) -> Result<(), NodeError> {
+    for address in missing_system_contracts(store)? {
         tracing::warn!(
             %address,
             "a system contract that the Amsterdam fork requires is missing, so other clients will reject this chain's \
@@ -23,7 +23,7 @@ pub(super) fn warn_of_missing(store: &Store) -> Result<(), NodeError> {
 
 /// Returns the system contracts that Amsterdam requires and the head's state lacks. The result is
 /// empty if Amsterdam is not scheduled.
-pub(crate) fn missing_contracts(store: &Store) -> Result<Vec<Address>, NodeError> {
+pub(crate) fn missing_system_contracts(store: &Store) -> Result<Vec<Address>, NodeError> {
     let settings = store.settings();
     let spec = settings.spec();
     let ForkCondition::Timestamp(activation_time) =
@@ -31,9 +31,9 @@ pub(crate) fn missing_contracts(store: &Store) -> Result<Vec<Address>, NodeError
     else {
         return Ok(Vec::new());
     };
-    let view = store.view(store.head().number)?;
+    let view = store.state_view(store.head().number)?;
     let mut missing = Vec::new();
-    for &address in request_contracts(spec, activation_time) {
+    for &address in request_contract_addresses(spec, activation_time) {
         if !view.account(address)?.is_some_and(|account| account.has_code()) {
             missing.push(address);
         }

@@ -9,31 +9,35 @@ use tokio::sync::watch;
 
 /// Records and publishes the first error that shows this node's state to be wrong.
 #[derive(Debug)]
-pub(crate) struct Divergence {
+pub(crate) struct StateDivergenceReporter {
     store: Store,
-    found: watch::Sender<Option<String>>,
+    first_error: watch::Sender<Option<String>>,
 }
 
 /// The log entry that a node was applying when it found its state wrong.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct FailedEntry<'a> {
+pub(super) struct FailedLogEntry<'a> {
     pub(super) index: u64,
     pub(super) bytes: &'a [u8],
 }
 
-impl Divergence {
+impl StateDivergenceReporter {
     pub(super) fn new(store: Store) -> Self {
-        Self { store, found: watch::Sender::new(None) }
+        Self { store, first_error: watch::Sender::new(None) }
     }
 
     /// Returns a receiver that gets the error's message once a wrong state is detected.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<String>> {
-        self.found.subscribe()
+        self.first_error.subscribe()
     }
 
     /// Reports the first error that indicates a wrong state on this node; ignores all others.
-    pub(super) fn check(&self, error: &NodeError, entry: Option<FailedEntry<'_>>) {
-        if !error.is_wrong_state() || self.found.borrow().is_some() {
+    pub(super) fn report_if_wrong_state(
+        &self,
+        error: &NodeError,
+        entry: Option<FailedLogEntry<'_>>,
+    ) {
+        if !error.is_state_divergence() || self.first_error.borrow().is_some() {
             return;
         }
         let head = self.store.head();
@@ -44,11 +48,11 @@ impl Divergence {
             head.state_root
         );
         let mut name = format!("block-{}.txt", head.number);
-        if let Some(FailedEntry { index, bytes }) = entry {
+        if let Some(FailedLogEntry { index, bytes }) = entry {
             text.push_str(&format!("log entry {index} {}\n", hex::encode_prefixed(bytes)));
             name = format!("entry-{index}.txt");
         }
-        let saved = self.store.keep_evidence(&name, &text);
+        let saved = self.store.write_evidence_file(&name, &text);
         let location = saved.map(|path| path.map_or_else(String::new, |p| p.display().to_string()));
         let evidence = location.unwrap_or_else(|error| format!("not kept: {error}"));
         tracing::error!(
@@ -57,6 +61,6 @@ impl Divergence {
              evidence file, and check this machine's disk and memory"
         );
         metrics::gauge!("blockraft_state_damaged").set(1.0);
-        self.found.send_replace(Some(error.to_string()));
+        self.first_error.send_replace(Some(error.to_string()));
     }
 }

@@ -1,19 +1,19 @@
 //! Keeps the journal of recent heads, by which members compare their chains.
 
-use super::Chain;
-use blockraft_membership::ChainPoint;
+use super::ReplicatedChain;
+use blockraft_membership::HeadAtLogIndex;
 
-impl Chain {
+impl ReplicatedChain {
     /// Returns the store's applied log index and head block. An entry with several steps may be
     /// only partly applied at that point.
-    pub(crate) fn stored_point(&self) -> ChainPoint {
+    pub(crate) fn current_chain_point(&self) -> HeadAtLogIndex {
         loop {
-            let applied = self.store.applied();
+            let applied = self.store.applied_position();
             let head = self.store.shared_head();
             if self.store.applied_index() == applied.position.map(|position| position.index) {
                 let position = applied.position.unwrap_or_default();
                 let exact = Some((position.term, applied.next_admission.0));
-                return ChainPoint {
+                return HeadAtLogIndex {
                     index: position.index,
                     number: head.number,
                     hash: head.hash(),
@@ -24,8 +24,8 @@ impl Chain {
     }
 
     /// Records the log index and the head block in the journal, after an entry has been applied.
-    pub(super) fn record_point(&self) {
-        let point = self.stored_point();
-        self.journal.lock().record(point);
+    pub(super) fn record_chain_point(&self) {
+        let point = self.current_chain_point();
+        self.head_journal.lock().record(point);
     }
 }

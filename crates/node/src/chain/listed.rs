@@ -4,7 +4,7 @@
 use super::BlockBuilder;
 use crate::{clock::Stopwatch, error::NodeError};
 use alloy_eips::eip7928::BlockAccessList;
-use blockraft_execution::{BlockInput, ExecutedBlock, ExecutionError, ListedBlock};
+use blockraft_execution::{BalBlock, BlockExecutionInput, ExecutedBlock, ExecutionError};
 use blockraft_primitives::{StateDiff, StateReader};
 use std::{sync::Arc, thread};
 
@@ -12,16 +12,17 @@ impl BlockBuilder {
     /// Executes a block using its access list, while running `on_diff` on its state diff. Returns
     /// `None` if the list does not match or the block is invalid; [`BlockBuilder::execute_payload`]
     /// determines which.
-    pub(crate) fn execute_listed<T>(
+    pub(crate) fn execute_with_bal<T>(
         &self,
-        input: BlockInput<'_>,
+        input: BlockExecutionInput<'_>,
         access_list: &BlockAccessList,
         state: &impl StateReader,
         on_diff: impl FnOnce(&Arc<StateDiff>) -> Result<T, NodeError>,
     ) -> Result<Option<(ExecutedBlock, T)>, NodeError> {
-        let code_cache = Some(self.codes.clone());
-        let read =
-            self.workers.install(|| ListedBlock::read(input, access_list, state, code_cache));
+        let code_cache = Some(self.code_cache.clone());
+        let read = self
+            .workers
+            .install(|| BalBlock::load_parent_values(input, access_list, state, code_cache));
         let Some(bal_block) = read.map_err(ExecutionError::from)? else { return Ok(None) };
         let execute = || {
             let running = Stopwatch::start();
@@ -33,7 +34,7 @@ impl BlockBuilder {
         // them.
         let (executed, output) = thread::scope(|scope| {
             let thread = thread::Builder::new().name("listed-block".to_owned());
-            let executing = thread.spawn_scoped(scope, execute).map_err(NodeError::Thread)?;
+            let executing = thread.spawn_scoped(scope, execute).map_err(NodeError::ThreadSpawn)?;
             let output = on_diff(bal_block.diff());
             Ok::<_, NodeError>((executing.join().unwrap_or(None), output))
         })?;

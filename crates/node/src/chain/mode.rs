@@ -1,6 +1,6 @@
 //! The kind of chain that a node runs, decided once at its start.
 
-use super::read_only::is_read_only;
+use super::read_only::is_read_only_chain;
 use blockraft_storage::Store;
 
 /// The source of a chain's blocks.
@@ -23,7 +23,7 @@ pub(crate) enum ChainMode {
 impl ChainMode {
     /// Determines the mode of a stored chain. Either the node's configuration or the genesis can
     /// enable the Engine API or development mode.
-    pub(crate) fn of(
+    pub(crate) fn detect(
         store: &Store,
         serves_engine_api: bool,
         serves_test_methods: bool,
@@ -32,9 +32,9 @@ impl ChainMode {
         let genesis = &store.genesis().options;
         if serves_engine_api || genesis.engine {
             Self::ConsensusClient
-        } else if store.settings().expects_foreign_blocks(has_upstream) {
+        } else if store.settings().expects_upstream_blocks(has_upstream) {
             Self::Follower
-        } else if is_read_only(store) {
+        } else if is_read_only_chain(store) {
             Self::ReadOnly
         } else if serves_test_methods || genesis.development {
             Self::Development

@@ -5,22 +5,22 @@
 //! has that address. An entry that was read from disk has another one and is decoded.
 
 use alloy_primitives::Bytes;
-use blockraft_primitives::{LogEntry, StateDiff, limits::OWN_ENTRY_COUNT_MAX};
+use blockraft_primitives::{LogEntry, StateDiff, limits::PROPOSED_ENTRY_CACHE_LEN_MAX};
 use parking_lot::Mutex;
 use std::{collections::VecDeque, sync::Arc};
 
 /// Decoded entries that this node has proposed and not applied.
 #[derive(Debug, Default)]
-pub(crate) struct OwnEntries {
+pub(crate) struct ProposedEntryCache {
     /// The encoded and the decoded form of each entry, in proposal order.
     entries: Mutex<VecDeque<(Bytes, LogEntry)>>,
 }
 
-impl OwnEntries {
+impl ProposedEntryCache {
     /// Caches an entry whose encoding is `bytes`. Call it in the order of the proposals.
-    pub(crate) fn keep(&self, bytes: Bytes, entry: LogEntry) {
+    pub(crate) fn insert(&self, bytes: Bytes, entry: LogEntry) {
         let mut entries = self.entries.lock();
-        if entries.len() >= OWN_ENTRY_COUNT_MAX {
+        if entries.len() >= PROPOSED_ENTRY_CACHE_LEN_MAX {
             entries.pop_front();
         }
         entries.push_back((bytes, entry));
@@ -36,7 +36,7 @@ impl OwnEntries {
 
     /// Returns the state changes of the entry with these bytes, if it is cached and is an instant
     /// block.
-    pub(crate) fn instant_diff(&self, bytes: &[u8]) -> Option<Arc<StateDiff>> {
+    pub(crate) fn instant_block_diff(&self, bytes: &[u8]) -> Option<Arc<StateDiff>> {
         match self
             .entries
             .lock()
@@ -57,22 +57,22 @@ impl OwnEntries {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_primitives::AdmitBatch;
+    use blockraft_primitives::AdmissionBatch;
 
-    fn keep(cache: &OwnEntries) -> Bytes {
-        let batch = AdmitBatch::default();
+    fn insert_empty_batch(cache: &ProposedEntryCache) -> Bytes {
+        let batch = AdmissionBatch::default();
         let bytes = batch.encode_entry();
-        cache.keep(bytes.clone(), LogEntry::Admit(batch));
+        cache.insert(bytes.clone(), LogEntry::Admit(batch));
         bytes
     }
 
     #[test]
     fn proposal_cache_returns_identical_entries_once_and_in_order() {
-        let cache = OwnEntries::default();
-        let [first, second, third] = [(); 3].map(|()| keep(&cache));
+        let cache = ProposedEntryCache::default();
+        let [first, second, third] = [(); 3].map(|()| insert_empty_batch(&cache));
         let elsewhere = Bytes::copy_from_slice(&second);
         assert_eq!(cache.take(&elsewhere), None);
-        assert_eq!(cache.take(&second), Some(LogEntry::Admit(AdmitBatch::default())));
+        assert_eq!(cache.take(&second), Some(LogEntry::Admit(AdmissionBatch::default())));
         assert_eq!(cache.take(&second), None);
         assert_eq!(cache.take(&first), None, "it came to nothing");
         cache.clear();
@@ -81,8 +81,9 @@ mod tests {
 
     #[test]
     fn proposal_cache_is_bounded() {
-        let cache = OwnEntries::default();
-        let all: Vec<Bytes> = (0..=OWN_ENTRY_COUNT_MAX).map(|_| keep(&cache)).collect();
+        let cache = ProposedEntryCache::default();
+        let all: Vec<Bytes> =
+            (0..=PROPOSED_ENTRY_CACHE_LEN_MAX).map(|_| insert_empty_batch(&cache)).collect();
         assert_eq!(cache.take(&all[0]), None);
         assert!(cache.take(&all[1]).is_some());
     }

@@ -3,7 +3,7 @@
 
 use crate::{clock::Stopwatch, error::NodeError};
 use blockraft_primitives::limits::{OVERLAY_BLOCK_COUNT_MAX, OVERLAY_KEY_COUNT_MAX};
-use blockraft_storage::{Backlog, Store};
+use blockraft_storage::{PersistBacklog, Store};
 use parking_lot::{Condvar, Mutex};
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -11,7 +11,7 @@ use std::{
 };
 
 /// How long applied blocks accumulate before they are written.
-const INTERVAL: Duration = Duration::from_millis(500);
+const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
 /// Under continuous load, the batching time is this multiple of the duration of the last write. In
 /// a large state a short batch copies a page for nearly every key; a longer one has several keys on
 /// each.
@@ -20,7 +20,7 @@ const BATCH_TIME_FACTOR: u32 = 10;
 const BATCH_TIME_MAX: Duration = Duration::from_secs(4);
 /// Bytes of the trie's memory limit per pending changed key. A pending key takes about 1 KiB with
 /// its transaction, so together they may use an additional fifth of that limit.
-const TRIE_BYTES_PER_KEY: usize = 5 << 10;
+const TRIE_BYTES_PER_PENDING_KEY: usize = 5 << 10;
 /// Number of changed keys that may accumulate regardless of the memory limit.
 const BATCH_KEY_COUNT_MIN: usize = 50_000;
 /// Rounds without a block after which pool changes are persisted anyway. Until then the next block
@@ -28,108 +28,121 @@ const BATCH_KEY_COUNT_MIN: usize = 50_000;
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
 /// The longest time for which empty blocks accumulate. The log makes each durable with one page,
 /// whereas a write of the database takes about twenty.
-const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
+const IDLE_PERSIST_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The number of empty blocks that are written without further delay.
 const IDLE_BLOCK_COUNT_MAX: usize = 32;
 /// Delay before a write is retried after the disk was full.
-const FULL_DISK_PAUSE: Duration = Duration::from_secs(2);
+const FULL_DISK_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Maximum number of threads that write shards concurrently.
-const WRITER_COUNT_MAX: usize = 4;
+const SHARD_WRITER_COUNT_MAX: usize = 4;
 
 /// Writes applied blocks to disk in the background, and blocks the applying thread while the
 /// backlog is too large.
 #[derive(Debug, Default)]
-pub(crate) struct Persistence {
-    state: Mutex<State>,
+pub(crate) struct PersistenceService {
+    requests: Mutex<PersistenceRequests>,
     /// Wakes the persister.
-    wanted: Condvar,
+    request_signal: Condvar,
     /// Wakes the threads that wait for the backlog to shrink.
-    persisted: Condvar,
-    is_full: AtomicBool,
+    persisted_signal: Condvar,
+    is_disk_full: AtomicBool,
 }
 
 /// Pending requests to the persister thread.
 #[derive(Debug, Default)]
-struct State {
-    hurry: bool,
+struct PersistenceRequests {
+    persist_now: bool,
     stop: bool,
 }
 
 /// Decides whether a write to disk is postponed under load, so that it covers more blocks.
 #[derive(Debug)]
-struct WriteBatching {
+struct WriteBatchingPolicy {
     key_count_max: usize,
     /// How long blocks may accumulate, from the beginning of the last write.
-    time: Duration,
+    batch_duration: Duration,
     /// The number of queued blocks when the write was last postponed.
-    blocks: usize,
+    last_block_count: usize,
 }
 
-impl WriteBatching {
+impl WriteBatchingPolicy {
     fn new(trie_memory_bytes: usize) -> Self {
-        let keys = trie_memory_bytes / TRIE_BYTES_PER_KEY;
-        Self { key_count_max: keys.max(BATCH_KEY_COUNT_MIN), time: Duration::ZERO, blocks: 0 }
+        let keys = trie_memory_bytes / TRIE_BYTES_PER_PENDING_KEY;
+        Self {
+            key_count_max: keys.max(BATCH_KEY_COUNT_MIN),
+            batch_duration: Duration::ZERO,
+            last_block_count: 0,
+        }
     }
 
     /// Returns whether to postpone the write, because the backlog is still growing and within its
     /// limits. The last write began `elapsed` ago.
-    fn should_wait(&mut self, elapsed: Duration, Backlog { blocks, keys }: Backlog) -> bool {
-        let has_grown = blocks > std::mem::replace(&mut self.blocks, blocks);
-        has_grown && elapsed < self.time && keys < self.key_count_max
+    fn should_wait(
+        &mut self,
+        elapsed: Duration,
+        PersistBacklog { block_count, key_count }: PersistBacklog,
+    ) -> bool {
+        let has_grown = block_count > std::mem::replace(&mut self.last_block_count, block_count);
+        has_grown && elapsed < self.batch_duration && key_count < self.key_count_max
     }
 
-    fn note_write(&mut self, write_duration: Duration) {
-        self.time = (write_duration * BATCH_TIME_FACTOR).min(BATCH_TIME_MAX);
-        self.blocks = 0;
+    fn record_write(&mut self, write_duration: Duration) {
+        self.batch_duration = (write_duration * BATCH_TIME_FACTOR).min(BATCH_TIME_MAX);
+        self.last_block_count = 0;
     }
 }
 
 /// Postpones writes of empty blocks, twice as long after each one.
 #[derive(Debug, Default)]
-struct IdleBackoff {
-    time: Duration,
+struct IdleWriteBackoff {
+    delay: Duration,
 }
 
-impl IdleBackoff {
+impl IdleWriteBackoff {
     /// Returns whether to postpone writing a backlog of `blocks`. The last write began `elapsed`
     /// ago.
     fn should_wait(&mut self, elapsed: Duration, blocks: usize, is_idle: bool) -> bool {
-        if is_idle && elapsed < self.time && blocks < IDLE_BLOCK_COUNT_MAX {
+        if is_idle && elapsed < self.delay && blocks < IDLE_BLOCK_COUNT_MAX {
             return true;
         }
         if is_idle {
-            self.time = (self.time * 2).clamp(INTERVAL, IDLE_TIME_MAX);
+            self.delay = (self.delay * 2).clamp(PERSIST_INTERVAL, IDLE_PERSIST_DELAY_MAX);
         } else if blocks > 0 {
-            self.time = Duration::ZERO;
+            self.delay = Duration::ZERO;
         }
         false
     }
 }
 
-impl Persistence {
+impl PersistenceService {
     /// Runs the persister until it is stopped, and then persists once more. It writes every half
     /// second (less often under load or while idle), or on request. A full disk pauses persisting,
     /// and with it applying, until there is free space.
     pub(crate) fn run(&self, store: &Store, trie_memory_bytes: usize) -> Result<(), NodeError> {
         // Use a dedicated pool, so that disk waits never block threads that execute blocks.
         let pool = rayon::ThreadPoolBuilder::new()
-            .num_threads(usize::from(store.genesis().options.shards).min(WRITER_COUNT_MAX))
+            .num_threads(usize::from(store.genesis().options.shards).min(SHARD_WRITER_COUNT_MAX))
             .thread_name(|n| format!("persister-{n}"))
             .build()
-            .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
+            .map_err(|error| NodeError::ThreadSpawn(std::io::Error::other(error)))?;
         let mut rounds = 0;
         let mut since_last_write = Stopwatch::start();
-        let mut batching = WriteBatching::new(trie_memory_bytes);
-        let mut idle = IdleBackoff::default();
+        let mut batching = WriteBatchingPolicy::new(trie_memory_bytes);
+        let mut idle = IdleWriteBackoff::default();
         loop {
-            let State { hurry: persist_now, stop: stopping } = self.wait(INTERVAL);
+            let PersistenceRequests { persist_now, stop: stopping } =
+                self.wait_for_request(PERSIST_INTERVAL);
             let elapsed = since_last_write.elapsed();
-            let backlog = store.backlog();
+            let backlog = store.unpersisted_backlog();
             if !persist_now
                 && !stopping
                 && (batching.should_wait(elapsed, backlog)
-                    || idle.should_wait(elapsed, backlog.blocks, store.has_idle_backlog()))
+                    || idle.should_wait(
+                        elapsed,
+                        backlog.block_count,
+                        store.has_only_empty_blocks_queued(),
+                    ))
             {
                 continue;
             }
@@ -137,80 +150,84 @@ impl Persistence {
             let persists_all = stopping || rounds >= ROUNDS_WITHOUT_BLOCK_MAX;
             let persist = || if persists_all { store.persist() } else { store.persist_blocks() };
             match pool.install(persist) {
-                Ok(persisted) if persists_all || persisted.blocks > 0 => rounds = 0,
+                Ok(persisted) if persists_all || persisted.block_count > 0 => rounds = 0,
                 Ok(_) => rounds += 1,
-                Err(error) if error.is_full() && !stopping => {
+                Err(error) if error.is_out_of_space() && !stopping => {
                     tracing::error!(
                         %error,
                         "cannot persist the state because the disk is full; log processing \
                          is paused until you free disk space"
                     );
-                    self.set_full(true);
-                    self.wait(FULL_DISK_PAUSE);
+                    self.set_disk_full(true);
+                    self.wait_for_request(FULL_DISK_RETRY_DELAY);
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             }
-            batching.note_write(since_last_write.elapsed());
-            self.set_full(false);
-            metrics::gauge!("blockraft_storage_backlog_blocks").set(store.backlog().blocks as f64);
-            self.persisted.notify_all();
+            batching.record_write(since_last_write.elapsed());
+            self.set_disk_full(false);
+            metrics::gauge!("blockraft_storage_backlog_blocks")
+                .set(store.unpersisted_backlog().block_count as f64);
+            self.persisted_signal.notify_all();
             if stopping {
                 return Ok(());
             }
         }
     }
 
-    fn set_full(&self, is_full: bool) {
-        self.is_full.store(is_full, Ordering::Relaxed);
+    fn set_disk_full(&self, is_full: bool) {
+        self.is_disk_full.store(is_full, Ordering::Relaxed);
         metrics::gauge!("blockraft_storage_full").set(f64::from(u8::from(is_full)));
     }
 
     /// Returns whether the last write failed because the disk was full.
-    pub(crate) fn is_full(&self) -> bool {
-        self.is_full.load(Ordering::Relaxed)
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.is_disk_full.load(Ordering::Relaxed)
     }
 
     /// Waits up to `timeout` for a request to persist or stop, and returns the pending requests.
-    fn wait(&self, timeout: Duration) -> State {
-        let mut state = self.state.lock();
-        if !state.hurry && !state.stop {
-            self.wanted.wait_for(&mut state, timeout);
+    fn wait_for_request(&self, timeout: Duration) -> PersistenceRequests {
+        let mut state = self.requests.lock();
+        if !state.persist_now && !state.stop {
+            self.request_signal.wait_for(&mut state, timeout);
         }
-        State { hurry: std::mem::take(&mut state.hurry), stop: state.stop }
+        PersistenceRequests {
+            persist_now: std::mem::take(&mut state.persist_now),
+            stop: state.stop,
+        }
     }
 
     /// Requests a write without the usual batching delay.
     pub(crate) fn persist_soon(&self) {
-        self.state.lock().hurry = true;
-        self.wanted.notify_one();
+        self.requests.lock().persist_now = true;
+        self.request_signal.notify_one();
     }
 
     /// Requests a final write, after which the persister exits.
     pub(crate) fn stop(&self) {
-        self.state.lock().stop = true;
-        self.wanted.notify_one();
-        self.persisted.notify_all();
+        self.requests.lock().stop = true;
+        self.request_signal.notify_one();
+        self.persisted_signal.notify_all();
     }
 
     /// Blocks while the backlog of applied but unpersisted changes exceeds its limit.
-    pub(crate) fn wait_for_room(&self, store: &Store) {
-        while !has_room(store) {
-            let mut state = self.state.lock();
+    pub(crate) fn wait_for_backlog_capacity(&self, store: &Store) {
+        while !has_backlog_capacity(store) {
+            let mut state = self.requests.lock();
             if state.stop {
                 return;
             }
-            state.hurry = true;
-            self.wanted.notify_one();
-            self.persisted.wait_for(&mut state, INTERVAL);
+            state.persist_now = true;
+            self.request_signal.notify_one();
+            self.persisted_signal.wait_for(&mut state, PERSIST_INTERVAL);
         }
     }
 }
 
 /// Returns whether the backlog of unpersisted blocks is small enough to apply another entry.
-pub(crate) fn has_room(store: &Store) -> bool {
-    let backlog = store.backlog();
-    backlog.blocks < OVERLAY_BLOCK_COUNT_MAX && backlog.keys < OVERLAY_KEY_COUNT_MAX
+pub(crate) fn has_backlog_capacity(store: &Store) -> bool {
+    let backlog = store.unpersisted_backlog();
+    backlog.block_count < OVERLAY_BLOCK_COUNT_MAX && backlog.key_count < OVERLAY_KEY_COUNT_MAX
 }
 
 #[cfg(test)]
@@ -219,23 +236,26 @@ mod tests {
 
     /// Returns the number of rounds until the next write, after one that took `write_ms`. Each
     /// round adds a block with `keys` keys, up to `block_count` blocks.
-    fn rounds(trie_mib: usize, write_ms: u64, keys: usize, block_count: usize) -> u32 {
-        let mut batching = WriteBatching::new(trie_mib << 20);
-        batching.note_write(Duration::from_millis(write_ms));
+    fn rounds_until_write(trie_mib: usize, write_ms: u64, keys: usize, block_count: usize) -> u32 {
+        let mut batching = WriteBatchingPolicy::new(trie_mib << 20);
+        batching.record_write(Duration::from_millis(write_ms));
         let mut is_written = |round: &u32| {
             let blocks = block_count.min(*round as usize);
-            !batching.should_wait(INTERVAL * *round, Backlog { blocks, keys: blocks * keys })
+            !batching.should_wait(
+                PERSIST_INTERVAL * *round,
+                PersistBacklog { block_count: blocks, key_count: blocks * keys },
+            )
         };
         (1..).find(&mut is_written).unwrap()
     }
 
     #[test]
     fn persistence_is_deferred_for_empty_blocks_but_immediate_for_blocks_with_transactions() {
-        let mut idle = IdleBackoff::default();
+        let mut idle = IdleWriteBackoff::default();
         let mut rounds = |blocks_per_round: f64, is_idle| {
             let blocks = |round: u32| (f64::from(round) * blocks_per_round).ceil() as usize;
             (1..100)
-                .find(|round| !idle.should_wait(INTERVAL * *round, blocks(*round), is_idle))
+                .find(|round| !idle.should_wait(PERSIST_INTERVAL * *round, blocks(*round), is_idle))
                 .unwrap()
         };
         assert_eq!([(); 9].map(|()| rounds(0.5, true)), [1, 1, 2, 4, 8, 16, 32, 60, 60]);
@@ -246,11 +266,11 @@ mod tests {
 
     #[test]
     fn block_writes_are_batched_only_under_load_with_slow_io_and_spare_memory() {
-        assert_eq!(rounds(4096, 20, 20_000, 100), 1, "a quick write");
-        assert_eq!(rounds(4096, 200, 20_000, 100), 4, "ten times the write");
-        assert_eq!(rounds(4096, 9_000, 20_000, 100), 8, "the longest time");
-        assert_eq!(rounds(4096, 9_000, 20_000, 2), 3, "no further block");
-        assert_eq!(rounds(512, 9_000, 20_000, 100), 6, "a fifth of the trie's limit");
-        assert_eq!(rounds(8, 9_000, 20_000, 100), 3, "the keys that always may");
+        assert_eq!(rounds_until_write(4096, 20, 20_000, 100), 1, "a quick write");
+        assert_eq!(rounds_until_write(4096, 200, 20_000, 100), 4, "ten times the write");
+        assert_eq!(rounds_until_write(4096, 9_000, 20_000, 100), 8, "the longest time");
+        assert_eq!(rounds_until_write(4096, 9_000, 20_000, 2), 3, "no further block");
+        assert_eq!(rounds_until_write(512, 9_000, 20_000, 100), 6, "a fifth of the trie's limit");
+        assert_eq!(rounds_until_write(8, 9_000, 20_000, 100), 3, "the keys that always may");
     }
 }

@@ -4,42 +4,42 @@
 //! they run, so their tasks must not queue behind others.
 
 use crate::error::NodeError;
-use blockraft_txpool::{PoolTask, PoolWorkers};
+use blockraft_txpool::{PoolTaskRunner, PoolUpdateTask};
 use rayon::{ThreadPool, ThreadPoolBuilder};
 
 /// The fewest cores on which the threads are used. With fewer, they would wait for a core while the
 /// pool is locked.
-const THREAD_COUNT_MIN: usize = 4;
-const THREAD_COUNT_MAX: usize = 8;
+const POOL_THREAD_COUNT_MIN: usize = 4;
+const POOL_THREAD_COUNT_MAX: usize = 8;
 /// The fewest transactions of an entry that are worth waking the threads.
-const TX_COUNT_MIN: usize = 512;
+const PARALLEL_UPDATE_TX_COUNT_MIN: usize = 512;
 
 /// The threads that apply large log entries to the transaction pool. Only a node with enough cores
 /// has them.
-pub(super) struct PoolThreads(ThreadPool);
+pub(super) struct TxPoolUpdateThreads(ThreadPool);
 
-impl PoolThreads {
+impl TxPoolUpdateThreads {
     /// Starts the threads, or returns `None` if the node has too few block-building threads.
     pub(super) fn start(block_threads: usize) -> Result<Option<Self>, NodeError> {
-        if block_threads < THREAD_COUNT_MIN {
+        if block_threads < POOL_THREAD_COUNT_MIN {
             return Ok(None);
         }
         let threads = ThreadPoolBuilder::new()
-            .num_threads(block_threads.min(THREAD_COUNT_MAX))
+            .num_threads(block_threads.min(POOL_THREAD_COUNT_MAX))
             .thread_name(|index| format!("pool-{index}"))
             .build()
-            .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
+            .map_err(|error| NodeError::ThreadSpawn(std::io::Error::other(error)))?;
         Ok(Some(Self(threads)))
     }
 
     /// Returns the threads if an entry with this number of transactions gains from them.
-    pub(super) fn for_entry(&self, tx_count: usize) -> Option<&dyn PoolWorkers> {
-        (tx_count >= TX_COUNT_MIN).then_some(self)
+    pub(super) fn for_entry(&self, tx_count: usize) -> Option<&dyn PoolTaskRunner> {
+        (tx_count >= PARALLEL_UPDATE_TX_COUNT_MIN).then_some(self)
     }
 }
 
-impl PoolWorkers for PoolThreads {
-    fn run(&self, tasks: Vec<PoolTask<'_>>) {
+impl PoolTaskRunner for TxPoolUpdateThreads {
+    fn run(&self, tasks: Vec<PoolUpdateTask<'_>>) {
         self.0.in_place_scope(|scope| tasks.into_iter().for_each(|task| scope.spawn(|_| task())));
     }
 }

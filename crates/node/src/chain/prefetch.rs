@@ -8,26 +8,26 @@ use alloy_primitives::{
     Address, B256, Bytes, U256,
     map::{AddressMap, AddressSet},
 };
-use blockraft_primitives::{Account, StateError, StateReader, Transaction};
+use blockraft_primitives::{Account, StateReadError, StateReader, Transaction};
 use rayon::{ThreadPool, prelude::*};
 
 /// The fewest candidates for which accounts are prefetched.
-const CANDIDATE_COUNT_MIN: usize = 64;
+const PREFETCH_CANDIDATE_COUNT_MIN: usize = 64;
 /// Number of accounts that a thread reads in one batch.
-const CHUNK_LEN: usize = 512;
+const PREFETCH_CHUNK_LEN: usize = 512;
 
 /// A state reader that serves prefetched accounts from memory.
-pub(super) struct Prefetched<S> {
+pub(super) struct PrefetchedStateReader<S> {
     state: S,
     accounts: AddressMap<Option<Account>>,
 }
 
-impl<S: StateReader> Prefetched<S> {
+impl<S: StateReader> PrefetchedStateReader<S> {
     /// Reads the senders and recipients of the candidates without calldata. Read errors are ignored
     /// here, because execution repeats those reads and reports them.
     pub(super) fn new(state: S, candidates: &[Transaction], workers: &ThreadPool) -> Self {
         let mut accounts = AddressMap::default();
-        if candidates.len() >= CANDIDATE_COUNT_MIN {
+        if candidates.len() >= PREFETCH_CANDIDATE_COUNT_MIN {
             let transfers = candidates.iter().filter(|tx| tx.input().is_empty());
             let mut addresses: Vec<Address> =
                 transfers.flat_map(|tx| [Some(tx.signer()), tx.to()]).flatten().collect();
@@ -35,13 +35,13 @@ impl<S: StateReader> Prefetched<S> {
                 AddressSet::with_capacity_and_hasher(addresses.len(), Default::default());
             addresses.retain(|address| seen.insert(*address));
             let read = |chunk: &[Address]| state.accounts(chunk).unwrap_or_default();
-            let chunks: Vec<_> = if addresses.len() > CHUNK_LEN {
-                workers.install(|| addresses.par_chunks(CHUNK_LEN).map(read).collect())
+            let chunks: Vec<_> = if addresses.len() > PREFETCH_CHUNK_LEN {
+                workers.install(|| addresses.par_chunks(PREFETCH_CHUNK_LEN).map(read).collect())
             } else {
                 vec![read(&addresses)]
             };
             accounts.reserve(addresses.len());
-            for (addresses, chunk) in addresses.chunks(CHUNK_LEN).zip(chunks) {
+            for (addresses, chunk) in addresses.chunks(PREFETCH_CHUNK_LEN).zip(chunks) {
                 accounts.extend(addresses.iter().copied().zip(chunk));
             }
         }
@@ -49,24 +49,24 @@ impl<S: StateReader> Prefetched<S> {
     }
 }
 
-impl<S: StateReader> StateReader for Prefetched<S> {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl<S: StateReader> StateReader for PrefetchedStateReader<S> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         self.accounts.get(&address).map_or_else(|| self.state.account(address), |it| Ok(*it))
     }
 
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.state.storage(address, slot)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.state.has_storage(address)
     }
 
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.state.code(code_hash)
     }
 
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         self.state.block_hash(number)
     }
 }

@@ -3,18 +3,19 @@
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;
 use alloy_primitives::{B256, keccak256};
-use blockraft_api::ReplayBlock;
+use blockraft_api::BlockReplayInput;
 use blockraft_primitives::{
-    ChainSpec, ClusterGenesis, MemoryState, Settings, SettingsRecord, Transaction,
-    decode_transactions,
+    ChainSpec, ClusterGenesis, MemoryState, ReplicatedSettings, SettingsRecord, Transaction,
+    decode_stored_transactions,
 };
-use blockraft_scheduler::BlockFeedback;
+use blockraft_scheduler::ExecutionFeedback;
 use std::{error::Error, sync::Arc};
 
-/// A decoded [`ReplayBlock`]: another chain's block, with the rules and the state that it needs.
+/// A decoded [`BlockReplayInput`]: another chain's block, with the rules and the state that it
+/// needs.
 #[derive(Debug)]
-pub(crate) struct StagedBlock {
-    pub(super) hash: B256,
+pub(crate) struct StagedReplayBlock {
+    pub(super) upload_hash: B256,
     pub(super) spec: Arc<ChainSpec>,
     pub(super) state: MemoryState,
     pub(super) header: Arc<Header>,
@@ -25,15 +26,15 @@ pub(crate) struct StagedBlock {
 /// The measurements of the last replayed block. The planner gets them only when another block
 /// follows, so that repetitions are not planned with knowledge of their own results.
 #[derive(Debug)]
-pub(super) struct DeferredFeedback {
-    pub(super) hash: B256,
+pub(super) struct DeferredReplayFeedback {
+    pub(super) upload_hash: B256,
     pub(super) transactions: Vec<Transaction>,
-    pub(super) feedback: BlockFeedback,
+    pub(super) feedback: ExecutionFeedback,
 }
 
-impl StagedBlock {
+impl StagedReplayBlock {
     pub(super) fn decode(rlp: &[u8]) -> Result<Self, Box<dyn Error + Send + Sync>> {
-        let block: ReplayBlock = alloy_rlp::decode_exact(rlp)?;
+        let block: BlockReplayInput = alloy_rlp::decode_exact(rlp)?;
         let genesis = ClusterGenesis::from_file(&block.genesis[..])?;
         let mut record = SettingsRecord::default();
         if let Some(variant) = &block.variant {
@@ -43,11 +44,11 @@ impl StagedBlock {
         state.apply(&block.state);
         state.block_hashes.extend((0..block.header.number).rev().zip(block.block_hashes));
         Ok(Self {
-            hash: keccak256(rlp),
-            spec: Settings::new(&genesis, record)?.spec().clone(),
+            upload_hash: keccak256(rlp),
+            spec: ReplicatedSettings::new(&genesis, record)?.spec().clone(),
             state,
             header: Arc::new(block.header),
-            transactions: decode_transactions(&mut &block.transactions[..])?,
+            transactions: decode_stored_transactions(&mut &block.transactions[..])?,
             withdrawals: block.withdrawals,
         })
     }

@@ -13,8 +13,8 @@ mod source;
 mod tests;
 mod undo;
 
-pub(crate) use head::{HeadTrie, TrieUpdate};
+pub(crate) use head::{HeadStateTrie, TrieBlockUpdate};
 pub(crate) use maintenance::TrieMaintenance;
-pub(crate) use open::{build_table, default_memory_bytes, open};
-pub(crate) use past::check_past_root;
-pub(crate) use undo::values_at;
+pub(crate) use open::{build_trie_table, default_trie_memory_bytes, open_state_trie};
+pub(crate) use past::verify_historical_state_root;
+pub(crate) use undo::compute_undo_diff;

@@ -1,20 +1,20 @@
 //! Execution witnesses: a block is re-executed while its reads are recorded, and the parent's trie
 //! gives the nodes for them.
 
-use super::Chain;
+use super::ReplicatedChain;
 use crate::error::NodeError;
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_api::ExecutionWitness;
 use blockraft_execution::execute_block;
-use blockraft_primitives::{Account, SealedBlock, StateError, StateReader};
+use blockraft_primitives::{Account, SealedBlock, StateReadError, StateReader};
 use blockraft_storage::StateView;
 use blockraft_trie::WitnessKeys;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 
-impl Chain {
+impl ReplicatedChain {
     /// Returns the execution witness of a canonical block, which must not be the genesis.
-    pub(crate) fn witness(
+    pub(crate) fn execution_witness(
         &self,
         block: &SealedBlock,
         is_cancelled: &dyn Fn() -> bool,
@@ -23,10 +23,11 @@ impl Chain {
         let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
         let parent = header.number - 1;
         let settings = self.store.settings();
-        let state = ReadRecorder { view: self.store.view(parent)?, reads: Mutex::default() };
+        let state =
+            RecordingStateReader { view: self.store.state_view(parent)?, reads: Mutex::default() };
         let executed =
             execute_block(settings.spec(), &state, header, transactions, ommers, withdrawals)?;
-        let Reads { accounts, codes, blocks } = state.reads.into_inner();
+        let RecordedStateReads { accounts, codes, block_numbers } = state.reads.into_inner();
         drop(state.view);
 
         let nodes = self.trie.witness_nodes(
@@ -34,15 +35,16 @@ impl Chain {
             &WitnessKeys::new(&accounts, &executed.diff),
             is_cancelled,
         );
-        let state = nodes.inspect_err(|error| self.divergence.check(error, None))?;
+        let state =
+            nodes.inspect_err(|error| self.divergence.report_if_wrong_state(error, None))?;
         let mut keys = Vec::new();
         for (address, slots) in accounts {
             keys.push(Bytes::from(address.0));
             keys.extend(slots.into_iter().map(|slot| Bytes::from(B256::from(slot))));
         }
         let mut headers = Vec::new();
-        for number in blocks.first().copied().unwrap_or(parent)..=parent {
-            let header = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
+        for number in block_numbers.first().copied().unwrap_or(parent)..=parent {
+            let header = self.store.header(number)?.ok_or(StateReadError::UnknownBlock(number))?;
             headers.push(alloy_rlp::encode(header.inner()).into());
         }
         Ok(ExecutionWitness { state, codes, keys, headers })
@@ -50,44 +52,44 @@ impl Chain {
 }
 
 /// A state view that records every read.
-struct ReadRecorder {
+struct RecordingStateReader {
     view: StateView,
-    reads: Mutex<Reads>,
+    reads: Mutex<RecordedStateReads>,
 }
 
 #[derive(Default)]
-struct Reads {
+struct RecordedStateReads {
     /// The accounts that were read, each with the slots that were read.
     accounts: BTreeMap<Address, BTreeSet<U256>>,
     codes: BTreeSet<Bytes>,
     /// Numbers of the blocks whose hashes were read.
-    blocks: BTreeSet<u64>,
+    block_numbers: BTreeSet<u64>,
 }
 
-impl StateReader for ReadRecorder {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl StateReader for RecordingStateReader {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         self.reads.lock().accounts.entry(address).or_default();
         self.view.account(address)
     }
 
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.reads.lock().accounts.entry(address).or_default().insert(slot);
         self.view.storage(address, slot)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.reads.lock().accounts.entry(address).or_default();
         self.view.has_storage(address)
     }
 
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         let code = self.view.code(code_hash)?;
         self.reads.lock().codes.insert(code.clone());
         Ok(code)
     }
 
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
-        self.reads.lock().blocks.insert(number);
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
+        self.reads.lock().block_numbers.insert(number);
         self.view.block_hash(number)
     }
 }

@@ -7,12 +7,14 @@ use blockraft_storage::Store;
 use std::sync::LazyLock;
 
 /// The height of the block that gets a wrong root.
-static HEIGHT: LazyLock<Option<u64>> =
+static WRONG_ROOT_BLOCK_NUMBER: LazyLock<Option<u64>> =
     LazyLock::new(|| std::env::var("BLOCKRAFT_INJECT_WRONG_ROOT").ok()?.parse().ok());
 
 /// Returns `root`, or a wrong state root if the fault is injected at block `number`.
-pub(super) fn inject(store: &Store, number: u64, root: B256) -> B256 {
-    if *HEIGHT != Some(number) || !store.settings().is_for_development() {
+pub(super) fn maybe_corrupt_state_root(store: &Store, number: u64, root: B256) -> B256 {
+    if *WRONG_ROOT_BLOCK_NUMBER != Some(number)
+        || !store.settings().is_development_in_replicated_state()
+    {
         return root;
     }
     tracing::warn!(

@@ -2,23 +2,26 @@
 //! member's position predates the recording of leaderships, which a cluster cannot start while it
 //! has a member of an earlier release.
 
-use blockraft_membership::HeadStatus;
+use blockraft_membership::HeadContinuity;
 use blockraft_storage::{StorageError, Store};
 
 /// Returns whether the `pulled` chain continues or replaces the head block of `local`.
-pub(crate) fn head_status(local: &Store, pulled: &Store) -> Result<HeadStatus, StorageError> {
+pub(crate) fn compare_head_with_pulled_chain(
+    local: &Store,
+    pulled: &Store,
+) -> Result<HeadContinuity, StorageError> {
     let head = local.head();
     if head.number == local.genesis().header.number {
-        return Ok(HeadStatus::Continued);
+        return Ok(HeadContinuity::Continued);
     }
     // The reset of a fork replaces all blocks.
     if pulled.genesis().hash() != local.genesis().hash() || head.number > pulled.head_number() {
-        return Ok(HeadStatus::Replaced);
+        return Ok(HeadContinuity::Replaced);
     }
     match pulled.header(head.number) {
-        Ok(Some(header)) if header.hash() == head.hash() => Ok(HeadStatus::Continued),
-        Ok(Some(_)) => Ok(HeadStatus::Replaced),
-        Ok(None) | Err(StorageError::BlockPruned { .. }) => Ok(HeadStatus::Unknown),
+        Ok(Some(header)) if header.hash() == head.hash() => Ok(HeadContinuity::Continued),
+        Ok(Some(_)) => Ok(HeadContinuity::Replaced),
+        Ok(None) | Err(StorageError::BlockPruned { .. }) => Ok(HeadContinuity::Unknown),
         Err(error) => Err(error),
     }
 }

@@ -3,37 +3,37 @@
 //! Their response to a probe does not say whether they lead, so they exchange [`Request::Status`]
 //! with the leader for readiness. They also cannot reset a fork to another block.
 
-use crate::peers::{Peers, pull};
+use crate::peers::{PeerClient, pull};
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_scheduler::{NodeStatus, Request, Response};
+use blockraft_scheduler::{PeerNodeStatus, PeerRequest, PeerResponse};
 use blockraft_storage::{Store, transfer};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 /// How long a member may take to show that it supports the reset of a fork.
-const RESET_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const FORK_RESET_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Features that release 0.2.0 has, separated by commas. Every member that is not refused has them.
-pub(crate) const FEATURES: &str = "settings,fromBlock,gasLimit,blockTimeMs,emptyBlockTimeMs,minPriorityFee,feeRecipient,forks,\
+pub(crate) const PREVIOUS_RELEASE_FEATURES: &str = "settings,fromBlock,gasLimit,blockTimeMs,emptyBlockTimeMs,minPriorityFee,feeRecipient,forks,\
     blobSchedule,shards,gasless,engine,development,txGasCap,codeSizeLimit,installContracts,homesteadBlock,eip150Block,\
     eip155Block,eip158Block,byzantiumBlock,constantinopleBlock,petersburgBlock,istanbulBlock,muirGlacierBlock,berlinBlock,\
     londonBlock,arrowGlacierBlock,grayGlacierBlock,shanghaiTime,cancunTime,pragueTime,osakaTime,bpo1Time,bpo2Time,bpo3Time,\
     bpo4Time,bpo5Time,amsterdamTime,cluster version V2";
 
 /// Returns whether `leader` responds that a majority has confirmed its leadership.
-pub(crate) async fn confirms_leadership(peers: &Peers, leader: NodeId) -> bool {
-    let response = peers.ask(leader, &Request::Status).await;
-    matches!(response, Ok(Response::Status(status)) if status.leader == Some(node_number(leader)))
+pub(crate) async fn confirms_leadership(peers: &PeerClient, leader: NodeId) -> bool {
+    let response = peers.request(leader, &PeerRequest::Status).await;
+    matches!(response, Ok(PeerResponse::Status(status)) if status.leader == Some(node_number(leader)))
 }
 
 /// Responds to [`Request::Status`].
-pub(crate) fn respond_to_status(store: &Store, cluster: &ClusterStatus) -> Response {
+pub(crate) fn respond_to_status(store: &Store, cluster: &ClusterStatus) -> PeerResponse {
     // The head is read first, so that the applied index covers it.
     let head = store.head();
-    let applied = store.applied().position;
-    let cluster = cluster.at(Instant::now(), head.number);
-    Response::Status(NodeStatus {
+    let applied = store.applied_position().position;
+    let cluster = cluster.valid_at(Instant::now(), head.number);
+    PeerResponse::Status(PeerNodeStatus {
         node: store.identity().node_id,
         term: cluster.term,
         leader: cluster.leader,
@@ -54,16 +54,20 @@ pub(crate) struct ForkResetUnsupported(NodeId);
 /// Refuses to reset a fork to another block unless every member supports that. A member shows it by
 /// serving its genesis, which release 0.2.0 does not. After the first reset no such member remains,
 /// because that release cannot read the new genesis.
-pub(crate) async fn check_fork_reset(
+pub(crate) async fn check_fork_reset_supported(
     store: &Store,
-    peers: &Peers,
+    peers: &PeerClient,
 ) -> Result<(), ForkResetUnsupported> {
     if store.was_fork_reset() {
         return Ok(());
     }
-    for member in peers.others() {
-        let genesis = pull::fetch(&peers.transport, member, transfer::Request::Genesis);
-        if !matches!(timeout(RESET_CHECK_TIMEOUT, genesis).await, Ok(Ok(_))) {
+    for member in peers.other_member_ids() {
+        let genesis = pull::fetch_transfer_part(
+            &peers.transport,
+            member,
+            transfer::StateTransferRequest::Genesis,
+        );
+        if !matches!(timeout(FORK_RESET_CHECK_TIMEOUT, genesis).await, Ok(Ok(_))) {
             return Err(ForkResetUnsupported(member));
         }
     }

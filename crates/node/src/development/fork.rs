@@ -2,21 +2,24 @@
 //! that have no upstream.
 
 use crate::{
-    ForkOptions,
-    chain::Chain,
+    PersistentForkOptions,
+    chain::ReplicatedChain,
     error::NodeError,
-    peers::{Kind, LeaderRequest, Malformed, PeerRequest, Peers, wire},
+    peers::{
+        LeaderRequest, MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest, wire,
+    },
 };
 use alloy_primitives::U64;
 use blockraft_primitives::{
-    BaseValue, LogEntry,
-    limits::{FORK_ENTRY_BYTES, LEADER_WAIT_MS, UPSTREAM_REQUEST_COUNT_MAX},
+    ForkBaseValue, LogEntry,
+    limits::{FORK_BASE_VALUES_ENTRY_BYTES, NO_LEADER_TIMEOUT_MS, UPSTREAM_REQUEST_COUNT_MAX},
 };
-use blockraft_raft::{HandlerError, RaftNode};
-use blockraft_replica::EntryResult;
+use blockraft_raft::{PeerHandlerError, RaftNode};
+use blockraft_replica::AppliedEntryResult;
 use blockraft_storage::Store;
 use blockraft_upstream::{
-    Base, Call, Key, Origin, Outcome, RelayedCalls, Retry, UnloggedValues, Upstream,
+    BaseValueLogQueue, ForkBackend, ForkOriginBlock, RelayedUpstreamCalls, UpstreamCall,
+    UpstreamCallResult, UpstreamClient, UpstreamRetryPolicy, UpstreamStateKey,
 };
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -28,32 +31,32 @@ use tokio::{
 };
 
 /// Delay before retrying values that no leader has accepted.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const LOG_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long another member may take for relayed upstream calls, including its retries.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A request to the leader to append fetched base values to the log. The response is the index of
 /// their entry, or `None` if the member could not commit it.
-struct LogValues(Vec<BaseValue>);
+struct LogBaseValuesRequest(Vec<ForkBaseValue>);
 
-impl PeerRequest for LogValues {
-    const KIND: Kind = Kind::BaseValues;
+impl TypedPeerRequest for LogBaseValuesRequest {
+    const KIND: PeerMessageKind = PeerMessageKind::BaseValues;
     type Response = Option<u64>;
 
     fn timeout(&self) -> Duration {
-        Duration::from_millis(LEADER_WAIT_MS)
+        Duration::from_millis(NO_LEADER_TIMEOUT_MS)
     }
 
     fn encode(&self) -> Bytes {
         wire::to_postcard(&self.0)
     }
 
-    fn decode_response(bytes: Bytes) -> Result<Option<u64>, Malformed> {
+    fn decode_response(bytes: Bytes) -> Result<Option<u64>, MalformedMessageError> {
         wire::from_postcard(&bytes)
     }
 }
 
-impl LeaderRequest for LogValues {
+impl LeaderRequest for LogBaseValuesRequest {
     const IS_IDEMPOTENT: bool = true;
 
     fn should_retry(index: &Option<u64>) -> bool {
@@ -62,11 +65,11 @@ impl LeaderRequest for LogValues {
 }
 
 /// A request to another member to send these calls to its upstream.
-struct MakeCalls(Vec<Call>);
+struct UpstreamRelayRequest(Vec<UpstreamCall>);
 
-impl PeerRequest for MakeCalls {
-    const KIND: Kind = Kind::Upstream;
-    type Response = Vec<Outcome>;
+impl TypedPeerRequest for UpstreamRelayRequest {
+    const KIND: PeerMessageKind = PeerMessageKind::Upstream;
+    type Response = Vec<UpstreamCallResult>;
 
     fn timeout(&self) -> Duration {
         RELAY_TIMEOUT
@@ -76,31 +79,31 @@ impl PeerRequest for MakeCalls {
         wire::to_json(&self.0)
     }
 
-    fn decode_response(bytes: Bytes) -> Result<Vec<Outcome>, Malformed> {
+    fn decode_response(bytes: Bytes) -> Result<Vec<UpstreamCallResult>, MalformedMessageError> {
         wire::from_json(&bytes)
     }
 }
 
 /// The background task that maintains a persistent fork's base.
 #[derive(Debug)]
-pub(crate) struct BaseMaintenance {
-    base: Base,
-    unlogged: UnloggedValues,
+pub(crate) struct ForkBaseTask {
+    base: ForkBackend,
+    unlogged_values: BaseValueLogQueue,
     /// The calls to relay through other members, if this one has no upstream.
-    relayed: Option<mpsc::Receiver<RelayedCalls>>,
-    /// The state keys to fetch at the start; see [`ForkOptions::preload`].
-    preload: Vec<Key>,
+    relayed_calls: Option<mpsc::Receiver<RelayedUpstreamCalls>>,
+    /// The state keys to fetch at the start; see [`ForkOptions::preload_keys`].
+    preload_keys: Vec<UpstreamStateKey>,
 }
 
-impl BaseMaintenance {
+impl ForkBaseTask {
     /// Opens the base state of a store's fork, and returns it with its task. Returns `None` if the
     /// chain is not a fork.
     pub(crate) fn open(
         store: &Store,
-        options: ForkOptions,
-    ) -> Result<Option<(Base, Self)>, NodeError> {
-        let Some(origin) = Origin::of_genesis(&store.genesis()) else {
-            return options.upstream.map_or(Ok(None), |_| Err(NodeError::NoFork));
+        options: PersistentForkOptions,
+    ) -> Result<Option<(ForkBackend, Self)>, NodeError> {
+        let Some(origin) = ForkOriginBlock::from_genesis(&store.genesis()) else {
+            return options.upstream.map_or(Ok(None), |_| Err(NodeError::NotAFork));
         };
         let (upstream, relayed_calls) = match options.upstream {
             Some(upstream) => (upstream, None),
@@ -108,40 +111,43 @@ impl BaseMaintenance {
                 tracing::info!(
                     "--fork-url is not set; this member will fetch the forked chain's state through other members"
                 );
-                let (upstream, relayed_calls) = Upstream::relayed();
+                let (upstream, relayed_calls) = UpstreamClient::new_relayed();
                 (Arc::new(upstream), Some(relayed_calls))
             }
         };
-        let stored = store.base_values();
-        let (base, unlogged_values) =
-            Base::lasting(origin, upstream, options.known, Box::new(move |key| stored.get(key)));
+        let stored = store.fork_base_values();
+        let (base, unlogged_values) = ForkBackend::new_persistent(
+            origin,
+            upstream,
+            options.genesis_base_values,
+            Box::new(move |key| stored.get(key)),
+        );
         Ok(Some((
             base.clone(),
-            Self {
-                base,
-                unlogged: unlogged_values,
-                relayed: relayed_calls,
-                preload: options.preload,
-            },
+            Self { base, unlogged_values, relayed_calls, preload_keys: options.preload_keys },
         )))
     }
 
     /// Runs until the node stops.
-    pub(crate) async fn run(self, peers: Peers) {
+    pub(crate) async fn run(self, peers: PeerClient) {
         let upstream = async {
-            match self.relayed {
-                Some(calls) => relay(calls, &peers).await,
-                None => preload(&self.base, self.preload).await,
+            match self.relayed_calls {
+                Some(calls) => relay_upstream_calls(calls, &peers).await,
+                None => preload_base_values(&self.base, self.preload_keys).await,
             }
         };
-        tokio::join!(upstream, self.unlogged.keep_logged(|values, tag| log(values, tag, &peers)));
+        tokio::join!(
+            upstream,
+            self.unlogged_values.run_logging(|values, tag| commit_base_values(values, tag, &peers))
+        );
     }
 }
 
 /// Fetches the fork's origin block, which clients request first, and the keys that every block
 /// reads, unless the log has them.
-async fn preload(base: &Base, keys: Vec<Key>) {
-    let head = Call::new("eth_getBlockByNumber", json!([U64::from(base.origin().number), false]));
+async fn preload_base_values(base: &ForkBackend, keys: Vec<UpstreamStateKey>) {
+    let head =
+        UpstreamCall::new("eth_getBlockByNumber", json!([U64::from(base.origin().number), false]));
     // A client that requests the block gets the error.
     let (_, fetched) = tokio::join!(base.call_cached(head, |_| true), base.fetch(keys));
     if let Err(error) = fetched {
@@ -154,39 +160,49 @@ async fn preload(base: &Base, keys: Vec<Key>) {
 
 /// Has the leader commit base values, and waits until this member has applied them. After a failure
 /// it returns with a delay, and the rest stays unlogged.
-async fn log(mut values: Vec<BaseValue>, origin_tag: BaseValue, peers: &Peers) {
+async fn commit_base_values(
+    mut values: Vec<ForkBaseValue>,
+    origin_tag: ForkBaseValue,
+    peers: &PeerClient,
+) {
     while !values.is_empty() {
         let mut size = 0;
-        let fits = |value: &&BaseValue| {
-            let has_room = size < FORK_ENTRY_BYTES;
+        let fits = |value: &&ForkBaseValue| {
+            let has_room = size < FORK_BASE_VALUES_ENTRY_BYTES;
             size += value.key.len() + value.bytes.len();
             has_room
         };
         let count = values.iter().take_while(fits).count();
-        let request = LogValues(values.drain(..count).chain([origin_tag.clone()]).collect());
-        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        let index =
-            peers.at_leader(&request, || propose(&peers.raft, request.0.clone()), deadline).await;
-        let Ok(Some(index)) = index else { return sleep(RETRY_PAUSE).await };
+        let request =
+            LogBaseValuesRequest(values.drain(..count).chain([origin_tag.clone()]).collect());
+        let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
+        let index = peers
+            .request_from_leader(
+                &request,
+                || propose_base_values(&peers.raft, request.0.clone()),
+                deadline,
+            )
+            .await;
+        let Ok(Some(index)) = index else { return sleep(LOG_RETRY_DELAY).await };
         if peers.wait_for_index(index, deadline).await.is_err() {
-            return sleep(RETRY_PAUSE).await;
+            return sleep(LOG_RETRY_DELAY).await;
         }
     }
 }
 
-async fn propose(raft: &RaftNode, values: Vec<BaseValue>) -> Option<u64> {
+async fn propose_base_values(raft: &RaftNode, values: Vec<ForkBaseValue>) -> Option<u64> {
     match raft.propose(LogEntry::BaseValues(values).encode().into()).await.ok()?.downcast()? {
-        EntryResult::Accepted { index } => Some(index),
+        AppliedEntryResult::Accepted { index } => Some(index),
         _ => None,
     }
 }
 
 /// Relays each batch of upstream calls to the first member that can serve it.
-async fn relay(mut queue: mpsc::Receiver<RelayedCalls>, peers: &Peers) {
-    let relay_batch = |(calls, responder): RelayedCalls| async move {
-        let request = MakeCalls(calls);
-        for member in peers.others() {
-            if let Ok(outcomes) = peers.ask(member, &request).await {
+async fn relay_upstream_calls(mut queue: mpsc::Receiver<RelayedUpstreamCalls>, peers: &PeerClient) {
+    let relay_batch = |(calls, responder): RelayedUpstreamCalls| async move {
+        let request = UpstreamRelayRequest(calls);
+        for member in peers.other_member_ids() {
+            if let Ok(outcomes) = peers.request(member, &request).await {
                 // The caller may have stopped waiting.
                 let _ = responder.send(outcomes);
                 return;
@@ -199,50 +215,62 @@ async fn relay(mut queue: mpsc::Receiver<RelayedCalls>, peers: &Peers) {
 }
 
 /// Proposes the base values that another member has fetched, and responds with their log index.
-pub(crate) async fn respond_to_values(
+pub(crate) async fn respond_to_base_values(
     raft: &RaftNode,
     request: &[u8],
-) -> Result<Bytes, HandlerError> {
-    Ok(wire::to_postcard(&propose(raft, wire::from_postcard(request)?).await))
+) -> Result<Bytes, PeerHandlerError> {
+    Ok(wire::to_postcard(&propose_base_values(raft, wire::from_postcard(request)?).await))
 }
 
 /// Sends another member's calls to the upstream and responds with their outcomes. Fails if this
 /// member has no upstream URL.
-pub(crate) async fn respond_to_calls(chain: &Chain, request: &[u8]) -> Result<Bytes, HandlerError> {
+pub(crate) async fn respond_to_relayed_calls(
+    chain: &ReplicatedChain,
+    request: &[u8],
+) -> Result<Bytes, PeerHandlerError> {
     let upstream = chain
-        .fork()
+        .fork_backend()
         .map(|base| base.upstream())
         .filter(|upstream| upstream.urls().next().is_some());
     let upstream =
-        upstream.ok_or_else(|| HandlerError("this member has no upstream".to_owned()))?;
-    let calls: Vec<Call> = wire::from_json(request)?;
-    Ok(wire::to_json(&upstream.call_all(&calls, Retry::Full).await))
+        upstream.ok_or_else(|| PeerHandlerError("this member has no upstream".to_owned()))?;
+    let calls: Vec<UpstreamCall> = wire::from_json(request)?;
+    Ok(wire::to_json(&upstream.call_all(&calls, UpstreamRetryPolicy::Full).await))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use alloy_primitives::B256;
-    use blockraft_upstream::ForkError;
+    use blockraft_upstream::UpstreamError;
 
     #[test]
     fn fork_request_wire_format_is_stable() {
-        let values =
-            LogValues(vec![BaseValue { key: B256::repeat_byte(1), bytes: vec![2].into() }]);
-        wire::golden(Kind::BaseValues, "request", &values.encode());
-        wire::golden(Kind::BaseValues, "response", &wire::to_postcard(&Some(7_u64)));
-        wire::golden(
-            Kind::Upstream,
+        let values = LogBaseValuesRequest(vec![ForkBaseValue {
+            key: B256::repeat_byte(1),
+            bytes: vec![2].into(),
+        }]);
+        wire::assert_golden_bytes(PeerMessageKind::BaseValues, "request", &values.encode());
+        wire::assert_golden_bytes(
+            PeerMessageKind::BaseValues,
+            "response",
+            &wire::to_postcard(&Some(7_u64)),
+        );
+        wire::assert_golden_bytes(
+            PeerMessageKind::Upstream,
             "request",
-            &MakeCalls(vec![Call::new("eth_chainId", json!([]))]).encode(),
+            &UpstreamRelayRequest(vec![UpstreamCall::new("eth_chainId", json!([]))]).encode(),
         );
         let result = serde_json::value::to_raw_value("0x1").unwrap();
-        let refused =
-            ForkError::Refused { host: "http://a".to_owned(), status: 403, reason: String::new() };
+        let refused = UpstreamError::Refused {
+            host: "http://a".to_owned(),
+            status: 403,
+            reason: String::new(),
+        };
         let response = wire::to_json(&[Ok(result), Err(refused)]);
-        wire::golden(Kind::Upstream, "response", &response);
+        wire::assert_golden_bytes(PeerMessageKind::Upstream, "response", &response);
         assert_eq!(
-            MakeCalls::decode_response(response).unwrap()[0].as_ref().unwrap().get(),
+            UpstreamRelayRequest::decode_response(response).unwrap()[0].as_ref().unwrap().get(),
             r#""0x1""#
         );
     }

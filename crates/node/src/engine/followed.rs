@@ -5,17 +5,19 @@
 //! make an invalid block valid.
 
 use super::{
-    BranchState, Engine, PayloadInput,
-    branch::tip_header,
-    validate::{self, PayloadRules, Verdict},
+    EngineApiTask, PayloadBranchState, PayloadInput,
+    branch::branch_tip_header,
+    validate::{self, PayloadValidationResult, PayloadValidationRules},
 };
-use crate::{error::NodeError, import::ImportError, sharing::senders::recover_block};
+use crate::{
+    error::NodeError, import::BlockImportError, sharing::senders::recover_senders_in_parallel,
+};
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::B256;
 use blockraft_execution::execute_block;
-use blockraft_primitives::{Transaction, Variant};
-use blockraft_replica::Branch;
+use blockraft_primitives::{PoaClientVariant, Transaction};
+use blockraft_replica::PayloadBranch;
 use std::sync::Arc;
 
 /// A block that was fetched from the upstream.
@@ -31,26 +33,26 @@ pub(crate) struct FollowedBlock {
 
 /// The reason why a followed chain's block was not appended to a branch.
 #[derive(Debug)]
-pub(crate) enum Obstacle {
+pub(crate) enum FollowedBlockRejection {
     /// The block violates a consensus rule.
-    Invalid(Box<ImportError>),
+    Invalid(Box<BlockImportError>),
     /// The block is valid only under this client variant of the proof-of-authority rules, which the
     /// log must record first.
-    OtherVariant(Variant),
+    NeedsOtherVariant(PoaClientVariant),
 }
 
-impl Engine {
+impl EngineApiTask {
     /// Executes a block at the tip of `branch`, and appends it if it is valid. Blocks the calling
     /// thread.
-    pub(crate) fn extend(
+    pub(crate) fn extend_branch(
         &self,
-        branch: &mut Branch,
+        branch: &mut PayloadBranch,
         FollowedBlock { hash, block, access_list, transactions }: &FollowedBlock,
-    ) -> Result<Option<Obstacle>, NodeError> {
-        let parent = tip_header(&self.chain, branch)?;
-        let rules = PayloadRules::of_followed(&self.builder, &block.header);
+    ) -> Result<Option<FollowedBlockRejection>, NodeError> {
+        let parent = branch_tip_header(&self.chain, branch)?;
+        let rules = PayloadValidationRules::for_followed_block(&self.builder, &block.header);
         let payload = PayloadInput { hash: *hash, block, access_list: access_list.as_ref() };
-        match validate::validate(
+        match validate::validate_payload(
             &self.builder,
             &rules,
             branch,
@@ -58,19 +60,20 @@ impl Engine {
             payload,
             transactions.as_deref(),
         )? {
-            Verdict::Valid(candidate) => {
+            PayloadValidationResult::Valid(candidate) => {
                 branch.payloads.push(*candidate);
                 Ok(None)
             }
-            Verdict::Invalid(error) => {
-                self.chain.trie.abandon(*hash)?;
-                if error.is_of_execution()
-                    && let Some(variant) = self.find_variant(&rules, branch, *hash, block)?
+            PayloadValidationResult::Invalid(error) => {
+                self.chain.trie.abandon_block(*hash)?;
+                if error.is_execution_mismatch()
+                    && let Some(variant) =
+                        self.find_matching_poa_variant(&rules, branch, *hash, block)?
                 {
-                    return Ok(Some(Obstacle::OtherVariant(variant)));
+                    return Ok(Some(FollowedBlockRejection::NeedsOtherVariant(variant)));
                 }
                 self.chain.bad_blocks.insert(block.clone());
-                Ok(Some(Obstacle::Invalid(error)))
+                Ok(Some(FollowedBlockRejection::Invalid(error)))
             }
         }
     }
@@ -78,26 +81,29 @@ impl Engine {
     /// Returns another client variant of the proof-of-authority rules under which a followed block
     /// yields its header's state root. Other members do not know the variant, so the block is
     /// executed only locally.
-    fn find_variant(
+    fn find_matching_poa_variant(
         &self,
-        rules: &PayloadRules,
-        branch: &Branch,
+        rules: &PayloadValidationRules,
+        branch: &PayloadBranch,
         hash: B256,
         Block { header, body }: &Block<TxEnvelope>,
-    ) -> Result<Option<Variant>, NodeError> {
+    ) -> Result<Option<PoaClientVariant>, NodeError> {
         let indexed: Vec<_> = body.transactions.iter().enumerate().collect();
-        let recovered = recover_block(&rules.spec, header.number, &indexed);
+        let recovered = recover_senders_in_parallel(&rules.spec, header.number, &indexed);
         let transactions: Vec<_> = recovered.into_iter().flatten().collect();
         let withdrawals = body.withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-        let state = BranchState::new(&self.chain, branch)?;
-        for variant in rules.spec.other_variants(header) {
-            let spec = rules.spec.with_variant(header.number, variant.clone());
+        let state = PayloadBranchState::new(&self.chain, branch)?;
+        for variant in rules.spec.alternative_poa_variants(header) {
+            let spec = rules.spec.with_poa_variant(header.number, variant.clone());
             if let Ok(executed) =
                 execute_block(&spec, &state, header, &transactions, &[], withdrawals)
             {
-                let root =
-                    self.chain.trie.root_after(branch, &Arc::new(executed.diff), |_| hash)?;
-                self.chain.trie.abandon(hash)?;
+                let root = self.chain.trie.state_root_on_branch(
+                    branch,
+                    &Arc::new(executed.diff),
+                    |_| hash,
+                )?;
+                self.chain.trie.abandon_block(hash)?;
                 if root == header.state_root {
                     return Ok(Some(variant));
                 }

@@ -9,24 +9,24 @@ use serde_json::Value;
 
 /// The reason why an upstream's block cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Undecodable {
+pub(super) struct BlockDecodeError {
     /// The block's hash, or zero if it is unknown.
     pub(super) hash: B256,
     pub(super) reason: String,
 }
 
 /// Decodes a result of `debug_getRawBlock`.
-pub(super) fn from_rlp(raw: &[u8]) -> Result<Block<TxEnvelope>, Undecodable> {
+pub(super) fn decode_rlp_block(raw: &[u8]) -> Result<Block<TxEnvelope>, BlockDecodeError> {
     alloy_rlp::decode_exact(raw).map_err(|error| {
-        let parts = items(raw);
-        let transactions = parts.get(1).map(|list| items(list)).unwrap_or_default();
+        let parts = rlp_list_items(raw);
+        let transactions = parts.get(1).map(|list| rlp_list_items(list)).unwrap_or_default();
         let mut types = transactions.into_iter().filter_map(|mut tx| {
             alloy_rlp::Header::decode_bytes(&mut tx, false).ok()?.first().copied()
         });
-        Undecodable {
+        BlockDecodeError {
             hash: parts.first().map(alloy_primitives::keccak256).unwrap_or_default(),
             reason: types
-                .find_map(foreign_type)
+                .find_map(unsupported_tx_type_reason)
                 .unwrap_or_else(|| format!("it does not decode: {error}")),
         }
     })
@@ -34,19 +34,23 @@ pub(super) fn from_rlp(raw: &[u8]) -> Result<Block<TxEnvelope>, Undecodable> {
 
 /// Encodes a result of `eth_getBlockByNumber` with full transactions as RLP. Decoding that
 /// computes the transactions' hashes, which the JSON only claims.
-pub(super) fn json_to_rlp(mut json: Value, ommers: &[Value]) -> Result<Bytes, Undecodable> {
+pub(super) fn json_block_to_rlp(
+    mut json: Value,
+    ommers: &[Value],
+) -> Result<Bytes, BlockDecodeError> {
     let hash = B256::deserialize(&json["hash"]).unwrap_or_default();
     let unreadable =
-        |part: &str| Undecodable { hash, reason: format!("its {part} cannot be read") };
+        |part: &str| BlockDecodeError { hash, reason: format!("its {part} cannot be read") };
     let Some(Value::Array(json_transactions)) = json.get_mut("transactions").map(Value::take)
     else {
         return Err(unreadable("transactions"));
     };
     let mut types = json_transactions.iter().filter_map(|tx| U8::deserialize(&tx["type"]).ok());
-    if let Some(reason) = types.find_map(|tx_type| foreign_type(tx_type.to())) {
-        return Err(Undecodable { hash, reason });
+    if let Some(reason) = types.find_map(|tx_type| unsupported_tx_type_reason(tx_type.to())) {
+        return Err(BlockDecodeError { hash, reason });
     }
-    let transactions: Option<Vec<_>> = json_transactions.into_iter().map(transaction).collect();
+    let transactions: Option<Vec<_>> =
+        json_transactions.into_iter().map(decode_json_transaction).collect();
     let ommers: Result<Vec<_>, _> = ommers.iter().map(Header::deserialize).collect();
     let withdrawals = Option::<Withdrawals>::deserialize(&json["withdrawals"]);
     let mut header = Header::deserialize(&json).map_err(|_| unreadable("header"))?;
@@ -63,13 +67,13 @@ pub(super) fn json_to_rlp(mut json: Value, ommers: &[Value]) -> Result<Bytes, Un
 }
 
 /// Decodes a transaction in the form of `eth_getTransactionByHash`, without any blobs.
-pub(super) fn transaction(mut json: Value) -> Option<TxEnvelope> {
+pub(super) fn decode_json_transaction(mut json: Value) -> Option<TxEnvelope> {
     json.as_object_mut()?.remove("blobs");
     serde_json::from_value(json).ok()
 }
 
 /// Returns the items of an RLP list, or none if the bytes are not a list.
-fn items(mut raw: &[u8]) -> Vec<&[u8]> {
+fn rlp_list_items(mut raw: &[u8]) -> Vec<&[u8]> {
     match alloy_rlp::Header::decode_raw(&mut raw) {
         Ok(PayloadView::List(items)) => items,
         _ => Vec::new(),
@@ -78,7 +82,7 @@ fn items(mut raw: &[u8]) -> Vec<&[u8]> {
 
 /// Returns the reason for rejecting a block with this transaction type, or `None` if it is one of
 /// Ethereum's types.
-fn foreign_type(tx_type: u8) -> Option<String> {
+fn unsupported_tx_type_reason(tx_type: u8) -> Option<String> {
     let chain = match tx_type {
         0..=4 => return None,
         0x7e => "an OP Stack chain",
@@ -96,14 +100,15 @@ mod tests {
     #[test]
     fn transaction_types_of_other_chains_are_refused_by_name() {
         #[derive(alloy_rlp::RlpEncodable)]
-        struct RawBlock(Header, Vec<Bytes>, Vec<Header>);
+        struct OpaqueTxBlock(Header, Vec<Bytes>, Vec<Header>);
         for (tx_type, name) in [(0x7e_u8, "OP Stack"), (0x6a, "Arbitrum")] {
-            let block = RawBlock(Header::default(), vec![vec![tx_type, 0xc0].into()], Vec::new());
-            let refused = from_rlp(&alloy_rlp::encode(block)).unwrap_err();
+            let block =
+                OpaqueTxBlock(Header::default(), vec![vec![tx_type, 0xc0].into()], Vec::new());
+            let refused = decode_rlp_block(&alloy_rlp::encode(block)).unwrap_err();
             assert!(refused.reason.contains(name), "{refused:?}");
             assert_eq!(refused.hash, Header::default().hash_slow());
             let json = json!({ "transactions": [{ "type": U8::from(tx_type) }] });
-            assert_eq!(json_to_rlp(json, &[]).unwrap_err().reason, refused.reason);
+            assert_eq!(json_block_to_rlp(json, &[]).unwrap_err().reason, refused.reason);
         }
     }
 }

@@ -2,27 +2,28 @@
 //! validates them, and moves the head.
 
 use super::{
-    fetch::{Batch, Range, Shortfall},
+    fetch::{BatchStopReason, BlockFetchRange, FetchedBlockBatch},
     service::FollowService,
-    source::{RETRY_AFTER_MAX, Source},
+    source::{RETRY_AFTER_MAX, UpstreamSource},
 };
 use crate::{
-    engine::{Engine, FollowedBlock, Obstacle},
+    engine::{EngineApiTask, FollowedBlock, FollowedBlockRejection},
     error::NodeError,
-    settings::WriteError,
+    settings::SettingsWriteError,
 };
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
 use blockraft_api::EngineError;
 use blockraft_primitives::{
-    SettingsRecord, SourceChange,
-    limits::{FOLLOW_BATCH_BLOCK_COUNT_MAX, FOLLOW_BATCH_BYTES, LEADER_WAIT_MS},
+    BlockSourceChange, SettingsRecord,
+    limits::{FOLLOW_BATCH_BLOCK_COUNT_MAX, FOLLOW_BATCH_BYTES, NO_LEADER_TIMEOUT_MS},
 };
-use blockraft_raft::Spawner;
+use blockraft_raft::TaskSpawner;
 use blockraft_replica::{
-    Branch, FinalityTags, FollowOutcome, ImportOrder, LocalChain, next_finality,
+    BlockImportRequest, FollowerChainView, PayloadBranch, UpstreamFinalityTags,
+    UpstreamSyncOutcome, next_finality_hashes,
 };
-use blockraft_upstream::ForkError;
+use blockraft_upstream::UpstreamError;
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 use tokio::{task::block_in_place, time::Instant};
@@ -30,177 +31,208 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The reason why an import of upstream blocks has failed, other than an invalid block.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ImportFailure {
+pub(super) enum FollowImportError {
     #[error(transparent)]
-    Upstream(#[from] ForkError),
+    Upstream(#[from] UpstreamError),
     #[error(
         "{0}. If the upstream has dropped old blocks, begin with a directory from `import`, `init --state-dump` or a backup"
     )]
-    NoBlock(ForkError),
+    BlockUnavailable(UpstreamError),
     #[error("the upstream's settings were not adopted: {0}")]
-    Settings(#[source] WriteError),
+    SettingsNotAdopted(#[source] SettingsWriteError),
     #[error("the head was not moved: {0}")]
-    Local(String),
+    HeadNotMoved(String),
     #[error("the upstream's branch forks off too deep: {0}")]
-    TooDeep(String),
+    ReorgTooDeep(String),
 }
 
-impl ImportFailure {
+impl FollowImportError {
     /// Returns the outcome to report to the state machine.
-    pub(super) fn outcome(&self) -> FollowOutcome {
+    pub(super) fn outcome(&self) -> UpstreamSyncOutcome {
         let delay = match self {
             Self::Upstream(error) => error.retry_after().unwrap_or_default(),
             _ => Duration::ZERO,
         };
-        FollowOutcome::Failed { retry_after_ms: delay.min(RETRY_AFTER_MAX).as_millis() as u64 }
+        UpstreamSyncOutcome::Failed {
+            retry_after_ms: delay.min(RETRY_AFTER_MAX).as_millis() as u64,
+        }
     }
 }
 
 /// Imports the upstream's blocks during one term of leadership.
-pub(super) struct Importer<'a> {
+pub(super) struct UpstreamBlockImporter<'a> {
     service: &'a FollowService,
-    engine: &'a Engine,
-    spawner: &'a Spawner,
+    engine: &'a EngineApiTask,
+    spawner: &'a TaskSpawner,
     /// The batch that is being fetched ahead, with its source and its parent.
-    ahead: Option<((usize, BlockNumHash), AbortOnDropHandle<Batch>)>,
+    prefetched_batch: Option<((usize, BlockNumHash), AbortOnDropHandle<FetchedBlockBatch>)>,
     /// The size of the largest block of the last batch, in bytes.
-    block_bytes: usize,
+    expected_block_bytes: usize,
 }
 
-impl<'a> Importer<'a> {
+impl<'a> UpstreamBlockImporter<'a> {
     pub(super) fn new(
         service: &'a FollowService,
-        engine: &'a Engine,
-        spawner: &'a Spawner,
+        engine: &'a EngineApiTask,
+        spawner: &'a TaskSpawner,
     ) -> Self {
-        Self { service, engine, spawner, ahead: None, block_bytes: FOLLOW_BATCH_BYTES }
+        Self {
+            service,
+            engine,
+            spawner,
+            prefetched_batch: None,
+            expected_block_bytes: FOLLOW_BATCH_BYTES,
+        }
     }
 
     /// Imports the blocks that the state machine has ordered. The head moves only to a valid block.
     pub(super) async fn import(
         &mut self,
-        order: ImportOrder,
-    ) -> Result<FollowOutcome, ImportFailure> {
+        order: BlockImportRequest,
+    ) -> Result<UpstreamSyncOutcome, FollowImportError> {
         let service = self.service;
-        let source = &service.sources.blocks[order.source];
-        let Batch {
-            mut blocks, spec, shortfall: stop_reason, tags: finality_tags, settings, ..
-        } = self.take_batch(source, order).await?;
+        let source = &service.sources.block_sources[order.source];
+        let FetchedBlockBatch { mut blocks, spec, stop_reason, finality_tags, settings, .. } =
+            self.take_batch(source, order).await?;
         if blocks.first().is_some_and(|first| first.block.header.parent_hash != order.parent.hash) {
-            return Ok(FollowOutcome::Unlinked);
+            return Ok(UpstreamSyncOutcome::ParentMismatch);
         }
         if let Some(settings) = settings {
-            service.adopt(settings).await.map_err(ImportFailure::Settings)?;
+            service
+                .adopt_upstream_settings(settings)
+                .await
+                .map_err(FollowImportError::SettingsNotAdopted)?;
         }
         // Senders that were recovered under other rules are recovered again.
         if !spec.is_some_and(|spec| Arc::ptr_eq(&spec, service.chain.store.settings().spec())) {
             blocks.iter_mut().for_each(|fetched| fetched.transactions = None);
         }
-        let validated = block_in_place(|| self.validate(order.parent, &blocks));
+        let validated = block_in_place(|| self.validate_blocks(order.parent, &blocks));
         let (branch, invalid) =
-            validated.map_err(|error| ImportFailure::Local(error.to_string()))?;
+            validated.map_err(|error| FollowImportError::HeadNotMoved(error.to_string()))?;
         let tip = branch.payloads.last().map(|tip| (tip.header.number, tip.header.hash()));
-        let is_new = |hash: &B256| matches!(service.chain.store.number_of(hash), Ok(None));
+        let is_new =
+            |hash: &B256| matches!(service.chain.store.block_number_by_hash(hash), Ok(None));
         let moves_head =
-            tip.is_some_and(|(number, hash)| number >= order.required && is_new(&hash));
+            tip.is_some_and(|(number, hash)| number >= order.required_height && is_new(&hash));
         if moves_head {
             let block = BlockNumHash { number: order.parent.number + 1, hash: blocks[0].hash };
             match self.move_head(branch, finality_tags).await {
-                Err(failure @ ImportFailure::TooDeep(_)) => {
-                    return Ok(FollowOutcome::Invalid { block, rule: failure.to_string() });
+                Err(failure @ FollowImportError::ReorgTooDeep(_)) => {
+                    return Ok(UpstreamSyncOutcome::InvalidBlock {
+                        block,
+                        rule: failure.to_string(),
+                    });
                 }
                 moved => moved?,
             }
         }
         match invalid.or(stop_reason) {
-            Some(Shortfall::Invalid(block, rule)) => {
-                Ok(FollowOutcome::Invalid { block, rule: with_cause(source, rule).await })
-            }
-            Some(Shortfall::OtherVariant(number, variant)) => {
-                let recorded = service.record(SourceChange::Variant(number, variant)).await;
-                recorded.map_err(|error| ImportFailure::Local(error.to_string()))?;
+            Some(BatchStopReason::Invalid(block, rule)) => Ok(UpstreamSyncOutcome::InvalidBlock {
+                block,
+                rule: with_likely_cause(source, rule).await,
+            }),
+            Some(BatchStopReason::VariantRequired(number, variant)) => {
+                let recorded =
+                    service.record_source_change(BlockSourceChange::Variant(number, variant)).await;
+                recorded.map_err(|error| FollowImportError::HeadNotMoved(error.to_string()))?;
                 // The next order imports the block.
-                Ok(FollowOutcome::Failed { retry_after_ms: 0 })
+                Ok(UpstreamSyncOutcome::Failed { retry_after_ms: 0 })
             }
-            _ if moves_head => Ok(FollowOutcome::Imported),
-            Some(Shortfall::Unavailable(error)) => Err(match error {
-                ForkError::Missing { .. } => ImportFailure::NoBlock(error),
-                _ if error.remote().is_some() && !error.is_rate_limit() => {
-                    ImportFailure::NoBlock(error)
+            _ if moves_head => Ok(UpstreamSyncOutcome::Imported),
+            Some(BatchStopReason::Unavailable(error)) => Err(match error {
+                UpstreamError::Missing { .. } => FollowImportError::BlockUnavailable(error),
+                _ if error.rpc_error().is_some() && !error.is_rate_limit() => {
+                    FollowImportError::BlockUnavailable(error)
                 }
                 _ => error.into(),
             }),
-            None => Err(ImportFailure::Local("the upstream served no new block".to_owned())),
+            None => {
+                Err(FollowImportError::HeadNotMoved("the upstream served no new block".to_owned()))
+            }
         }
     }
 
     /// Writes the upstream's safe and finalized blocks to the log, if they have changed.
     pub(super) async fn update_finality(
         &self,
-        finality_tags: FinalityTags,
-    ) -> Result<(), ImportFailure> {
+        finality_tags: UpstreamFinalityTags,
+    ) -> Result<(), FollowImportError> {
         let head = self.service.chain.store.head();
-        let branch = Branch { ancestor: (head.number, head.hash()), payloads: Vec::new() };
+        let branch = PayloadBranch { ancestor: (head.number, head.hash()), payloads: Vec::new() };
         self.move_head(branch, finality_tags).await
     }
 
     /// Returns the order's blocks, and starts to fetch the next ones if the source has more.
     async fn take_batch(
         &mut self,
-        source: &Arc<Source>,
-        ImportOrder { source: index, parent, required: last_required, last }: ImportOrder,
-    ) -> Result<Batch, ImportFailure> {
-        let fetching = match self.ahead.take().filter(|(key, _)| *key == (index, parent)) {
+        source: &Arc<UpstreamSource>,
+        BlockImportRequest { source: index, parent, required_height: last_required, last_height }: BlockImportRequest,
+    ) -> Result<FetchedBlockBatch, FollowImportError> {
+        let fetching = match self.prefetched_batch.take().filter(|(key, _)| *key == (index, parent))
+        {
             Some((_, fetching)) => fetching,
-            None => self.fetch(source, parent.number + 1, last_required, last),
+            None => self.spawn_fetch(source, parent.number + 1, last_required, last_height),
         };
-        let batch = fetching.await.map_err(|error| ImportFailure::Local(error.to_string()))?;
+        let batch =
+            fetching.await.map_err(|error| FollowImportError::HeadNotMoved(error.to_string()))?;
         let Some(tip) = batch.blocks.last() else {
             // The response may have been too large, so the next request is for one block.
-            self.block_bytes = FOLLOW_BATCH_BYTES;
+            self.expected_block_bytes = FOLLOW_BATCH_BYTES;
             return Ok(batch);
         };
-        self.block_bytes = batch.block_bytes_max;
+        self.expected_block_bytes = batch.block_bytes_max;
         let tip = BlockNumHash { number: tip.block.header.number, hash: tip.hash };
-        let highest = source.last_head().map_or(0, |head| head.id().number);
-        if batch.shortfall.is_none() && highest > tip.number {
+        let highest = source.last_head().map_or(0, |head| head.num_hash().number);
+        if batch.stop_reason.is_none() && highest > tip.number {
             let first = tip.number + 1;
-            let last = tip.number + FOLLOW_BATCH_BLOCK_COUNT_MAX;
-            self.ahead = Some(((index, tip), self.fetch(source, first, first, last.min(highest))));
+            let last_height = tip.number + FOLLOW_BATCH_BLOCK_COUNT_MAX;
+            self.prefetched_batch = Some((
+                (index, tip),
+                self.spawn_fetch(source, first, first, last_height.min(highest)),
+            ));
         }
         Ok(batch)
     }
 
     /// Fetches a batch in a separate task, which continues while this one executes blocks.
-    fn fetch(
+    fn spawn_fetch(
         &self,
-        source: &Arc<Source>,
+        source: &Arc<UpstreamSource>,
         first: u64,
         last_required: u64,
         last: u64,
-    ) -> AbortOnDropHandle<Batch> {
+    ) -> AbortOnDropHandle<FetchedBlockBatch> {
         let source = source.clone();
         let spec = self.service.chain.store.settings().spec().clone();
-        let range = Range { first, required: last_required, last, block_bytes: self.block_bytes };
-        let fetching = async move { source.fetch(&spec, range).await };
+        let range = BlockFetchRange {
+            first,
+            last_required,
+            last,
+            expected_block_bytes: self.expected_block_bytes,
+        };
+        let fetching = async move { source.fetch_batch(&spec, range).await };
         AbortOnDropHandle::new(self.spawner.tasks.spawn(fetching))
     }
 
     /// Executes blocks up to the first invalid one, and returns the valid ones as a branch.
-    fn validate(
+    fn validate_blocks(
         &self,
         parent: BlockNumHash,
         blocks: &[FollowedBlock],
-    ) -> Result<(Branch, Option<Shortfall>), NodeError> {
-        let mut branch = Branch { ancestor: (parent.number, parent.hash), payloads: Vec::new() };
-        for fetched in blocks.iter().take_while(|_| !self.spawner.stop.is_cancelled()) {
-            if let Some(obstacle) = self.engine.extend(&mut branch, fetched)? {
+    ) -> Result<(PayloadBranch, Option<BatchStopReason>), NodeError> {
+        let mut branch =
+            PayloadBranch { ancestor: (parent.number, parent.hash), payloads: Vec::new() };
+        for fetched in blocks.iter().take_while(|_| !self.spawner.shutdown.is_cancelled()) {
+            if let Some(obstacle) = self.engine.extend_branch(&mut branch, fetched)? {
                 let block =
                     BlockNumHash { number: fetched.block.header.number, hash: fetched.hash };
                 let stop_reason = match obstacle {
-                    Obstacle::Invalid(rule) => Shortfall::Invalid(block, rule.to_string()),
-                    Obstacle::OtherVariant(variant) => {
-                        Shortfall::OtherVariant(block.number, variant)
+                    FollowedBlockRejection::Invalid(rule) => {
+                        BatchStopReason::Invalid(block, rule.to_string())
+                    }
+                    FollowedBlockRejection::NeedsOtherVariant(variant) => {
+                        BatchStopReason::VariantRequired(block.number, variant)
                     }
                 };
                 return Ok((branch, Some(stop_reason)));
@@ -211,41 +243,42 @@ impl<'a> Importer<'a> {
 
     async fn move_head(
         &self,
-        branch: Branch,
-        finality_tags: FinalityTags,
-    ) -> Result<(), ImportFailure> {
+        branch: PayloadBranch,
+        finality_tags: UpstreamFinalityTags,
+    ) -> Result<(), FollowImportError> {
         let store = &self.service.chain.store;
         let hash_at = |number: u64| match number.checked_sub(branch.ancestor.0 + 1) {
             Some(index) => Some(branch.payloads.get(index as usize)?.header.hash()),
             None => Some(store.header(number).ok()??.hash()),
         };
         let known = *self.service.chain.finality.borrow();
-        let locate = |hash| Some(BlockNumHash { number: store.number_of(&hash).ok()??, hash });
+        let locate =
+            |hash| Some(BlockNumHash { number: store.block_number_by_hash(&hash).ok()??, hash });
         let tip = branch.ancestor.0 + branch.payloads.len() as u64;
         let is_tip_newer = !branch.payloads.is_empty();
-        let finalized_number = self.service.chain.finalized();
+        let finalized_number = self.service.chain.finalized_height();
         if branch.ancestor.0 < finalized_number {
-            return Err(ImportFailure::Local(format!(
+            return Err(FollowImportError::HeadNotMoved(format!(
                 "cannot unwind block {finalized_number} because it is final"
             )));
         }
         let finalized =
             hash_at(finalized_number).map(|hash| BlockNumHash { number: finalized_number, hash });
-        let finality = next_finality(
+        let finality = next_finality_hashes(
             finality_tags,
             tip,
             is_tip_newer,
             [locate(known.safe), finalized],
             hash_at,
         );
-        if !self.service.leads() {
-            return Err(ImportFailure::Local("this member no longer leads".to_owned()));
+        if !self.service.is_leader() {
+            return Err(FollowImportError::HeadNotMoved("this member no longer leads".to_owned()));
         }
-        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+        let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let moved = self.engine.move_head(branch, finality, deadline).await;
         moved.map_err(|error| match error {
-            EngineError::TooDeepReorg(reason) => ImportFailure::TooDeep(reason),
-            error => ImportFailure::Local(format!("{error:?}")),
+            EngineError::TooDeepReorg(reason) => FollowImportError::ReorgTooDeep(reason),
+            error => FollowImportError::HeadNotMoved(format!("{error:?}")),
         })
     }
 }
@@ -253,10 +286,13 @@ impl<'a> Importer<'a> {
 impl FollowService {
     /// Replaces the settings with those of a BlockRaFT upstream. The rules of development chains
     /// stay those of the local genesis.
-    pub(super) async fn adopt(&self, json: Value) -> Result<(), WriteError> {
+    pub(super) async fn adopt_upstream_settings(
+        &self,
+        json: Value,
+    ) -> Result<(), SettingsWriteError> {
         let remote: SettingsRecord =
-            serde_json::from_value(json).map_err(WriteError::UnknownSettings)?;
-        let taken_over_at = remote.first_take_over();
+            serde_json::from_value(json).map_err(SettingsWriteError::UnknownSettings)?;
+        let taken_over_at = remote.first_take_over_height();
         // There is no `..`, so that a new part of the settings must be classified here.
         let SettingsRecord {
             genesis,
@@ -271,41 +307,50 @@ impl FollowService {
         } = remote;
         let settings = self.chain.store.settings();
         let record = settings.record();
-        let genesis =
-            genesis.zip(record.genesis.clone()).map(|(remote, local)| local.adopting(&remote));
+        let genesis = genesis
+            .zip(record.genesis.clone())
+            .map(|(remote, local)| local.with_upstream_values(&remote));
         if record.changes == changes
             && record.adopted_take_over == taken_over_at
             && (genesis.is_none() || record.genesis == genesis)
         {
             return Ok(());
         }
-        let change = SourceChange::Adopt { genesis: genesis.map(Box::new), changes, taken_over_at };
-        self.record(change).await
+        let change =
+            BlockSourceChange::Adopt { genesis: genesis.map(Box::new), changes, taken_over_at };
+        self.record_source_change(change).await
     }
 
     /// Writes to the log the `config.transitions` of this member's genesis file that the log lacks
     /// and the chain has not reached.
-    pub(super) async fn add_transitions(&self) -> Result<(), WriteError> {
+    pub(super) async fn record_new_transitions(&self) -> Result<(), SettingsWriteError> {
         let settings = self.chain.store.settings();
         let head = self.chain.store.head();
-        let mut added = self.sources.transitions.clone();
+        let mut added = self.sources.added_transitions.clone();
         added.retain(|it| {
-            it.is_after(settings.spec(), &head)
+            it.starts_after_head(settings.spec(), &head)
                 && !settings.record().foreign.transitions.contains(it)
         });
-        if added.is_empty() { Ok(()) } else { self.record(SourceChange::Transitions(added)).await }
+        if added.is_empty() {
+            Ok(())
+        } else {
+            self.record_source_change(BlockSourceChange::Transitions(added)).await
+        }
     }
 
     /// Writes a change to the log if every member can apply it.
-    async fn record(&self, change: SourceChange) -> Result<(), WriteError> {
+    async fn record_source_change(
+        &self,
+        change: BlockSourceChange,
+    ) -> Result<(), SettingsWriteError> {
         self.settings.check_source_change(&change).await?;
-        self.settings.change_source(change).await
+        self.settings.change_block_source(change).await
     }
 }
 
 /// Appends the likely cause to the description of a violated rule, if the upstream is a development
 /// chain.
-async fn with_cause(source: &Source, rule: String) -> String {
+async fn with_likely_cause(source: &UpstreamSource, rule: String) -> String {
     for method in ["anvil_nodeInfo", "hardhat_metadata"] {
         if source.upstream.request::<Value>(method, json!([])).await.is_ok_and(|it| it.is_object())
         {

@@ -1,8 +1,8 @@
 //! Decides at start-up what a node does with an imported chain that another cluster has taken over:
 //! it either follows that cluster, or continues the chain itself.
 
-use crate::{ServicesConfig, error::NodeError};
-use blockraft_primitives::{AppliedStep, BlockSource, SettingsRecord};
+use crate::{NodeServicesConfig, error::NodeError};
+use blockraft_primitives::{RecordedBlockSource, SettingsRecord, StateMachineStep};
 use blockraft_storage::Store;
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use std::sync::Arc;
 /// # Errors
 /// [`NodeError::InheritedTakeOver`] if it cannot follow, because a log or other members may rely on
 /// the take-over.
-pub(crate) fn settle_inherited_take_over(
-    config: &ServicesConfig,
+pub(crate) fn resolve_inherited_take_over(
+    config: &NodeServicesConfig,
     store: &Store,
 ) -> Result<(), NodeError> {
     let settings = store.settings();
@@ -22,20 +22,21 @@ pub(crate) fn settle_inherited_take_over(
         return Ok(store.clear_inherited_take_over()?);
     };
     if config.follow.upstreams.is_empty() {
-        return Ok(store.claim_take_over()?);
+        return Ok(store.claim_inherited_take_over()?);
     }
-    let has_log = store.applied().position.is_some() || store.raft_log().bounds()?.last.is_some();
+    let has_log =
+        store.applied_position().position.is_some() || store.raft_log().bounds()?.last.is_some();
     if has_log || config.raft.members.len() != 1 {
         return Err(NodeError::InheritedTakeOver { number });
     }
     let record = SettingsRecord {
-        source: BlockSource::Following,
-        adopted_take_over: settings.record().first_take_over(),
+        source: RecordedBlockSource::Following,
+        adopted_take_over: settings.record().first_take_over_height(),
         ..settings.record().clone()
     };
-    store.apply(AppliedStep {
+    store.apply(StateMachineStep {
         settings: Some(Arc::new(record)),
-        ..AppliedStep::blank(store.applied())
+        ..StateMachineStep::position_only(store.applied_position())
     });
     store.persist()?;
     Ok(store.clear_inherited_take_over()?)

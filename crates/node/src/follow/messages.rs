@@ -1,36 +1,36 @@
 //! The requests that members send to the leader of a following cluster, and their responses.
 
-use crate::peers::{Kind, LeaderRequest, Malformed, PeerRequest, wire};
+use crate::peers::{LeaderRequest, MalformedMessageError, PeerMessageKind, TypedPeerRequest, wire};
 use alloy_primitives::{B256, Bytes};
-use blockraft_upstream::{Call, RemoteError};
+use blockraft_upstream::{UpstreamCall, UpstreamRpcError};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
 
 /// The time that the leader may take to forward transactions, over all URLs.
-pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(25);
+pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(25);
 /// The time that a read may wait for the upstream before local data is used.
-pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const UPSTREAM_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member waits for the leader to finish a take-over.
 const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A member's request to the leader of a cluster that follows another chain.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
+pub(super) enum FollowLeaderRequest {
     /// Forwards raw transactions to the upstream. `is_repeat` says that an earlier attempt may have
     /// reached the upstream.
     Send { raw: Vec<Bytes>, is_repeat: bool },
     /// Makes a read-only call to the upstream node that receives the transactions.
-    Ask(Call),
+    Ask(UpstreamCall),
     /// Stops following and takes the chain over, optionally at a given block.
     TakeOver(Option<B256>),
     /// Requests the last block that the leader found invalid.
     BadBlock,
 }
 
-/// The leader's response to a [`Request`].
+/// The leader's response to a [`FollowLeaderRequest`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Reply {
+pub(super) enum FollowLeaderResponse {
     /// This member does not lead. The request had no effect.
     NotLeader,
     /// The cluster builds its own blocks.
@@ -38,7 +38,7 @@ pub(super) enum Reply {
     /// The transactions were forwarded, but this member could not confirm that it still leads.
     Unconfirmed,
     /// The outcome of each transaction.
-    Sent(Vec<SendOutcome>),
+    Sent(Vec<TxForwardOutcome>),
     /// The result of a call, which is null if the upstream gave none.
     Answer(Value),
     /// The result of a take-over, or the reason for its refusal.
@@ -49,9 +49,9 @@ pub(super) enum Reply {
 
 /// The upstream's response to one forwarded transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum SendOutcome {
+pub(super) enum TxForwardOutcome {
     Accepted(B256),
-    Refused(RemoteError),
+    Refused(UpstreamRpcError),
     /// No URL has responded.
     Unanswered,
 }
@@ -73,14 +73,14 @@ pub struct TakeOverReport {
     pub not_carried: Vec<String>,
 }
 
-impl PeerRequest for Request {
-    const KIND: Kind = Kind::Follow;
-    type Response = Reply;
+impl TypedPeerRequest for FollowLeaderRequest {
+    const KIND: PeerMessageKind = PeerMessageKind::Follow;
+    type Response = FollowLeaderResponse;
 
     fn timeout(&self) -> Duration {
         match self {
-            Self::Send { .. } => 2 * SEND_TIMEOUT,
-            Self::Ask(_) | Self::BadBlock => READ_TIMEOUT,
+            Self::Send { .. } => 2 * FORWARD_TIMEOUT,
+            Self::Ask(_) | Self::BadBlock => UPSTREAM_READ_TIMEOUT,
             Self::TakeOver(_) => TAKE_OVER_TIMEOUT,
         }
     }
@@ -89,16 +89,16 @@ impl PeerRequest for Request {
         wire::to_json(self)
     }
 
-    fn decode_response(bytes: bytes::Bytes) -> Result<Reply, Malformed> {
+    fn decode_response(bytes: bytes::Bytes) -> Result<FollowLeaderResponse, MalformedMessageError> {
         wire::from_json(&bytes)
     }
 }
 
-impl LeaderRequest for Request {
+impl LeaderRequest for FollowLeaderRequest {
     const IS_IDEMPOTENT: bool = false;
 
-    fn should_retry(response: &Reply) -> bool {
-        matches!(response, Reply::NotLeader)
+    fn should_retry(response: &FollowLeaderResponse) -> bool {
+        matches!(response, FollowLeaderResponse::NotLeader)
     }
 }
 
@@ -108,9 +108,14 @@ mod tests {
 
     #[test]
     fn upstream_sync_message_wire_format_is_stable() {
-        let request = Request::Send { raw: vec![Bytes::from_static(&[2])], is_repeat: false };
-        wire::golden(Kind::Follow, "send_request", &request.encode());
-        let response = Reply::Sent(vec![SendOutcome::Unanswered]);
-        wire::golden(Kind::Follow, "send_response", &wire::to_json(&response));
+        let request =
+            FollowLeaderRequest::Send { raw: vec![Bytes::from_static(&[2])], is_repeat: false };
+        wire::assert_golden_bytes(PeerMessageKind::Follow, "send_request", &request.encode());
+        let response = FollowLeaderResponse::Sent(vec![TxForwardOutcome::Unanswered]);
+        wire::assert_golden_bytes(
+            PeerMessageKind::Follow,
+            "send_response",
+            &wire::to_json(&response),
+        );
     }
 }

@@ -1,18 +1,18 @@
 //! The service that responds to members' requests on the leader of a following cluster.
 
 use super::{
-    Sources,
-    messages::{Reply, Request},
+    UpstreamSources,
+    messages::{FollowLeaderRequest, FollowLeaderResponse},
 };
 use crate::{
-    blocks::producer::ProducerHandle,
-    chain::Chain,
-    peers::{LeaderError, Peers, wire},
+    blocks::producer::BlockProducerHandle,
+    chain::ReplicatedChain,
+    peers::{LeaderRequestError, PeerClient, wire},
     settings::SettingsService,
 };
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_primitives::B256;
-use blockraft_raft::HandlerError;
+use blockraft_raft::PeerHandlerError;
 use parking_lot::Mutex;
 use std::{
     fmt,
@@ -23,16 +23,16 @@ use tokio::{sync::RwLock, time::Instant};
 /// The state of following an upstream chain, which the follow task, the RPC server and the
 /// operator's socket share.
 pub(crate) struct FollowService {
-    pub(super) chain: Arc<Chain>,
-    pub(super) peers: Peers,
+    pub(super) chain: Arc<ReplicatedChain>,
+    pub(super) peers: PeerClient,
     pub(super) settings: SettingsService,
-    pub(super) producer: ProducerHandle,
-    pub(super) sources: Sources,
+    pub(super) producer: BlockProducerHandle,
+    pub(super) sources: UpstreamSources,
     /// Forwarding transactions holds this lock for reading, and a take-over holds it for writing.
-    pub(super) sending: RwLock<()>,
+    pub(super) forwarding_lock: RwLock<()>,
     /// The index of the URL that last decided on forwarded transactions; `usize::MAX` until one
     /// has.
-    pub(super) preferred: AtomicUsize,
+    pub(super) preferred_target: AtomicUsize,
     /// The invalid block that was last copied from the leader.
     copied_bad_block: Mutex<Option<B256>>,
 }
@@ -46,8 +46,8 @@ impl fmt::Debug for FollowService {
 impl FollowService {
     pub(crate) fn new(
         settings: SettingsService,
-        producer: ProducerHandle,
-        sources: Sources,
+        producer: BlockProducerHandle,
+        sources: UpstreamSources,
     ) -> Self {
         Self {
             chain: settings.chain.clone(),
@@ -55,8 +55,8 @@ impl FollowService {
             settings,
             producer,
             sources,
-            sending: RwLock::default(),
-            preferred: AtomicUsize::new(usize::MAX),
+            forwarding_lock: RwLock::default(),
+            preferred_target: AtomicUsize::new(usize::MAX),
             copied_bad_block: Mutex::default(),
         }
     }
@@ -64,39 +64,45 @@ impl FollowService {
     /// Returns whether the cluster follows another chain, or this member is configured to start
     /// following one.
     pub(crate) fn is_following(&self) -> bool {
-        self.chain.store.settings().expects_foreign_blocks(self.sources.has_url())
+        self.chain.store.settings().expects_upstream_blocks(self.sources.has_url())
     }
 
-    /// Decodes another member's [`Request`], and returns the encoded response.
-    pub(crate) async fn respond(&self, request: &[u8]) -> Result<bytes::Bytes, HandlerError> {
+    /// Decodes another member's [`FollowLeaderRequest`], and returns the encoded response.
+    pub(crate) async fn respond(&self, request: &[u8]) -> Result<bytes::Bytes, PeerHandlerError> {
         let request = wire::from_json(request)?;
-        Ok(wire::to_json(&self.serve(&request).await))
+        Ok(wire::to_json(&self.handle_request(&request).await))
     }
 
-    pub(super) fn leads(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         self.peers.raft.status().borrow().is_leader()
     }
 
     /// Sends a request to the leader, which may be this member.
-    pub(super) async fn at_leader(
+    pub(super) async fn send_to_leader(
         &self,
-        request: &Request,
+        request: &FollowLeaderRequest,
         deadline: Instant,
-    ) -> Result<Reply, LeaderError> {
-        self.peers.at_leader(request, || self.serve(request), deadline).await
+    ) -> Result<FollowLeaderResponse, LeaderRequestError> {
+        self.peers.request_from_leader(request, || self.handle_request(request), deadline).await
     }
 
-    async fn serve(&self, request: &Request) -> Reply {
-        if !self.leads() {
-            return Reply::NotLeader;
+    async fn handle_request(&self, request: &FollowLeaderRequest) -> FollowLeaderResponse {
+        if !self.is_leader() {
+            return FollowLeaderResponse::NotLeader;
         }
         match request {
-            Request::Send { raw, is_repeat } => self.send_here(raw, *is_repeat).await,
-            Request::Ask(call) => Reply::Answer(self.ask_here(call).await.unwrap_or_default()),
-            Request::TakeOver(expected_hash) => Box::pin(self.take_over_here(*expected_hash)).await,
-            Request::BadBlock => {
+            FollowLeaderRequest::Send { raw, is_repeat } => {
+                self.forward_as_leader(raw, *is_repeat).await
+            }
+            FollowLeaderRequest::Ask(call) => {
+                FollowLeaderResponse::Answer(self.query_as_leader(call).await.unwrap_or_default())
+            }
+            FollowLeaderRequest::TakeOver(expected_hash) => {
+                Box::pin(self.take_over_as_leader(*expected_hash)).await
+            }
+            FollowLeaderRequest::BadBlock => {
                 let last = self.chain.bad_blocks.list().into_iter().next();
-                Reply::BadBlock(last.map(|block| alloy_rlp::encode(&*block).into()))
+                FollowLeaderResponse::BadBlock(last.map(|block| alloy_rlp::encode(&*block).into()))
             }
         }
     }
@@ -108,7 +114,9 @@ impl FollowService {
         if invalid.is_none() || invalid == *self.copied_bad_block.lock() {
             return;
         }
-        if let Ok(Reply::BadBlock(raw)) = self.at_leader(&Request::BadBlock, Instant::now()).await {
+        if let Ok(FollowLeaderResponse::BadBlock(raw)) =
+            self.send_to_leader(&FollowLeaderRequest::BadBlock, Instant::now()).await
+        {
             if let Some(Ok(block)) = raw.map(alloy_rlp::decode_exact::<Block<TxEnvelope>>) {
                 self.chain.bad_blocks.insert(block);
             }

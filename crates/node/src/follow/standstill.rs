@@ -1,36 +1,39 @@
 //! Verifies that the old chain has stopped producing blocks, which a take-over requires unless the
 //! operator names the last block.
 
-use super::{error::TakeOverFailure, service::FollowService};
+use super::{error::OnlineTakeOverError, service::FollowService};
 use crate::clock;
 use alloy_eips::{BlockNumHash, BlockNumberOrTag};
 use alloy_primitives::B256;
-use blockraft_replica::{BlockRelation, ConfiguredPauses, LocalChain, Origin, standstill_ms};
+use blockraft_replica::{
+    BlockProposer, ConfiguredBlockIntervals, FollowerChainView, LocalChainRelation,
+    chain_stall_threshold_ms,
+};
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The shortest time for which the upstream's head must not move.
-const STILL_TIME_MIN: Duration = Duration::from_secs(1);
+const STANDSTILL_DURATION_MIN: Duration = Duration::from_secs(1);
 /// The longest standstill that is waited for. A chain with longer pauses needs `--at`.
-const STILL_TIME_MAX: Duration = Duration::from_secs(180);
+const STANDSTILL_DURATION_MAX: Duration = Duration::from_secs(180);
 /// The longest standstill that is waited for when the operator has named the last block.
-const NAMED_STILL_TIME_MAX: Duration = Duration::from_secs(25);
+const EXPLICIT_HEAD_STANDSTILL_MAX: Duration = Duration::from_secs(25);
 /// The interval between checks of the upstream's head.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const HEAD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of recent blocks that show the chain's pauses.
 const SAMPLE_BLOCK_COUNT: u64 = 64;
 
 /// The inputs and warnings of the safety checks that precede one take-over.
-pub(super) struct Checks {
+pub(super) struct TakeOverChecks {
     /// The head hash that the operator has named with `--at`.
-    pub(super) at: Option<B256>,
+    pub(super) expected_hash: Option<B256>,
     /// The local head when the take-over began to rely on it.
-    pub(super) head: BlockNumHash,
+    pub(super) local_head: BlockNumHash,
     pub(super) warnings: Vec<String>,
 }
 
-impl Checks {
+impl TakeOverChecks {
     pub(super) fn warn(&mut self, warning: String) {
         if !self.warnings.contains(&warning) {
             self.warnings.push(warning);
@@ -39,10 +42,13 @@ impl Checks {
 
     /// Handles an inconclusive check: records a warning if the operator has passed `--at`, and
     /// fails otherwise.
-    pub(super) fn require_at(&mut self, reason: String) -> Result<(), TakeOverFailure> {
-        if self.at.is_none() {
-            let BlockNumHash { number, hash } = self.head;
-            return Err(TakeOverFailure::Unconfirmed { gap: reason, number, hash });
+    pub(super) fn require_expected_hash(
+        &mut self,
+        reason: String,
+    ) -> Result<(), OnlineTakeOverError> {
+        if self.expected_hash.is_none() {
+            let BlockNumHash { number, hash } = self.local_head;
+            return Err(OnlineTakeOverError::InconclusiveCheck { reason, number, hash });
         }
         self.warn(reason);
         Ok(())
@@ -54,24 +60,29 @@ impl FollowService {
     /// would pause.
     pub(super) async fn wait_for_standstill(
         &self,
-        checks: &mut Checks,
-    ) -> Result<(), TakeOverFailure> {
+        checks: &mut TakeOverChecks,
+    ) -> Result<(), OnlineTakeOverError> {
         // The last block may still be on its way.
-        if self.check_heads(checks).await.is_err() {
-            sleep(STILL_TIME_MIN).await;
-            checks.head = self.chain.head();
-            self.check_heads(checks).await?;
+        if self.verify_upstream_heads(checks).await.is_err() {
+            sleep(STANDSTILL_DURATION_MIN).await;
+            checks.local_head = self.chain.head();
+            self.verify_upstream_heads(checks).await?;
         }
-        let BlockNumHash { number, hash } = checks.head;
-        if let Some(expected_hash) = checks.at.filter(|expected_hash| *expected_hash != hash) {
-            return Err(TakeOverFailure::OtherHead { number, hash, at: expected_hash });
+        let BlockNumHash { number, hash } = checks.local_head;
+        if let Some(expected_hash) =
+            checks.expected_hash.filter(|expected_hash| *expected_hash != hash)
+        {
+            return Err(OnlineTakeOverError::HeadMismatch { number, hash, expected_hash });
         }
-        let required = standstill_ms(self.configured_pauses(), &self.recent_blocks())
-            .map(Duration::from_millis);
-        let standstill = match required.filter(|required| *required <= STILL_TIME_MAX) {
-            Some(required) if checks.at.is_some() => required.min(NAMED_STILL_TIME_MAX),
+        let required =
+            chain_stall_threshold_ms(self.configured_pauses(), &self.recent_block_samples())
+                .map(Duration::from_millis);
+        let standstill = match required.filter(|required| *required <= STANDSTILL_DURATION_MAX) {
+            Some(required) if checks.expected_hash.is_some() => {
+                required.min(EXPLICIT_HEAD_STANDSTILL_MAX)
+            }
             Some(required) => required,
-            None => STILL_TIME_MIN,
+            None => STANDSTILL_DURATION_MIN,
         };
         tracing::info!(
             number,
@@ -80,59 +91,65 @@ impl FollowService {
         );
         let deadline = Instant::now() + standstill;
         while Instant::now() < deadline {
-            sleep(CHECK_INTERVAL).await;
-            self.check_heads(checks).await?;
+            sleep(HEAD_CHECK_INTERVAL).await;
+            self.verify_upstream_heads(checks).await?;
         }
         match required {
             Some(required) if required <= standstill => Ok(()),
-            Some(required) => checks.require_at(format!(
+            Some(required) => checks.require_expected_hash(format!(
                 "the old chain has long pauses, so only {} s without a block would show that it has stopped",
                 required.as_secs()
             )),
-            None => checks.require_at(
+            None => checks.require_expected_hash(
                 "the old chain makes no regular empty blocks, so its head does not show that it has stopped".to_owned(),
             ),
         }
     }
 
     /// Checks that the head of every URL and of the forwarder is the local one.
-    pub(super) async fn check_heads(&self, checks: &mut Checks) -> Result<(), TakeOverFailure> {
+    pub(super) async fn verify_upstream_heads(
+        &self,
+        checks: &mut TakeOverChecks,
+    ) -> Result<(), OnlineTakeOverError> {
         let sources: Vec<_> = self.sources.all().collect();
-        let heads = join_all(sources.iter().map(|it| it.header(BlockNumberOrTag::Latest))).await;
+        let heads =
+            join_all(sources.iter().map(|it| it.fetch_header(BlockNumberOrTag::Latest))).await;
         if heads.iter().all(Result::is_err) {
-            return checks
-                .require_at("no upstream answers, so it may have later blocks".to_owned());
+            return checks.require_expected_hash(
+                "no upstream answers, so it may have later blocks".to_owned(),
+            );
         }
-        let local_head = checks.head;
+        let local_head = checks.local_head;
         let mut inconclusive = Vec::new();
         for (source, head) in sources.into_iter().zip(heads) {
             let host = source.host();
-            match head.map(|head| head.id()) {
+            match head.map(|head| head.num_hash()) {
                 Ok(head) if head == local_head => {}
                 Ok(head)
                     if head.number < local_head.number
-                        && BlockRelation::of(head, &*self.chain) != BlockRelation::OffChain =>
+                        && LocalChainRelation::of_block(head, &*self.chain)
+                            != LocalChainRelation::OffChain =>
                 {
                     inconclusive.push(format!(
                         "{host} is behind, so it does not show that the old chain has stopped"
                     ));
                 }
                 Ok(BlockNumHash { number, hash }) => {
-                    return Err(TakeOverFailure::UpstreamDiffers {
+                    return Err(OnlineTakeOverError::UpstreamHeadMismatch {
                         host,
                         number,
                         hash,
-                        own: local_head,
+                        local_head,
                     });
                 }
                 Err(_) => inconclusive.push(format!("the head of {host} was not checked")),
             }
         }
-        inconclusive.into_iter().try_for_each(|reason| checks.require_at(reason))
+        inconclusive.into_iter().try_for_each(|reason| checks.require_expected_hash(reason))
     }
 
     /// Returns the timestamp of each recent block, and whether the block is empty.
-    fn recent_blocks(&self) -> Vec<(u64, bool)> {
+    fn recent_block_samples(&self) -> Vec<(u64, bool)> {
         let store = &self.chain.store;
         let head = self.chain.store.head_number();
         let first = store.genesis().header.number.max(head.saturating_sub(SAMPLE_BLOCK_COUNT));
@@ -141,33 +158,36 @@ impl FollowService {
     }
 
     /// Returns the pauses that the old chain's configuration allows before its next block.
-    fn configured_pauses(&self) -> ConfiguredPauses {
+    fn configured_pauses(&self) -> ConfiguredBlockIntervals {
         let store = &self.chain.store;
-        let mut pauses = ConfiguredPauses::default();
+        let mut pauses = ConfiguredBlockIntervals::default();
         let settings = store.settings();
         let head = store.head();
         let genesis = store.genesis();
         let next = head.number + 1;
-        if let Some(signers) = settings.spec().signers().filter(|it| it.of(&head).is_some()) {
+        if let Some(signers) =
+            settings.spec().poa_schedule().filter(|it| it.rules_for_header(&head).is_some())
+        {
             // Clients differ in when a transition begins, so the interpretation with the longest
             // period counts.
-            let by_time =
-                [head.timestamp, clock::unix_seconds()].map(|at| signers.at_time(next, at));
-            for rules in by_time.iter().chain([signers.at(next)]) {
+            let by_time = [head.timestamp, clock::unix_now_seconds()]
+                .map(|at| signers.rules_at_timestamp(next, at));
+            for rules in by_time.iter().chain([signers.rules_at_height(next)]) {
                 // Only the options have the periods of Besu's Clique.
                 let period_ms = rules.block_time_ms.unwrap_or(genesis.options.block_time_ms);
                 let empty_ms =
                     rules.empty_block_time_ms.unwrap_or(genesis.options.empty_block_time_ms);
                 if period_ms == 0 {
-                    return ConfiguredPauses::default();
+                    return ConfiguredBlockIntervals::default();
                 }
-                pauses.idle_ms = pauses.idle_ms.max(period_ms).max(empty_ms);
+                pauses.empty_block_interval_ms =
+                    pauses.empty_block_interval_ms.max(period_ms).max(empty_ms);
                 pauses.round_timeout_ms =
                     pauses.round_timeout_ms.max(signers.round_timeout_ms(rules));
             }
-        } else if Origin::is_marked(&head) {
-            let options = settings.at(next);
-            pauses.idle_ms = options.block_time_ms.max(options.empty_block_time_ms);
+        } else if BlockProposer::is_cluster_block(&head) {
+            let options = settings.options_at(next);
+            pauses.empty_block_interval_ms = options.block_time_ms.max(options.empty_block_time_ms);
         }
         pauses
     }

@@ -3,21 +3,21 @@
 
 use super::{
     decode,
-    error::TakeOverFailure,
-    kept::{kept_settings, settings_not_kept},
-    messages::{READ_TIMEOUT, Reply, Request, TakeOverReport},
+    error::OnlineTakeOverError,
+    kept::{settings_dropped_by_take_over, settings_retained_by_take_over},
+    messages::{FollowLeaderRequest, FollowLeaderResponse, TakeOverReport, UPSTREAM_READ_TIMEOUT},
     service::FollowService,
-    source::Source,
-    standstill::Checks,
+    source::UpstreamSource,
+    standstill::TakeOverChecks,
 };
-use crate::peers::LeaderError;
+use crate::peers::LeaderRequestError;
 use alloy_eips::{BlockNumHash, eip2718::Encodable2718};
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
-    BlockSource, ForeignBlock, SettingsContent, SourceChange, Transaction,
-    limits::{ADMIT_BYTES_MAX, ADMIT_TX_COUNT_MAX, LEADER_WAIT_MS},
+    BlockSourceChange, RecordedBlockSource, SettingsEntryContent, TakeOverBlock, Transaction,
+    limits::{ADMIT_ENTRY_BYTES_MAX, ADMIT_ENTRY_TX_COUNT_MAX, NO_LEADER_TIMEOUT_MS},
 };
-use blockraft_replica::{LocalChain, Origin, admission_rules};
+use blockraft_replica::{BlockProposer, FollowerChainView, current_admission_rules};
 use blockraft_txpool::{PoolError, SubmissionRules};
 use futures::future::join_all;
 use serde::Deserialize;
@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 /// The result of `txpool_content`: transactions by sender and nonce.
 #[derive(Deserialize)]
-struct PoolContent {
+struct UpstreamPoolContent {
     pending: BTreeMap<String, BTreeMap<String, Value>>,
     #[serde(default)]
     queued: BTreeMap<String, BTreeMap<String, Value>>,
@@ -38,59 +38,66 @@ impl FollowService {
     pub(crate) async fn take_over(
         &self,
         expected_hash: Option<B256>,
-    ) -> Result<TakeOverReport, TakeOverFailure> {
-        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        match self.at_leader(&Request::TakeOver(expected_hash), deadline).await {
-            Ok(Reply::TakenOver(result)) => {
+    ) -> Result<TakeOverReport, OnlineTakeOverError> {
+        let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
+        match self.send_to_leader(&FollowLeaderRequest::TakeOver(expected_hash), deadline).await {
+            Ok(FollowLeaderResponse::TakenOver(result)) => {
                 // The operator's next command should see the change here. It is committed even if
                 // this wait fails.
-                let _ = self.peers.read_barrier(Instant::now() + READ_TIMEOUT).await;
-                result.map_err(TakeOverFailure::Refused)
+                let _ = self.peers.read_barrier(Instant::now() + UPSTREAM_READ_TIMEOUT).await;
+                result.map_err(OnlineTakeOverError::RefusedByLeader)
             }
-            Ok(_) | Err(LeaderError::NoLeader) => Err(TakeOverFailure::NoLeader),
-            Err(error) => Err(TakeOverFailure::OutcomeUnknown(error)),
+            Ok(_) | Err(LeaderRequestError::NoLeader) => Err(OnlineTakeOverError::NoLeader),
+            Err(error) => Err(OnlineTakeOverError::OutcomeUnknown(error)),
         }
     }
 
-    pub(super) async fn take_over_here(&self, expected_hash: Option<B256>) -> Reply {
-        if self.peers.raft.barrier().await.is_err() {
-            return Reply::NotLeader;
+    pub(super) async fn take_over_as_leader(
+        &self,
+        expected_hash: Option<B256>,
+    ) -> FollowLeaderResponse {
+        if self.peers.raft.read_barrier().await.is_err() {
+            return FollowLeaderResponse::NotLeader;
         }
         let result = match self.chain.store.settings().record().source {
-            BlockSource::Following => self.end_following(expected_hash).await,
-            BlockSource::TakenOver(ForeignBlock { number, hash }) => {
-                Err(TakeOverFailure::AlreadyTakenOver { number, hash })
+            RecordedBlockSource::Following => self.end_following(expected_hash).await,
+            RecordedBlockSource::TakenOver(TakeOverBlock { number, hash }) => {
+                Err(OnlineTakeOverError::AlreadyTakenOver { number, hash })
             }
-            BlockSource::Unrecorded => Err(TakeOverFailure::NotFollowing),
+            RecordedBlockSource::Unrecorded => Err(OnlineTakeOverError::NotFollowing),
         };
-        Reply::TakenOver(result.map_err(|error| error.to_string()))
+        FollowLeaderResponse::TakenOver(result.map_err(|error| error.to_string()))
     }
 
     async fn end_following(
         &self,
         expected_hash: Option<B256>,
-    ) -> Result<TakeOverReport, TakeOverFailure> {
+    ) -> Result<TakeOverReport, OnlineTakeOverError> {
         let mut checks =
-            Checks { at: expected_hash, head: self.chain.head(), warnings: Vec::new() };
+            TakeOverChecks { expected_hash, local_head: self.chain.head(), warnings: Vec::new() };
         self.adopt_last_settings(&mut checks).await;
         // Forwarding continues during this wait, which may be longer than a client waits.
         self.wait_for_standstill(&mut checks).await?;
-        let BlockNumHash { number, hash } = checks.head;
+        let BlockNumHash { number, hash } = checks.local_head;
         // The lock is held until the entry's outcome is known.
-        let _forwarding = self.sending.write().await;
-        let pooled = self.read_pools(&mut checks).await?;
+        let _forwarding = self.forwarding_lock.write().await;
+        let pooled = self.read_upstream_pools(&mut checks).await?;
         // A transaction that has left the pool before it was read is in a block, which this check
         // finds.
-        self.check_heads(&mut checks).await?;
-        let copied_transactions = self.admit(pooled, &mut checks).await?;
-        let not_carried = settings_not_kept(&self.chain.store);
+        self.verify_upstream_heads(&mut checks).await?;
+        let copied_transactions = self.admit_upstream_transactions(pooled, &mut checks).await?;
+        let not_carried = settings_dropped_by_take_over(&self.chain.store);
         // The retained settings come first, so that the cluster builds no block without them.
-        let retained = kept_settings(&self.chain.store).map(SettingsContent::Change);
+        let retained =
+            settings_retained_by_take_over(&self.chain.store).map(SettingsEntryContent::Change);
         let take_over_entry =
-            SettingsContent::Source(SourceChange::TakeOver(ForeignBlock { number, hash }));
+            SettingsEntryContent::Source(BlockSourceChange::TakeOver(TakeOverBlock {
+                number,
+                hash,
+            }));
         for content in retained.into_iter().chain([take_over_entry]) {
-            let written = self.settings.write(content).await;
-            written.map_err(TakeOverFailure::Write)?;
+            let written = self.settings.write_entry(content).await;
+            written.map_err(OnlineTakeOverError::SettingsWrite)?;
         }
         Ok(TakeOverReport {
             number,
@@ -102,15 +109,18 @@ impl FollowService {
     }
 
     /// Adopts the settings of a BlockRaFT upstream, which may have changed since its last block.
-    async fn adopt_last_settings(&self, checks: &mut Checks) {
-        if !Origin::is_marked(&self.chain.store.head()) {
+    async fn adopt_last_settings(&self, checks: &mut TakeOverChecks) {
+        if !BlockProposer::is_cluster_block(&self.chain.store.head()) {
             return;
         }
-        for source in &self.sources.blocks {
-            if source.header(checks.head.number.into()).await.is_ok_and(|it| it.id() == checks.head)
+        for source in &self.sources.block_sources {
+            if source
+                .fetch_header(checks.local_head.number.into())
+                .await
+                .is_ok_and(|it| it.num_hash() == checks.local_head)
                 && let Ok(json) = source.upstream.request("blockraft_settings", json!([])).await
             {
-                if let Err(reason) = self.adopt(json).await {
+                if let Err(reason) = self.adopt_upstream_settings(json).await {
                     checks.warn(format!("the upstream's last settings were not adopted: {reason}"));
                 }
                 return;
@@ -123,13 +133,16 @@ impl FollowService {
     }
 
     /// Returns the pooled transactions of all URLs.
-    async fn read_pools(&self, checks: &mut Checks) -> Result<Vec<Value>, TakeOverFailure> {
+    async fn read_upstream_pools(
+        &self,
+        checks: &mut TakeOverChecks,
+    ) -> Result<Vec<Value>, OnlineTakeOverError> {
         let sources: Vec<_> = self.sources.all().collect();
-        let contents = join_all(sources.iter().map(|source| read_pool(source))).await;
+        let contents = join_all(sources.iter().map(|source| read_upstream_pool(source))).await;
         if contents.iter().all(Option::is_none) {
             let reason =
                 "no upstream serves txpool_content, so its pending transactions are not copied";
-            checks.require_at(reason.to_owned())?;
+            checks.require_expected_hash(reason.to_owned())?;
             return Ok(Vec::new());
         }
         let mut pooled = Vec::new();
@@ -140,23 +153,24 @@ impl FollowService {
                 Some(transactions) => pooled.extend(transactions),
                 None if forwarder.is_some_and(|it| !Arc::ptr_eq(it, source)) => checks.warn(unread),
                 // This URL takes transactions, so acknowledged ones may be only in its pool.
-                None => checks.require_at(unread)?,
+                None => checks.require_expected_hash(unread)?,
             }
         }
         Ok(pooled)
     }
 
     /// Admits the upstream's transactions to the local pool, and returns their number.
-    async fn admit(
+    async fn admit_upstream_transactions(
         &self,
         pooled: Vec<Value>,
-        checks: &mut Checks,
-    ) -> Result<usize, TakeOverFailure> {
-        let (transactions, mut refused) = tokio::task::block_in_place(|| self.recover(pooled));
+        checks: &mut TakeOverChecks,
+    ) -> Result<usize, OnlineTakeOverError> {
+        let (transactions, mut refused) =
+            tokio::task::block_in_place(|| self.decode_pooled_transactions(pooled));
         let mut copied = 0;
-        for batch in batches(transactions) {
+        for batch in split_into_admit_batches(transactions) {
             let hashes: Vec<B256> = batch.iter().map(|tx| *tx.tx_hash()).collect();
-            let failed = || TakeOverFailure::PoolNotCopied;
+            let failed = || OnlineTakeOverError::PoolNotCopied;
             let results = self.producer.submit(batch).await.ok_or_else(failed)?;
             let results = results.await.map_err(|_| failed())?.map_err(|_| failed())?;
             for (hash, result) in hashes.into_iter().zip(results) {
@@ -170,7 +184,7 @@ impl FollowService {
         }
         if let Some(first) = refused.first() {
             let count = refused.len();
-            checks.require_at(format!(
+            checks.require_expected_hash(format!(
                 "{count} pooled transactions cannot be copied, such as {first}"
             ))?;
         }
@@ -179,22 +193,29 @@ impl FollowService {
 
     /// Returns the distinct transactions in the order of their nonces, and the reasons why others
     /// cannot be admitted.
-    fn recover(&self, pooled: Vec<Value>) -> (Vec<Transaction>, Vec<String>) {
+    fn decode_pooled_transactions(&self, pooled: Vec<Value>) -> (Vec<Transaction>, Vec<String>) {
         use alloy_consensus::Transaction as _;
-        let mut rules = admission_rules(&*self.chain);
+        let mut rules = current_admission_rules(&*self.chain);
         // The upstream has already applied its own policy.
-        rules.submission = SubmissionRules { fee_cap: None, unprotected: true, unpaid: true };
+        rules.submission = SubmissionRules {
+            fee_cap: None,
+            allows_unprotected: true,
+            allows_zero_gas_price: true,
+        };
         let mut transactions = BTreeMap::new();
         let mut refused = Vec::new();
         for json in pooled {
             let hash = B256::deserialize(&json["hash"]).unwrap_or_default();
-            match decode::transaction(json) {
+            match decode::decode_json_transaction(json) {
                 None => refused.push(format!("{hash}: it cannot be read")),
                 Some(tx) if tx.is_eip4844() => {
                     refused.push(format!("{hash}: txpool_content does not have its blobs"));
                 }
                 Some(tx) => {
-                    match blockraft_txpool::decode(&Bytes::from(tx.encoded_2718()), &rules) {
+                    match blockraft_txpool::decode_raw_transaction(
+                        &Bytes::from(tx.encoded_2718()),
+                        &rules,
+                    ) {
                         Ok(tx) => drop(transactions.insert((tx.nonce(), *tx.tx_hash()), tx)),
                         Err(error) => refused.push(format!("{hash}: {error}")),
                     }
@@ -206,8 +227,8 @@ impl FollowService {
 }
 
 /// Returns the transactions in a source's pool, or `None` if it does not serve them.
-async fn read_pool(source: &Source) -> Option<Vec<Value>> {
-    if let Ok(PoolContent { pending, queued }) =
+async fn read_upstream_pool(source: &UpstreamSource) -> Option<Vec<Value>> {
+    if let Ok(UpstreamPoolContent { pending, queued }) =
         source.upstream.request("txpool_content", json!([])).await
     {
         let senders = pending.into_values().chain(queued.into_values());
@@ -218,14 +239,16 @@ async fn read_pool(source: &Source) -> Option<Vec<Value>> {
 }
 
 /// Splits transactions into batches that each fit one `Admit` entry.
-fn batches(transactions: Vec<Transaction>) -> Vec<Vec<Transaction>> {
+fn split_into_admit_batches(transactions: Vec<Transaction>) -> Vec<Vec<Transaction>> {
     let mut batches = Vec::<Vec<Transaction>>::new();
     let mut bytes = 0;
     for tx in transactions {
         let len = tx.inner().encode_2718_len();
         bytes += len;
         match batches.last_mut() {
-            Some(batch) if bytes <= ADMIT_BYTES_MAX && batch.len() < ADMIT_TX_COUNT_MAX => {
+            Some(batch)
+                if bytes <= ADMIT_ENTRY_BYTES_MAX && batch.len() < ADMIT_ENTRY_TX_COUNT_MAX =>
+            {
                 batch.push(tx);
             }
             _ => {

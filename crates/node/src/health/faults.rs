@@ -6,54 +6,54 @@ use tokio::sync::watch;
 
 /// A reason why this member is not ready. Readiness reports the first active one in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Fault {
+pub(crate) enum ReadinessFault {
     /// The state on disk is damaged.
-    Damage,
+    StateDamaged,
     /// The log requires a feature that this release lacks.
-    Program,
+    MissingFeatures,
     /// The member must abandon its chain, but has no room to retain it as a retired generation.
-    Retirement,
+    RetirementBlocked,
     /// The member needs a state transfer, or its state transfer cannot continue.
-    Transfer,
+    StateTransferPending,
     /// Another cluster of the same name exists.
-    SecondCluster,
+    SplitBrain,
     /// This node is not in the cluster's membership.
     NotMember,
     /// Some voter has another chain, and no majority confirms this member's.
     ContestedChain,
     /// The leader has another chain. Either of the two may be the wrong one.
-    LeadersChain,
+    LeaderChainDiffers,
     /// Raft keeps this member in quarantine, because a leader has contradicted its committed
     /// entries.
-    Quarantine,
+    Quarantined,
     /// The split-brain check, which searches for a second cluster, has not finished.
-    Searching,
+    SplitBrainCheckPending,
     /// The node has no log yet: it waits for the other initial members, or for a cluster to add it.
-    NoLog,
+    NoRaftLog,
 }
 
-impl Fault {
+impl ReadinessFault {
     fn forbids_leading(self) -> bool {
         matches!(
             self,
-            Self::Damage
-                | Self::Program
-                | Self::Retirement
-                | Self::Transfer
-                | Self::SecondCluster
+            Self::StateDamaged
+                | Self::MissingFeatures
+                | Self::RetirementBlocked
+                | Self::StateTransferPending
+                | Self::SplitBrain
                 | Self::ContestedChain
-                | Self::Quarantine
+                | Self::Quarantined
         )
     }
 }
 
 /// The shared set of active faults, each with its message for the operator. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Faults(watch::Sender<BTreeMap<Fault, String>>);
+pub(crate) struct ActiveFaults(watch::Sender<BTreeMap<ReadinessFault, String>>);
 
-impl Faults {
+impl ActiveFaults {
     /// Reports a fault, or clears it with `None`. Returns whether the fault is new.
-    pub(crate) fn set(&self, fault: Fault, message: Option<String>) -> bool {
+    pub(crate) fn set(&self, fault: ReadinessFault, message: Option<String>) -> bool {
         let mut is_new = false;
         self.0.send_if_modified(|faults| match message {
             Some(message) => {
@@ -67,23 +67,23 @@ impl Faults {
     }
 
     /// Returns whether this fault is active.
-    pub(crate) fn has(&self, fault: Fault) -> bool {
+    pub(crate) fn contains(&self, fault: ReadinessFault) -> bool {
         self.0.borrow().contains_key(&fault)
     }
 
     /// Returns the message of the active fault with the highest priority.
-    pub(crate) fn first(&self) -> Option<String> {
+    pub(crate) fn first_message(&self) -> Option<String> {
         self.0.borrow().values().next().cloned()
     }
 
     /// Returns the message of the first active fault that prevents this member from leading.
-    pub(crate) fn against_leading(&self) -> Option<String> {
+    pub(crate) fn first_forbidding_leadership(&self) -> Option<String> {
         let faults = self.0.borrow();
         faults.iter().find(|(fault, _)| fault.forbids_leading()).map(|(_, message)| message.clone())
     }
 
     /// Returns a receiver that is notified of every change.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<Fault, String>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<ReadinessFault, String>> {
         self.0.subscribe()
     }
 }

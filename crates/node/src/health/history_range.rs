@@ -5,20 +5,20 @@ use serde::{Deserialize, Serialize};
 
 /// The range of blocks whose states a member retains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct History {
+pub(crate) struct StateHistoryRange {
     /// The number of blocks behind the head that are not pruned.
     pub(crate) blocks: u64,
     /// The number of the oldest block whose state is stored.
     pub(crate) oldest: u64,
 }
 
-impl History {
-    pub(crate) fn of(store: &Store) -> Self {
-        Self { blocks: store.history_blocks(), oldest: store.oldest_state() }
+impl StateHistoryRange {
+    pub(crate) fn from_store(store: &Store) -> Self {
+        Self { blocks: store.state_retention_blocks(), oldest: store.oldest_state_block() }
     }
 
     /// Returns the oldest block whose state is certain to remain while the chain ends at `head`.
-    pub(crate) fn floor(self, head: u64) -> u64 {
+    pub(crate) fn oldest_guaranteed_block(self, head: u64) -> u64 {
         self.oldest.max(head.saturating_sub(self.blocks))
     }
 }

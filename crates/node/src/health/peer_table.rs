@@ -1,13 +1,13 @@
 //! The table of peers: everything that this member has learned about the others by probing them.
 //!
 //! The table is plain data, which [`super::monitor`] fills. This file derives the excluded members
-//! and the inputs of fitness from it; [`super::comparison`] compares chains, and [`super::status`]
-//! derives readiness.
+//! and the inputs of fitness from it; [`super::comparison`] compares chains, and
+//! [`super::query_node_status`] derives readiness.
 
-use super::{capabilities::Capabilities, sync_state::SyncState};
+use super::{capabilities::ReleaseCapabilities, sync_state::LeaderSyncState};
 use crate::compat::unsupported;
-use blockraft_api::FollowStatus;
-use blockraft_membership::{ClockProbes, Comparison};
+use blockraft_api::ChainFollowStatus;
+use blockraft_membership::{ChainDivergenceDetector, PeerClockSamples};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::RaftStatus;
 use std::{collections::BTreeMap, time::Duration};
@@ -15,31 +15,32 @@ use tokio::time::Instant;
 
 /// How long the row of a node that is not a member is kept after its last probe. A joining node
 /// knows no members yet.
-const NON_MEMBER_LIFETIME: Duration = Duration::from_secs(10);
+const NON_MEMBER_ROW_TTL: Duration = Duration::from_secs(10);
 
 /// One row for each peer, and the state that carries over from one poll to the next.
 #[derive(Debug, Default)]
 pub(crate) struct PeerTable {
-    pub(crate) rows: BTreeMap<NodeId, Row>,
+    pub(crate) rows: BTreeMap<NodeId, PeerTableRow>,
     /// The peers' clocks and fitness.
-    pub(crate) clocks: ClockProbes<Instant>,
+    pub(crate) clocks: PeerClockSamples<Instant>,
     /// The log index of the last settings entry, and the features that the log requires as of that
     /// entry.
-    pub(crate) needed: (u64, Capabilities),
-    /// The last result of [`Self::exclusions`]. Every incoming request is checked against it.
+    pub(crate) required_features: (u64, ReleaseCapabilities),
+    /// The last result of [`Self::compute_exclusions`]. Every incoming request is checked against
+    /// it.
     pub(crate) excluded: BTreeMap<NodeId, String>,
-    pub(crate) comparison: Comparison,
-    pub(super) sync: SyncState,
+    pub(crate) comparison: ChainDivergenceDetector,
+    pub(super) sync: LeaderSyncState,
     /// The status of following an upstream chain: this member's own if it leads, or else the
     /// leader's last report.
-    pub(crate) follow: Option<FollowStatus>,
+    pub(crate) follow_status: Option<ChainFollowStatus>,
 }
 
 /// The results of probing one peer.
 #[derive(Debug, Default)]
-pub(crate) struct Row {
+pub(crate) struct PeerTableRow {
     /// The release that the peer last reported. It is retained when the peer stops responding.
-    pub(crate) program: Option<Program>,
+    pub(crate) release: Option<PeerRelease>,
     /// The send time of the last probe that checked the peer's release.
     pub(crate) probed_at: Option<Instant>,
     /// Whether the peer had a `--follow` URL at its last probe.
@@ -48,16 +49,16 @@ pub(crate) struct Row {
 
 /// The release that a peer runs, as far as compatibility is concerned.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Program {
+pub(crate) enum PeerRelease {
     /// A release within the upgrade window, with its features.
-    Supported(Capabilities),
+    Supported(ReleaseCapabilities),
     /// A release that predates the upgrade window.
     Unsupported,
 }
 
 impl PeerTable {
     /// Returns the row of a peer, which is created if necessary.
-    pub(crate) fn row(&mut self, peer: NodeId) -> &mut Row {
+    pub(crate) fn row_mut(&mut self, peer: NodeId) -> &mut PeerTableRow {
         self.rows.entry(peer).or_default()
     }
 
@@ -67,8 +68,8 @@ impl PeerTable {
             if raft.members.iter().any(|member| member.id == *id) {
                 return true;
             }
-            self.clocks.forget(*id);
-            row.probed_at.is_some_and(|at| now - at < NON_MEMBER_LIFETIME)
+            self.clocks.remove_peer(*id);
+            row.probed_at.is_some_and(|at| now - at < NON_MEMBER_ROW_TTL)
         });
     }
 
@@ -77,25 +78,25 @@ impl PeerTable {
     /// The leader checks all members' releases before it requires a feature. A row that lacks only
     /// the new features therefore predates an upgrade, and is reset so that the peer is probed
     /// again.
-    pub(crate) fn require(&mut self, index: u64, needed: Capabilities) {
+    pub(crate) fn set_required_features(&mut self, index: u64, needed: ReleaseCapabilities) {
         for row in self.rows.values_mut() {
-            if let Some(Program::Supported(features)) = &row.program
-                && features.lacks(&self.needed.1).is_none()
-                && features.lacks(&needed).is_some()
+            if let Some(PeerRelease::Supported(features)) = &row.release
+                && features.missing_features(&self.required_features.1).is_none()
+                && features.missing_features(&needed).is_some()
             {
-                *row = Row::default();
+                *row = PeerTableRow::default();
             }
         }
-        self.needed = (index, needed);
+        self.required_features = (index, needed);
     }
 
     /// Returns the peers that get no vote and no entries because of their release, each with the
     /// reason.
-    pub(crate) fn exclusions(&self) -> BTreeMap<NodeId, String> {
-        let reason = |id: NodeId, row: &Row| {
-            match row.program.as_ref()? {
-            Program::Unsupported => Some(unsupported::refusal(id)),
-            Program::Supported(features) => features.lacks(&self.needed.1).map(|missing| {
+    pub(crate) fn compute_exclusions(&self) -> BTreeMap<NodeId, String> {
+        let reason = |id: NodeId, row: &PeerTableRow| {
+            match row.release.as_ref()? {
+            PeerRelease::Unsupported => Some(unsupported::unsupported_release_message(id)),
+            PeerRelease::Supported(features) => features.missing_features(&self.required_features.1).map(|missing| {
                 format!(
                     "node {} runs a program without {missing}, which this chain needs: it gets no vote and no entries until a \
                      newer release is installed there",
@@ -109,29 +110,33 @@ impl PeerTable {
 
     /// Returns whether a peer runs a release before the upgrade window.
     pub(crate) fn is_unsupported(&self, peer: NodeId) -> bool {
-        self.rows.get(&peer).is_some_and(|row| row.program == Some(Program::Unsupported))
+        self.rows.get(&peer).is_some_and(|row| row.release == Some(PeerRelease::Unsupported))
     }
 
     /// Returns the operator's message about the first peer that runs a release before the upgrade
     /// window.
-    pub(crate) fn refusal(&self) -> Option<String> {
-        self.rows.keys().find(|id| self.is_unsupported(**id)).copied().map(unsupported::refusal)
+    pub(crate) fn unsupported_peer_message(&self) -> Option<String> {
+        self.rows
+            .keys()
+            .find(|id| self.is_unsupported(**id))
+            .copied()
+            .map(unsupported::unsupported_release_message)
     }
 
     /// Returns the fit voter with the longest replicated log.
-    pub(crate) fn successor(&self, raft: &RaftStatus) -> Option<NodeId> {
-        let is_fit = |id| self.clocks.is_fit(id) && !self.excluded.contains_key(&id);
-        let fit = raft.members.iter().filter(|member| member.voter && is_fit(member.id));
+    pub(crate) fn best_successor(&self, raft: &RaftStatus) -> Option<NodeId> {
+        let is_fit = |id| self.clocks.is_peer_fit(id) && !self.excluded.contains_key(&id);
+        let fit = raft.members.iter().filter(|member| member.is_voter && is_fit(member.id));
         fit.max_by_key(|member| member.matched_index).map(|member| member.id)
     }
 
     /// Returns, for each other voter that has responded to a probe, whether it has a URL to follow
     /// and whether it is fit now.
-    pub(crate) fn upstreams(&self, raft: &RaftStatus) -> Vec<(bool, bool)> {
-        let voters = raft.members.iter().filter(|member| member.voter && member.id != raft.id);
+    pub(crate) fn voter_upstream_flags(&self, raft: &RaftStatus) -> Vec<(bool, bool)> {
+        let voters = raft.members.iter().filter(|member| member.is_voter && member.id != raft.id);
         let rows = voters.filter_map(|voter| self.rows.get_key_value(&voter.id));
-        rows.filter(|(_, row)| row.program.is_some())
-            .map(|(id, row)| (row.has_upstream, self.clocks.is_fit(*id)))
+        rows.filter(|(_, row)| row.release.is_some())
+            .map(|(id, row)| (row.has_upstream, self.clocks.is_peer_fit(*id)))
             .collect()
     }
 }
@@ -139,57 +144,63 @@ impl PeerTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_membership::ClockSample;
-    use blockraft_raft::MemberStatus;
+    use blockraft_membership::PeerClockSample;
+    use blockraft_raft::RaftMemberStatus;
 
     /// Node 1 of the voters 1 to 3 and the learner 4. A higher number has more of the log.
-    fn raft() -> RaftStatus {
-        let member = |id| MemberStatus {
+    fn raft_status() -> RaftStatus {
+        let member = |id| RaftMemberStatus {
             id,
-            member: Default::default(),
-            voter: id < 4,
+            addresses: Default::default(),
+            is_voter: id < 4,
             matched_index: Some(id),
-            answers: None,
+            is_responsive: None,
         };
         RaftStatus { id: 1, members: [1, 2, 3, 4].map(member).into(), ..RaftStatus::default() }
     }
 
-    fn supported(features: &str) -> Option<Program> {
-        Some(Program::Supported(serde_json::from_str(features).unwrap()))
+    fn supported_release(features: &str) -> Option<PeerRelease> {
+        Some(PeerRelease::Supported(serde_json::from_str(features).unwrap()))
     }
 
     #[test]
     fn incompatible_peer_is_excluded_and_never_chosen_as_next_leader() {
-        let current = supported(r#"["settings","later"]"#);
-        let old = Some(Program::Unsupported);
+        let current = supported_release(r#"["settings","later"]"#);
+        let old = Some(PeerRelease::Unsupported);
         for (claim, program, is_fit, reason, successor) in [
             ("fit", current.clone(), Some(true), None, 3),
             ("unfit", current.clone(), Some(false), None, 2),
             ("silent", current.clone(), None, None, 2),
             ("never probed", None, None, None, 2),
-            ("lacks a feature", supported(r#"["settings"]"#), Some(true), Some("without later"), 2),
+            (
+                "lacks a feature",
+                supported_release(r#"["settings"]"#),
+                Some(true),
+                Some("without later"),
+                2,
+            ),
             ("before the window", old.clone(), Some(true), Some("0.2.0"), 2),
             ("before the window, and silent", old.clone(), None, Some("stop all members"), 2),
         ] {
-            let needed = (1, serde_json::from_str(r#"["settings","later"]"#).unwrap());
-            let mut table = PeerTable { needed, ..PeerTable::default() };
+            let required_features = (1, serde_json::from_str(r#"["settings","later"]"#).unwrap());
+            let mut table = PeerTable { required_features, ..PeerTable::default() };
             for (id, program, is_fit) in
                 [(2, &current, Some(true)), (3, &program, is_fit), (4, &current, Some(true))]
             {
-                table.row(id).program.clone_from(program);
+                table.row_mut(id).release.clone_from(program);
                 if let Some(is_fit) = is_fit {
                     let sent_at = Instant::now();
                     let received_at = Instant::now();
                     table
                         .clocks
-                        .record(id, ClockSample { unix_ms: 0, is_fit, sent_at, received_at });
+                        .record(id, PeerClockSample { unix_ms: 0, is_fit, sent_at, received_at });
                 }
             }
-            table.excluded = table.exclusions();
+            table.excluded = table.compute_exclusions();
             assert_eq!(table.excluded.len(), usize::from(reason.is_some()), "{claim}");
             assert!(reason.is_none_or(|reason| table.excluded[&3].contains(reason)), "{claim}");
-            assert_eq!(table.refusal().is_some(), program == old, "{claim}");
-            assert_eq!(table.successor(&raft()), Some(successor), "{claim}");
+            assert_eq!(table.unsupported_peer_message().is_some(), program == old, "{claim}");
+            assert_eq!(table.best_successor(&raft_status()), Some(successor), "{claim}");
         }
     }
 
@@ -197,14 +208,14 @@ mod tests {
     fn new_requirement_excludes_a_peer_only_after_another_probe() {
         let features = |names: &str| serde_json::from_str(names).unwrap();
         let mut table = PeerTable::default();
-        table.require(1, features(r#"["settings"]"#));
-        table.row(2).program = supported(r#"["settings"]"#);
-        table.row(3).program = supported("[]");
-        table.require(2, features(r#"["settings","later"]"#));
-        assert!(table.exclusions().keys().eq(&[3]));
-        table.row(2).program = supported(r#"["settings"]"#);
-        table.require(3, features(r#"["settings","later"]"#));
-        assert!(table.exclusions().keys().eq(&[2, 3]));
+        table.set_required_features(1, features(r#"["settings"]"#));
+        table.row_mut(2).release = supported_release(r#"["settings"]"#);
+        table.row_mut(3).release = supported_release("[]");
+        table.set_required_features(2, features(r#"["settings","later"]"#));
+        assert!(table.compute_exclusions().keys().eq(&[3]));
+        table.row_mut(2).release = supported_release(r#"["settings"]"#);
+        table.set_required_features(3, features(r#"["settings","later"]"#));
+        assert!(table.compute_exclusions().keys().eq(&[2, 3]));
     }
 
     #[test]
@@ -212,10 +223,10 @@ mod tests {
         let start = Instant::now();
         let mut table = PeerTable::default();
         for id in [2, 9] {
-            table.row(id).probed_at = Some(start);
+            table.row_mut(id).probed_at = Some(start);
         }
-        for (now, expected) in [(start, &[2, 9][..]), (start + NON_MEMBER_LIFETIME, &[2])] {
-            table.prune(&raft(), now);
+        for (now, expected) in [(start, &[2, 9][..]), (start + NON_MEMBER_ROW_TTL, &[2])] {
+            table.prune(&raft_status(), now);
             assert!(table.rows.keys().eq(expected));
         }
     }

@@ -1,14 +1,14 @@
 //! The health probe that members send each other every second.
 //!
-//! The response is a [`Condition`] in postcard, followed by [`Details`] in JSON. Only releases
-//! before the upgrade window omit the details.
+//! The response is a [`PeerClockAndFitness`] in postcard, followed by [`HealthProbeDetails`] in
+//! JSON. Only releases before the upgrade window omit the details.
 
-use super::{capabilities::Capabilities, history_range::History};
-use crate::peers::{Kind, Malformed, PeerRequest, wire};
+use super::{capabilities::ReleaseCapabilities, history_range::StateHistoryRange};
+use crate::peers::{MalformedMessageError, PeerMessageKind, TypedPeerRequest, wire};
 use alloy_primitives::B256;
-use blockraft_api::FollowStatus;
-use blockraft_membership::{ChainPoint, ChainReport, LeadershipDigest};
-use blockraft_primitives::limits::PEER_ANSWER_WAIT_MS;
+use blockraft_api::ChainFollowStatus;
+use blockraft_membership::{HeadAtLogIndex, LeadershipHistoryDigest, PeerChainReport};
+use blockraft_primitives::limits::PEER_PROBE_TIMEOUT_MS;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use std::time::Duration;
 /// A request for a member's clock, fitness, supported features and chain position.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Probe {
+pub(crate) struct HealthProbe {
     /// The height of a block whose hash is also requested.
     pub(crate) block: Option<u64>,
     /// A log index at which the member's chain point is also requested.
@@ -27,16 +27,16 @@ pub(crate) struct Probe {
     pub(crate) is_for_readiness: bool,
 }
 
-impl Probe {
+impl HealthProbe {
     /// Creates a probe that queries the member's chain at the height and the log index of `point`.
-    pub(super) fn at(point: &ChainPoint) -> Self {
+    pub(super) fn for_chain_point(point: &HeadAtLogIndex) -> Self {
         Self { block: Some(point.number), index: Some(point.index), is_for_readiness: false }
     }
 }
 
 /// The first part of a probe's response, in postcard: the member's clock and fitness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Condition {
+pub(crate) struct PeerClockAndFitness {
     /// The member's wall clock, in Unix milliseconds.
     pub(crate) unix_ms: u64,
     /// Whether the member is fit to lead.
@@ -49,11 +49,11 @@ pub(crate) struct Condition {
 /// may add fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Details {
+pub(crate) struct HealthProbeDetails {
     /// The features that the member's release supports.
-    pub(crate) capabilities: Capabilities,
+    pub(crate) capabilities: ReleaseCapabilities,
     /// The member's head block.
-    pub(crate) point: ChainPoint,
+    pub(crate) point: HeadAtLogIndex,
     /// The last index of the member's Raft log.
     pub(crate) last_log_index: u64,
     /// Whether a majority of the voters was recently seen to have the member's chain.
@@ -62,7 +62,7 @@ pub(crate) struct Details {
     pub(crate) block_hash: Option<B256>,
     /// The chain point requested by [`Probe::index`], if the member's journal has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) point_at: Option<ChainPoint>,
+    pub(crate) point_at: Option<HeadAtLogIndex>,
     /// Whether the member's chain can unwind blocks. Releases up to 0.3.0, which keep no journal,
     /// omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -73,44 +73,44 @@ pub(crate) struct Details {
     pub(crate) leads: Option<bool>,
     /// The range of states that the member retains. Releases up to 0.3.0 omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) history: Option<History>,
+    pub(crate) history: Option<StateHistoryRange>,
     /// The digest of the member's leaderships, which are recorded from cluster version 5 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) leaderships: Option<LeadershipDigest>,
+    pub(crate) leaderships: Option<LeadershipHistoryDigest>,
     /// Whether the member has a URL to follow.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_upstream: bool,
     /// The status of following an upstream chain, as far as the member knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) follow: Option<FollowStatus>,
+    pub(crate) follow: Option<ChainFollowStatus>,
 }
 
-impl Details {
+impl HealthProbeDetails {
     /// Returns the fields that the comparison of chains evaluates.
-    pub(super) fn report(&self) -> ChainReport {
-        ChainReport {
+    pub(super) fn chain_report(&self) -> PeerChainReport {
+        PeerChainReport {
             point: self.point,
-            point_at: self.point_at,
-            block_hash: self.block_hash,
+            point_at_requested_index: self.point_at,
+            requested_block_hash: self.block_hash,
             last_log_index: self.last_log_index,
             // Any member of release 0.2.0 may be the leader.
-            leads: self.leads.unwrap_or(self.is_confirmed),
-            is_confirmed: self.is_confirmed,
+            is_leader: self.leads.unwrap_or(self.is_confirmed),
+            is_confirmed_by_majority: self.is_confirmed,
             can_unwind: self.can_unwind == Some(true),
-            has_journal: self.can_unwind.is_some(),
-            leaderships: self.leaderships,
+            has_head_history: self.can_unwind.is_some(),
+            leadership_digest: self.leaderships,
         }
     }
 }
 
-/// The response to a [`Probe`].
+/// The response to a [`HealthProbe`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ProbeResponse {
-    pub(crate) condition: Condition,
-    pub(crate) details: Option<Details>,
+pub(crate) struct MemberHealthResponse {
+    pub(crate) condition: PeerClockAndFitness,
+    pub(crate) details: Option<HealthProbeDetails>,
 }
 
-impl ProbeResponse {
+impl MemberHealthResponse {
     /// Encodes the response for the wire.
     pub(crate) fn encode(&self) -> Bytes {
         let details = self.details.as_ref().map(wire::to_json).unwrap_or_default();
@@ -118,22 +118,23 @@ impl ProbeResponse {
     }
 }
 
-impl PeerRequest for Probe {
-    const KIND: Kind = Kind::Fitness;
-    type Response = ProbeResponse;
+impl TypedPeerRequest for HealthProbe {
+    const KIND: PeerMessageKind = PeerMessageKind::Fitness;
+    type Response = MemberHealthResponse;
 
     fn timeout(&self) -> Duration {
-        Duration::from_millis(PEER_ANSWER_WAIT_MS * if self.is_for_readiness { 2 } else { 1 })
+        Duration::from_millis(PEER_PROBE_TIMEOUT_MS * if self.is_for_readiness { 2 } else { 1 })
     }
 
     fn encode(&self) -> Bytes {
         wire::to_json(self)
     }
 
-    fn decode_response(bytes: Bytes) -> Result<ProbeResponse, Malformed> {
-        let (condition, rest) = postcard::take_from_bytes(&bytes).map_err(Malformed::new)?;
+    fn decode_response(bytes: Bytes) -> Result<MemberHealthResponse, MalformedMessageError> {
+        let (condition, rest) =
+            postcard::take_from_bytes(&bytes).map_err(MalformedMessageError::new)?;
         let details = (!rest.is_empty()).then(|| wire::from_json(rest)).transpose()?;
-        Ok(ProbeResponse { condition, details })
+        Ok(MemberHealthResponse { condition, details })
     }
 }
 
@@ -143,17 +144,18 @@ mod tests {
 
     #[test]
     fn peer_probe_wire_format_is_stable() {
-        wire::golden(
-            Kind::Fitness,
+        wire::assert_golden_bytes(
+            PeerMessageKind::Fitness,
             "request",
-            &Probe { block: Some(7), index: None, is_for_readiness: true }.encode(),
+            &HealthProbe { block: Some(7), index: None, is_for_readiness: true }.encode(),
         );
-        let condition = Condition { unix_ms: 1_800_000_000_000, is_fit: true, entry_version: 4 };
-        let unsupported = ProbeResponse { condition, details: None };
-        wire::golden(Kind::Fitness, "response", &unsupported.encode());
-        let details = Some(Details {
+        let condition =
+            PeerClockAndFitness { unix_ms: 1_800_000_000_000, is_fit: true, entry_version: 4 };
+        let unsupported = MemberHealthResponse { condition, details: None };
+        wire::assert_golden_bytes(PeerMessageKind::Fitness, "response", &unsupported.encode());
+        let details = Some(HealthProbeDetails {
             capabilities: serde_json::from_str(r#"["settings"]"#).unwrap(),
-            point: ChainPoint { index: 9, number: 3, hash: B256::ZERO, exact: Some((2, 5)) },
+            point: HeadAtLogIndex { index: 9, number: 3, hash: B256::ZERO, exact: Some((2, 5)) },
             last_log_index: 10,
             is_confirmed: true,
             block_hash: None,
@@ -165,14 +167,20 @@ mod tests {
             has_upstream: false,
             follow: None,
         });
-        let previous = ProbeResponse { condition, details };
-        wire::golden(Kind::Fitness, "response_with_details", &previous.encode());
-        let details =
-            previous.details.clone().map(|details| Details { leads: Some(true), ..details });
-        let leader = ProbeResponse { condition, details };
+        let previous = MemberHealthResponse { condition, details };
+        wire::assert_golden_bytes(
+            PeerMessageKind::Fitness,
+            "response_with_details",
+            &previous.encode(),
+        );
+        let details = previous
+            .details
+            .clone()
+            .map(|details| HealthProbeDetails { leads: Some(true), ..details });
+        let leader = MemberHealthResponse { condition, details };
         assert!(leader.encode().ends_with(br#","leads":true}"#));
         for response in [unsupported, previous, leader] {
-            assert_eq!(Probe::decode_response(response.encode()), Ok(response));
+            assert_eq!(HealthProbe::decode_response(response.encode()), Ok(response));
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Side chains during an import: valid non-canonical blocks with their state diffs, so that they
 //! can be extended.
 
-use super::{ImportError, rules::Tip};
+use super::{BlockImportError, rules::ImportBranchTip};
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{
-    CommittedBlock, DiffIndex, DiffLayer, LayeredState,
+    BlockDiffLayer, CommittedBlock, LayeredState, StateDiffIndex,
     limits::{IMPORT_SIDE_BLOCK_COUNT_MAX, IMPORT_SIDE_KEY_COUNT_MAX},
 };
 use blockraft_storage::{StateView, Store};
@@ -12,45 +12,45 @@ use std::{collections::VecDeque, sync::Arc};
 
 /// A valid block that is not in the canonical chain.
 #[derive(Debug)]
-pub(super) struct SideBlock {
-    pub(super) tip: Tip,
+pub(super) struct SideChainBlock {
+    pub(super) tip: ImportBranchTip,
     pub(super) committed: CommittedBlock,
-    index: Arc<DiffIndex>,
+    diff_index: Arc<StateDiffIndex>,
 }
 
-impl SideBlock {
-    pub(super) fn new(tip: Tip, committed: CommittedBlock) -> Self {
-        let diff_index = Arc::new(DiffIndex::new(&committed.diff));
-        Self { tip, committed, index: diff_index }
+impl SideChainBlock {
+    pub(super) fn new(tip: ImportBranchTip, committed: CommittedBlock) -> Self {
+        let diff_index = Arc::new(StateDiffIndex::new(&committed.diff));
+        Self { tip, committed, diff_index }
     }
 
-    fn parent(&self) -> B256 {
+    fn parent_hash(&self) -> B256 {
         self.tip.header.parent_hash
     }
 }
 
 /// The valid non-canonical blocks of an import, by hash. Beyond a limit, the oldest are evicted.
 #[derive(Debug, Default)]
-pub(super) struct SideBlocks {
-    blocks: B256Map<Arc<SideBlock>>,
-    order: VecDeque<B256>,
-    keys: usize,
+pub(super) struct SideChainBlockCache {
+    blocks: B256Map<Arc<SideChainBlock>>,
+    insertion_order: VecDeque<B256>,
+    diff_key_count: usize,
 }
 
-impl SideBlocks {
+impl SideChainBlockCache {
     pub(super) fn contains(&self, hash: &B256) -> bool {
         self.blocks.contains_key(hash)
     }
 
-    pub(super) fn insert(&mut self, block: SideBlock) {
+    pub(super) fn insert(&mut self, block: SideChainBlock) {
         let hash = block.tip.header.hash();
-        self.keys += block.committed.diff.key_count();
+        self.diff_key_count += block.committed.diff.key_count();
         self.blocks.insert(hash, Arc::new(block));
-        self.order.push_back(hash);
+        self.insertion_order.push_back(hash);
         while self.blocks.len() > IMPORT_SIDE_BLOCK_COUNT_MAX
-            || self.keys > IMPORT_SIDE_KEY_COUNT_MAX
+            || self.diff_key_count > IMPORT_SIDE_KEY_COUNT_MAX
         {
-            let Some(oldest) = self.order.front().copied() else { return };
+            let Some(oldest) = self.insertion_order.front().copied() else { return };
             self.remove(&oldest);
         }
     }
@@ -58,23 +58,29 @@ impl SideBlocks {
     /// Removes a block, because it became canonical or was evicted.
     pub(super) fn remove(&mut self, hash: &B256) {
         if let Some(removed) = self.blocks.remove(hash) {
-            self.order.retain(|known| known != hash);
-            self.keys -= removed.committed.diff.key_count();
+            self.insertion_order.retain(|known| known != hash);
+            self.diff_key_count -= removed.committed.diff.key_count();
         }
     }
 
     /// Returns the branch from the canonical chain to the block with this hash.
-    pub(super) fn branch(&self, store: &Store, hash: B256) -> Result<Branch, ImportError> {
+    pub(super) fn branch_to(
+        &self,
+        store: &Store,
+        hash: B256,
+    ) -> Result<SideChainBranch, BlockImportError> {
         let mut blocks = Vec::new();
         let mut current = hash;
         loop {
-            if let Some(number) = store.number_of(&current)? {
+            if let Some(number) = store.block_number_by_hash(&current)? {
                 blocks.reverse();
-                return Ok(Branch { ancestor: number, blocks });
+                return Ok(SideChainBranch { ancestor: number, blocks });
             }
-            let block =
-                self.blocks.get(&current).ok_or(ImportError::UnknownParent { parent: hash })?;
-            current = block.parent();
+            let block = self
+                .blocks
+                .get(&current)
+                .ok_or(BlockImportError::UnknownParent { parent: hash })?;
+            current = block.parent_hash();
             blocks.push(block.clone());
         }
     }
@@ -82,18 +88,18 @@ impl SideBlocks {
 
 /// A sequence of side blocks, each the child of the previous one.
 #[derive(Debug)]
-pub(super) struct Branch {
+pub(super) struct SideChainBranch {
     /// The number of the canonical block that the first side block builds on.
     pub(super) ancestor: u64,
     /// The blocks, oldest first.
-    pub(super) blocks: Vec<Arc<SideBlock>>,
+    pub(super) blocks: Vec<Arc<SideChainBlock>>,
 }
 
-impl Branch {
+impl SideChainBranch {
     /// Returns the state at the end of the branch. `base` is the ancestor's state.
-    pub(super) fn state(&self, base: StateView) -> LayeredState<StateView> {
-        let layers = self.blocks.iter().map(|block| DiffLayer {
-            diff: block.index.clone(),
+    pub(super) fn tip_state(&self, base: StateView) -> LayeredState<StateView> {
+        let layers = self.blocks.iter().map(|block| BlockDiffLayer {
+            diff: block.diff_index.clone(),
             block: (block.tip.header.number, block.tip.header.hash()),
         });
         LayeredState { base, layers: layers.collect() }

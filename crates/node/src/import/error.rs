@@ -1,26 +1,26 @@
 //! The errors of importing blocks.
 
-use super::SourceError;
+use super::ChainFileError;
 use crate::NodeError;
 use alloy_primitives::{B256, U256};
 use blockraft_execution::ExecutionError;
-use blockraft_primitives::{GenesisError, StateError};
+use blockraft_primitives::{GenesisError, StateReadError};
 use blockraft_storage::StorageError;
 use blockraft_validation::ConsensusError;
 use std::fmt;
 
 /// An error in importing a block, or in opening a chain for import.
 #[derive(Debug, thiserror::Error)]
-pub enum ImportError {
+pub enum BlockImportError {
     /// The bytes are not the RLP of a block.
     #[error("block does not decode: {0}")]
     Decode(#[from] alloy_rlp::Error),
     /// The block decodes, but its encoding is not canonical.
     #[error("block is not encoded canonically")]
-    NotCanonical,
+    NonCanonicalEncoding,
     /// The bytes are not an EIP-2718 transaction.
     #[error("transaction does not decode: {0}")]
-    Transaction(#[from] alloy_eips::eip2718::Eip2718Error),
+    TransactionDecode(#[from] alloy_eips::eip2718::Eip2718Error),
     /// The parent block is unknown.
     #[error("parent {parent} is unknown")]
     UnknownParent {
@@ -29,19 +29,19 @@ pub enum ImportError {
     },
     /// The block is the genesis block of another chain.
     #[error("this is block 0 of another chain, expected {expected}")]
-    AnotherGenesis {
+    GenesisMismatch {
         /// The hash of the local genesis block.
         expected: B256,
     },
     /// The block violates a consensus rule that is checked without execution.
     #[error(transparent)]
-    Rule(#[from] ConsensusError),
+    Consensus(#[from] ConsensusError),
     /// The block failed in execution.
     #[error(transparent)]
     Execution(#[from] ExecutionError),
     /// The state root after the block differs from the header's.
     #[error("state root {got}, expected {expected}")]
-    StateRoot {
+    StateRootMismatch {
         /// The state root in the header.
         got: B256,
         /// The state root that execution produced.
@@ -49,7 +49,7 @@ pub enum ImportError {
     },
     /// The total difficulty in the file differs from the computed one.
     #[error("total difficulty {got}, expected {expected}")]
-    TotalDifficulty {
+    TotalDifficultyMismatch {
         /// The total difficulty in the file.
         got: U256,
         /// The computed sum of the branch's difficulties.
@@ -59,7 +59,7 @@ pub enum ImportError {
     #[error(
         "the branch begins at block {ancestor}, the chain is at {head}: it can go back to {oldest}"
     )]
-    TooDeep {
+    ReorgTooDeep {
         /// The number of the canonical block that the branch builds on.
         ancestor: u64,
         /// The number of the head block.
@@ -72,27 +72,27 @@ pub enum ImportError {
         "this data directory belongs to a cluster member and accepts blocks only from \
          its cluster: import into a new directory"
     )]
-    ClusterChain,
+    OwnedByCluster,
     /// The data directory has the same block 0 but another chain configuration.
     #[error(
         "the data directory was created from a genesis file with other rules (its `config` \
          differs): use the original file, or a new directory"
     )]
-    OtherRules,
+    ChainConfigMismatch,
     /// The chain file's settings contradict those of the data directory.
     #[error(
         "the chain file's settings or take-over block differ from those of the data directory: import into a new directory"
     )]
-    OtherSettings,
+    SettingsMismatch,
     /// The genesis is invalid.
     #[error(transparent)]
     Genesis(#[from] GenesisError),
     /// The chain file cannot be read.
     #[error(transparent)]
-    Source(#[from] SourceError),
+    ChainFile(#[from] ChainFileError),
     /// The state cannot be read.
     #[error(transparent)]
-    State(#[from] StateError),
+    State(#[from] StateReadError),
     /// A database operation failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
@@ -101,57 +101,61 @@ pub enum ImportError {
     Trie(#[from] Box<NodeError>),
     /// A thread could not be started.
     #[error("cannot start a thread: {0}")]
-    Thread(#[source] std::io::Error),
+    ThreadSpawn(#[source] std::io::Error),
 }
 
 /// The block and reason that ended an import before the end of its file.
 #[derive(Debug)]
-pub struct ImportFailure {
+pub struct ChainImportFailure {
     /// The block at which the import failed, as far as it is known.
-    pub block: FailedBlock,
+    pub block: ImportFailureLocation,
     /// The error that ended the import.
-    pub error: ImportError,
+    pub error: BlockImportError,
 }
 
 /// The place in a chain file at which an import failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FailedBlock {
+pub enum ImportFailureLocation {
     /// The import failed at a block whose header could be decoded.
-    Known {
+    AtBlock {
         /// The block number.
         number: u64,
         /// The block's hash; `None` if the block does not decode.
         hash: Option<B256>,
     },
     /// The bytes at this point of the file are not a valid block.
-    After {
+    AfterBlock {
         /// The number of the last block that was read from the file; `None` if none was.
         number: Option<u64>,
     },
     /// The failure was not caused by a block.
-    None,
+    NoBlock,
 }
 
-impl fmt::Display for ImportFailure {
+impl fmt::Display for ChainImportFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.block {
-            FailedBlock::Known { number, hash: Some(hash) } => {
+            ImportFailureLocation::AtBlock { number, hash: Some(hash) } => {
                 write!(f, "block {number} ({hash}): ")
             }
-            FailedBlock::Known { number, hash: None } => write!(f, "block {number}: "),
-            FailedBlock::After { number: Some(number) } => write!(f, "after block {number}: "),
-            FailedBlock::After { number: None } | FailedBlock::None => Ok(()),
+            ImportFailureLocation::AtBlock { number, hash: None } => write!(f, "block {number}: "),
+            ImportFailureLocation::AfterBlock { number: Some(number) } => {
+                write!(f, "after block {number}: ")
+            }
+            ImportFailureLocation::AfterBlock { number: None } | ImportFailureLocation::NoBlock => {
+                Ok(())
+            }
         }?;
         self.error.fmt(f)
     }
 }
 
-impl std::error::Error for ImportFailure {}
+impl std::error::Error for ChainImportFailure {}
 
-impl ImportError {
+impl BlockImportError {
     /// Returns whether the block passed the checks of its header and body, but its execution failed
     /// or did not match the header.
-    pub(crate) fn is_of_execution(&self) -> bool {
-        matches!(self, Self::Execution(_) | Self::StateRoot { .. })
+    pub(crate) fn is_execution_mismatch(&self) -> bool {
+        matches!(self, Self::Execution(_) | Self::StateRootMismatch { .. })
     }
 }

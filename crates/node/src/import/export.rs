@@ -1,16 +1,16 @@
 //! Writing a chain as a file of concatenated block RLP.
 
-use super::{ImportError, settings};
-use blockraft_primitives::StateError;
+use super::{BlockImportError, settings};
+use blockraft_primitives::StateReadError;
 use blockraft_storage::Store;
 use std::{io::Write, ops::RangeInclusive};
 
 /// An error while exporting a chain.
 #[derive(Debug, thiserror::Error)]
-pub enum ExportError {
+pub enum ChainExportError {
     /// The requested range is descending, or reaches beyond the head.
     #[error("cannot export blocks {from} to {to}: choose an ascending range within 0 to {head}")]
-    Range {
+    InvalidRange {
         /// The first block requested.
         from: u64,
         /// The last block requested.
@@ -29,7 +29,7 @@ pub enum ExportError {
     },
     /// The chain cannot be read.
     #[error(transparent)]
-    Chain(#[from] ImportError),
+    Chain(#[from] BlockImportError),
     /// The file cannot be written.
     #[error("cannot write the exported blocks: {0}")]
     Write(#[from] std::io::Error),
@@ -37,33 +37,33 @@ pub enum ExportError {
 
 /// The result of exporting blocks to a chain file.
 #[derive(Debug)]
-pub struct ExportSummary {
+pub struct ChainExportSummary {
     /// The size of the written file, in bytes.
-    pub bytes: u64,
+    pub file_size_bytes: u64,
     /// The settings that an import of the file does not restore.
-    pub not_carried: Vec<String>,
+    pub omitted_settings: Vec<String>,
 }
 
 /// Validates and returns the range of blocks to export. The end defaults to the head.
 ///
 /// # Errors
-/// [`ExportError::Range`] or [`ExportError::Pruned`] when the chain does not have them all.
-pub fn export_range(
+/// [`ExportError::InvalidRange`] or [`ExportError::Pruned`] when the chain does not have them all.
+pub fn resolve_export_range(
     store: &Store,
     from: u64,
     to: Option<u64>,
-) -> Result<RangeInclusive<u64>, ExportError> {
+) -> Result<RangeInclusive<u64>, ChainExportError> {
     let head = store.head().number;
     let to = to.unwrap_or(head);
     // A chain that begins at a later block has none before it.
     let first = store.genesis().header.number;
     let from = if from < first { first + 1 } else { from };
     if from > to || to > head {
-        return Err(ExportError::Range { from, to, head });
+        return Err(ChainExportError::InvalidRange { from, to, head });
     }
-    let first_retained = store.first_block().map_err(ImportError::from)?;
+    let first_retained = store.first_available_block().map_err(BlockImportError::from)?;
     if from < first_retained && to > first {
-        return Err(ExportError::Pruned { first: first_retained });
+        return Err(ChainExportError::Pruned { first: first_retained });
     }
     Ok(from..=to)
 }
@@ -75,18 +75,22 @@ pub fn export_chain(
     blocks: RangeInclusive<u64>,
     out: &mut impl Write,
     report: &mut dyn FnMut(),
-) -> Result<ExportSummary, ExportError> {
-    let record = settings::encode(store, &blocks)?.unwrap_or_default();
+) -> Result<ChainExportSummary, ChainExportError> {
+    let record = settings::encode_settings_record(store, &blocks)?.unwrap_or_default();
     out.write_all(&record)?;
-    let mut bytes = record.len() as u64;
+    let mut file_size_bytes = record.len() as u64;
     for number in blocks {
-        let block = store.block(number).map_err(ImportError::from)?;
-        let block = block.ok_or(StateError::UnknownBlock(number)).map_err(ImportError::from)?;
-        let block = block.rlp();
+        let block = store.block(number).map_err(BlockImportError::from)?;
+        let block =
+            block.ok_or(StateReadError::UnknownBlock(number)).map_err(BlockImportError::from)?;
+        let block = block.to_rlp();
         out.write_all(&block)?;
-        bytes += block.len() as u64;
+        file_size_bytes += block.len() as u64;
         report();
     }
     out.flush()?;
-    Ok(ExportSummary { bytes, not_carried: settings::not_carried(store, !record.is_empty()) })
+    Ok(ChainExportSummary {
+        file_size_bytes,
+        omitted_settings: settings::settings_omitted_from_export(store, !record.is_empty()),
+    })
 }

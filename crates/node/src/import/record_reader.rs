@@ -6,7 +6,7 @@ use std::io::{self, BufRead, Read};
 
 /// An undecoded block of a chain file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RawBlock {
+pub struct ChainFileBlock {
     /// The block's offset in the file.
     pub offset: u64,
     /// The block's RLP.
@@ -17,7 +17,7 @@ pub struct RawBlock {
 
 /// The reason why a chain file cannot be read further.
 #[derive(Debug, thiserror::Error)]
-pub enum SourceError {
+pub enum ChainFileError {
     /// An I/O error.
     #[error("cannot read: {0}")]
     Io(#[from] io::Error),
@@ -35,7 +35,7 @@ pub enum SourceError {
     },
     /// A record exceeds the maximum block size.
     #[error("byte {offset}: a record of {got} bytes, at most {limit} are possible")]
-    TooLong {
+    RecordTooLong {
         /// The offset in the file.
         offset: u64,
         /// The record's length in bytes.
@@ -54,10 +54,10 @@ pub enum SourceError {
         "cannot decode the chain settings at the start of the chain file ({0}): they are damaged, or a newer release \
          wrote them. Export the chain again, or import it with the release that exported it"
     )]
-    Settings(serde_json::Error),
+    MalformedSettings(serde_json::Error),
     /// The era1 file is malformed.
     #[error("byte {offset}: era1: {problem}")]
-    Era {
+    MalformedEra1 {
         /// The offset in the file.
         offset: u64,
         /// A description of the problem.
@@ -66,33 +66,33 @@ pub enum SourceError {
 }
 
 /// Checks a record's length against the limit, before any memory is allocated for it.
-pub(super) fn check_length(offset: u64, got: u64) -> Result<(), SourceError> {
+pub(super) fn check_record_length(offset: u64, got: u64) -> Result<(), ChainFileError> {
     let limit = IMPORT_BLOCK_BYTES_MAX as u64;
     if got > limit {
-        return Err(SourceError::TooLong { offset, got, limit });
+        return Err(ChainFileError::RecordTooLong { offset, got, limit });
     }
     Ok(())
 }
 
 /// A reader that tracks its offset.
 #[derive(Debug)]
-pub(super) struct CountingReader<R> {
+pub(super) struct OffsetTrackingReader<R> {
     pub(super) inner: R,
     pub(super) offset: u64,
 }
 
-impl<R: BufRead> CountingReader<R> {
+impl<R: BufRead> OffsetTrackingReader<R> {
     /// Appends exactly `length` bytes of the record that starts at `record_offset`.
-    pub(super) fn append(
+    pub(super) fn append_exact(
         &mut self,
         length: u64,
         out: &mut Vec<u8>,
         record_offset: u64,
-    ) -> Result<(), SourceError> {
+    ) -> Result<(), ChainFileError> {
         let got = self.inner.by_ref().take(length).read_to_end(out)? as u64;
         self.offset += got;
         if got < length {
-            return Err(SourceError::Truncated { offset: record_offset });
+            return Err(ChainFileError::Truncated { offset: record_offset });
         }
         Ok(())
     }

@@ -1,91 +1,93 @@
 //! Chain rules that depend on earlier blocks: the merge transition and the fork choice.
 
-use super::ImportError;
+use super::BlockImportError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::U256;
-use blockraft_primitives::{ChainSpec, ClusterGenesis, Settings};
-use blockraft_validation::{Ancestor, HeaderRules, OMMER_DEPTH_MAX};
+use blockraft_primitives::{ChainSpec, ClusterGenesis, ReplicatedSettings};
+use blockraft_validation::{AncestorBlock, HeaderValidationRules, OMMER_DEPTH_MAX};
 use std::sync::{Arc, OnceLock};
 
 /// The rules by which one chain's imported blocks are validated and its best branch is chosen.
 #[derive(Clone, Debug)]
-pub(super) struct ChainRules {
+pub(super) struct BlockImportRules {
     spec: Arc<ChainSpec>,
     /// The total difficulty that ends proof of work, where the height at which that happens is not
     /// known beforehand.
-    terminal: Option<U256>,
+    terminal_total_difficulty: Option<U256>,
     /// The merge height and the rules from it on, cached for the first merge point seen, which is
     /// nearly always the only one.
-    merged: Arc<OnceLock<(u64, Arc<ChainSpec>)>>,
-    headers: HeaderRules,
+    post_merge_spec: Arc<OnceLock<(u64, Arc<ChainSpec>)>>,
+    header_rules: HeaderValidationRules,
     /// The settings of a chain whose rules have changed since its genesis.
-    settings: Option<Arc<Settings>>,
+    settings: Option<Arc<ReplicatedSettings>>,
     /// Whether a block is invalid if its system contracts are missing. A cluster's own chain does
     /// not require them.
-    pub(super) system_contracts: bool,
+    pub(super) requires_system_contracts: bool,
 }
 
 /// The tip of a branch, with the data needed to validate its child.
 #[derive(Clone, Debug)]
-pub(super) struct Tip {
+pub(super) struct ImportBranchTip {
     pub(super) header: Sealed<Header>,
     pub(super) total_difficulty: U256,
     /// First block after the terminal total difficulty was reached.
     pub(super) merge_block: Option<u64>,
     /// The most recent blocks, newest first, including this one.
-    pub(super) ancestors: Vec<Ancestor>,
+    pub(super) ancestors: Vec<AncestorBlock>,
 }
 
-impl ChainRules {
-    pub(super) fn new(genesis: &ClusterGenesis) -> Result<Self, ImportError> {
+impl BlockImportRules {
+    pub(super) fn new(genesis: &ClusterGenesis) -> Result<Self, BlockImportError> {
         Self::with_settings(genesis, None)
     }
 
     /// Returns the rules of a genesis, with the changes and the take-over that the settings record.
     pub(super) fn with_settings(
         genesis: &ClusterGenesis,
-        settings: Option<Arc<Settings>>,
-    ) -> Result<Self, ImportError> {
+        settings: Option<Arc<ReplicatedSettings>>,
+    ) -> Result<Self, BlockImportError> {
         let settings = settings.filter(|settings| {
             let record = settings.record();
             !record.changes.is_empty()
                 || !record.foreign.is_empty()
-                || record.first_take_over().is_some()
+                || record.first_take_over_height().is_some()
         });
         let spec = settings.as_ref().map_or(&genesis.spec, |settings| &**settings.spec());
         let terminal_total_difficulty = genesis.spec.terminal_total_difficulty();
         let spec = match terminal_total_difficulty {
-            Some(_) => spec.merged_at(None)?,
+            Some(_) => spec.with_merge_block(None)?,
             None => spec.clone(),
         };
-        let is_taken_over =
-            settings.as_ref().is_some_and(|settings| settings.record().first_take_over().is_some());
+        let is_taken_over = settings
+            .as_ref()
+            .is_some_and(|settings| settings.record().first_take_over_height().is_some());
         let has_cluster_config = genesis.genesis.config.extra_fields.contains_key("blockraft");
         Ok(Self {
             spec: Arc::new(spec),
-            terminal: terminal_total_difficulty,
-            merged: Arc::default(),
-            headers: HeaderRules {
-                equal_timestamps: has_cluster_config,
+            terminal_total_difficulty,
+            post_merge_spec: Arc::default(),
+            header_rules: HeaderValidationRules {
+                allows_equal_timestamps: has_cluster_config,
                 gasless: genesis.options.gasless,
                 genesis_base_fee: genesis.genesis.base_fee_per_gas,
             },
-            system_contracts: !has_cluster_config
+            requires_system_contracts: !has_cluster_config
                 && !is_taken_over
-                && genesis.spec.signers().is_none(),
+                && genesis.spec.poa_schedule().is_none(),
             settings,
         })
     }
 
     /// Returns the header rules of the block at this height.
-    pub(super) fn headers_at(&self, number: u64) -> HeaderRules {
-        let Some(settings) = &self.settings else { return self.headers };
+    pub(super) fn header_rules_at(&self, number: u64) -> HeaderValidationRules {
+        let Some(settings) = &self.settings else { return self.header_rules };
         let is_after_take_over =
-            settings.record().first_take_over().is_some_and(|last| number > last);
-        HeaderRules {
-            equal_timestamps: self.headers.equal_timestamps || is_after_take_over,
-            gasless: settings.at(number).gasless,
-            ..self.headers
+            settings.record().first_take_over_height().is_some_and(|last| number > last);
+        HeaderValidationRules {
+            allows_equal_timestamps: self.header_rules.allows_equal_timestamps
+                || is_after_take_over,
+            gasless: settings.options_at(number).gasless,
+            ..self.header_rules
         }
     }
 
@@ -95,15 +97,18 @@ impl ChainRules {
     }
 
     /// Returns the chain spec for the child of `tip`, with that branch's merge block.
-    pub(super) fn spec_after(&self, tip: &Tip) -> Result<Arc<ChainSpec>, ImportError> {
+    pub(super) fn spec_after(
+        &self,
+        tip: &ImportBranchTip,
+    ) -> Result<Arc<ChainSpec>, BlockImportError> {
         let Some(merge_block) = tip.merge_block else { return Ok(self.spec.clone()) };
-        match self.merged.get() {
+        match self.post_merge_spec.get() {
             Some((at, spec)) if *at == merge_block => Ok(spec.clone()),
             known => {
-                let spec = Arc::new(self.spec.merged_at(Some(merge_block))?);
+                let spec = Arc::new(self.spec.with_merge_block(Some(merge_block))?);
                 if known.is_none() {
                     // Another thread may have set it first, which is equally fine.
-                    let _ = self.merged.set((merge_block, spec.clone()));
+                    let _ = self.post_merge_spec.set((merge_block, spec.clone()));
                 }
                 Ok(spec)
             }
@@ -111,46 +116,54 @@ impl ChainRules {
     }
 
     /// Returns the tip of a chain that contains only its genesis block.
-    pub(super) fn genesis(&self, header: Sealed<Header>) -> Tip {
-        let mut tip = Tip {
+    pub(super) fn genesis_tip(&self, header: Sealed<Header>) -> ImportBranchTip {
+        let mut tip = ImportBranchTip {
             total_difficulty: header.difficulty,
             merge_block: None,
-            ancestors: vec![Ancestor::new(header.clone(), &[])],
+            ancestors: vec![AncestorBlock::new(header.clone(), &[])],
             header,
         };
-        self.note_merge(&mut tip);
+        self.record_merge_block(&mut tip);
         tip
     }
 
     /// Returns the tip that results from appending a block to `tip`.
-    pub(super) fn extend(&self, tip: &Tip, header: Sealed<Header>, ommers: &[Header]) -> Tip {
+    pub(super) fn extend_tip(
+        &self,
+        tip: &ImportBranchTip,
+        header: Sealed<Header>,
+        ommers: &[Header],
+    ) -> ImportBranchTip {
         let known = tip.ancestors.iter().take(OMMER_DEPTH_MAX - 1).cloned();
-        let mut next = Tip {
+        let mut next = ImportBranchTip {
             total_difficulty: tip.total_difficulty.saturating_add(header.difficulty),
             merge_block: tip.merge_block,
-            ancestors: [Ancestor::new(header.clone(), ommers)].into_iter().chain(known).collect(),
+            ancestors: [AncestorBlock::new(header.clone(), ommers)]
+                .into_iter()
+                .chain(known)
+                .collect(),
             header,
         };
-        self.note_merge(&mut next);
+        self.record_merge_block(&mut next);
         next
     }
 
     /// Returns whether the branch that ends in `tip` is better than the one that ends in `head`.
     /// Before the merge, the greater total difficulty wins, and the first seen wins a tie. After
     /// the merge the consensus layer chooses, so the last valid block wins.
-    pub(super) fn prefers(&self, tip: &Tip, head: &Tip) -> bool {
+    pub(super) fn is_better_tip(&self, tip: &ImportBranchTip, head: &ImportBranchTip) -> bool {
         let merged = tip.header.difficulty.is_zero();
         merged || tip.total_difficulty > head.total_difficulty
     }
 
     /// Returns whether this total difficulty has reached the terminal one, on a chain that merges
     /// by total difficulty.
-    pub(super) fn is_terminal(&self, total_difficulty: U256) -> bool {
-        self.terminal.is_some_and(|terminal| total_difficulty >= terminal)
+    pub(super) fn reaches_terminal_difficulty(&self, total_difficulty: U256) -> bool {
+        self.terminal_total_difficulty.is_some_and(|terminal| total_difficulty >= terminal)
     }
 
-    fn note_merge(&self, tip: &mut Tip) {
-        if self.is_terminal(tip.total_difficulty) && tip.merge_block.is_none() {
+    fn record_merge_block(&self, tip: &mut ImportBranchTip) {
+        if self.reaches_terminal_difficulty(tip.total_difficulty) && tip.merge_block.is_none() {
             tip.merge_block = Some(tip.header.number + 1);
         }
     }

@@ -2,11 +2,11 @@
 //! at the same time.
 
 use super::{
-    ChainSource, FailedBlock, ImportError, ImportFailure, ImportStages, RawBlock, SourceError,
-    Workers,
-    durable::{ImportResult, StoredChain},
-    prepare::{PreparedBlock, number_of_broken},
-    write_behind::WriteBehind,
+    BlockImportError, ChainFileBlock, ChainFileError, ChainFileReader, ChainImportFailure,
+    ImportFailureLocation, ImportParallelism, ImportStageTimes,
+    durable::{BlockImportOutcome, DataDirChainImporter},
+    prepare::{PreparedImportBlock, undecodable_block_number},
+    write_behind::WriteBehindQueue,
 };
 use crate::clock::Stopwatch;
 use alloy_primitives::B256;
@@ -15,7 +15,7 @@ use blockraft_primitives::{
     limits::{IMPORT_BATCH_BLOCK_COUNT_MAX, IMPORT_BATCH_BYTES, IMPORT_BATCH_QUEUE_LEN_MAX},
 };
 use blockraft_storage::Store;
-use blockraft_validation::check_quorum_block;
+use blockraft_validation::validate_goquorum_block;
 use rayon::prelude::*;
 use std::{
     io::Read,
@@ -27,43 +27,43 @@ use std::{
 
 /// The progress of importing a chain file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ImportProgress {
+pub struct ChainImportProgress {
     /// The number of blocks that this import found valid, on the best branch or a side branch.
-    pub imported: u64,
+    pub imported_blocks: u64,
     /// The number of the file's blocks that the chain already had.
-    pub known: u64,
+    pub known_blocks: u64,
     /// The total gas used by the imported blocks.
-    pub gas: u64,
+    pub gas_used: u64,
     /// The number of transactions in the imported blocks.
     pub transactions: u64,
 }
 
-impl ImportProgress {
+impl ChainImportProgress {
     /// Returns the number of the file's blocks that have been processed.
-    pub fn blocks(&self) -> u64 {
-        self.imported + self.known
+    pub fn processed_blocks(&self) -> u64 {
+        self.imported_blocks + self.known_blocks
     }
 }
 
 /// The result of importing a chain file.
 #[derive(Debug)]
-pub struct ImportSummary {
+pub struct ChainImportSummary {
     /// The final counts of blocks, gas and transactions.
-    pub progress: ImportProgress,
+    pub progress: ChainImportProgress,
     /// The busy time of each stage.
-    pub stages: ImportStages,
+    pub stage_times: ImportStageTimes,
     /// The number of the head block.
-    pub number: u64,
+    pub head_number: u64,
     /// The hash of the head block.
-    pub head: B256,
+    pub head_hash: B256,
     /// The state root of the head block.
-    pub root: B256,
+    pub state_root: B256,
     /// The failure that ended the import early, if any. The valid blocks before it are kept.
-    pub failure: Option<ImportFailure>,
+    pub failure: Option<ChainImportFailure>,
 }
 
 /// Decoded blocks in file order. A block that does not decode ends the batch.
-type Batch = Vec<Result<PreparedBlock, ImportFailure>>;
+type PreparedBlockBatch = Vec<Result<PreparedImportBlock, ChainImportFailure>>;
 
 /// Imports the blocks of a chain file into an open data directory, and writes them to disk.
 /// `genesis` is the one that the caller expects the directory to have. `report` is called after
@@ -74,68 +74,73 @@ type Batch = Vec<Result<PreparedBlock, ImportFailure>>;
 pub fn import_chain<R: Read + Send>(
     store: &Store,
     genesis: &ClusterGenesis,
-    workers: Workers,
+    workers: ImportParallelism,
     trie_memory_bytes: Option<usize>,
-    mut source: ChainSource<R>,
-    report: &mut dyn FnMut(&ImportProgress),
-) -> Result<ImportSummary, ImportError> {
-    let mut chain = StoredChain::open(store.clone(), genesis, workers, trie_memory_bytes)?;
-    if let Some(record) = source.settings()? {
+    mut source: ChainFileReader<R>,
+    report: &mut dyn FnMut(&ChainImportProgress),
+) -> Result<ChainImportSummary, BlockImportError> {
+    let mut chain = DataDirChainImporter::open(store.clone(), genesis, workers, trie_memory_bytes)?;
+    if let Some(record) = source.read_settings()? {
         chain.adopt_settings(record)?;
     }
     let spec = &chain.rules().spec().clone();
-    let writes = WriteBehind::default();
-    let mut progress = ImportProgress::default();
+    let writes = WriteBehindQueue::default();
+    let mut progress = ChainImportProgress::default();
     let (failure, [decode, recover_senders]) = thread::scope(|scope| {
         let (decoded, without_senders) = mpsc::sync_channel(0);
         let (recovered, batches) = mpsc::sync_channel(IMPORT_BATCH_QUEUE_LEN_MAX);
         let thread_builder = |name: &str| thread::Builder::new().name(name.to_owned());
         let reader = thread_builder("import-reader")
-            .spawn_scoped(scope, move || read_ahead(source, spec, &decoded))
-            .map_err(ImportError::Thread)?;
+            .spawn_scoped(scope, move || run_decode_stage(source, spec, &decoded))
+            .map_err(BlockImportError::ThreadSpawn)?;
         let recoverer = thread_builder("import-senders")
-            .spawn_scoped(scope, move || recover_ahead(spec, without_senders, &recovered))
-            .map_err(ImportError::Thread)?;
+            .spawn_scoped(scope, move || {
+                run_sender_recovery_stage(spec, without_senders, &recovered)
+            })
+            .map_err(BlockImportError::ThreadSpawn)?;
         thread_builder("import-writer")
             .spawn_scoped(scope, || writes.run(store))
-            .map_err(ImportError::Thread)?;
+            .map_err(BlockImportError::ThreadSpawn)?;
         // A stage ends when its receiver is gone.
-        let failure = take(&mut chain, batches, &writes, &mut progress, report);
+        let failure = import_batches(&mut chain, batches, &writes, &mut progress, report);
         writes.stop();
         let busy = [reader, recoverer]
             .map(|stage| stage.join().unwrap_or_else(|payload| resume_unwind(payload)));
-        Ok::<_, ImportError>((failure, busy))
+        Ok::<_, BlockImportError>((failure, busy))
     })?;
-    let stage_times = ImportStages {
+    let stage_times = ImportStageTimes {
         decode,
-        recover: recover_senders,
+        recover_senders,
         write: writes.busy_time(),
-        ..chain.stages()
+        ..chain.stage_times()
     };
-    let failure = match writes.result().map_err(ImportError::from).and_then(|()| chain.flush_trie())
+    let failure = match writes
+        .into_result()
+        .map_err(BlockImportError::from)
+        .and_then(|()| chain.flush_trie())
     {
         Ok(()) => failure,
-        Err(error) => Some(ImportFailure { block: FailedBlock::None, error }),
+        Err(error) => Some(ChainImportFailure { block: ImportFailureLocation::NoBlock, error }),
     };
     let head = chain.head();
-    Ok(ImportSummary {
+    Ok(ChainImportSummary {
         progress,
-        stages: stage_times,
-        number: head.number,
-        head: head.hash(),
-        root: head.state_root,
+        stage_times,
+        head_number: head.number,
+        head_hash: head.hash(),
+        state_root: head.state_root,
         failure,
     })
 }
 
 /// Imports blocks until the input ends or one is rejected.
-fn take(
-    chain: &mut StoredChain,
-    batches: Receiver<Batch>,
-    writes: &WriteBehind,
-    progress: &mut ImportProgress,
-    report: &mut dyn FnMut(&ImportProgress),
-) -> Option<ImportFailure> {
+fn import_batches(
+    chain: &mut DataDirChainImporter,
+    batches: Receiver<PreparedBlockBatch>,
+    writes: &WriteBehindQueue,
+    progress: &mut ChainImportProgress,
+    report: &mut dyn FnMut(&ChainImportProgress),
+) -> Option<ChainImportFailure> {
     let mut blocks = batches.into_iter().flatten().peekable();
     while let Some(block) = blocks.next() {
         let block = match block {
@@ -144,19 +149,19 @@ fn take(
         };
         let number = block.header.number;
         let hash = Some(block.header.hash());
-        let location = FailedBlock::Known { number, hash };
-        let failed = |error| Some(ImportFailure { block: location, error });
-        if let Err(error) = check_quorum_block(chain.rules().spec(), &block.block) {
+        let location = ImportFailureLocation::AtBlock { number, hash };
+        let failed = |error| Some(ChainImportFailure { block: location, error });
+        if let Err(error) = validate_goquorum_block(chain.rules().spec(), &block.block) {
             return failed(error.into());
         }
         let next = blocks.peek_mut().and_then(|next| next.as_mut().ok());
         match chain.import_prepared(block, next) {
-            Ok(ImportResult::Known) => progress.known += 1,
-            Ok(ImportResult::Imported { gas_used, transactions }) => {
-                progress.imported += 1;
-                progress.gas += gas_used;
+            Ok(BlockImportOutcome::AlreadyKnown) => progress.known_blocks += 1,
+            Ok(BlockImportOutcome::Imported { gas_used, transactions }) => {
+                progress.imported_blocks += 1;
+                progress.gas_used += gas_used;
                 progress.transactions += transactions as u64;
-                if let Err(error) = writes.applied(chain.store()) {
+                if let Err(error) = writes.on_block_applied(chain.store()) {
                     return failed(error.into());
                 }
             }
@@ -168,17 +173,17 @@ fn take(
 }
 
 /// Reads the file and decodes its blocks, batch by batch. Returns the time that it was busy.
-fn read_ahead<R: Read>(
-    mut source: ChainSource<R>,
+fn run_decode_stage<R: Read>(
+    mut source: ChainFileReader<R>,
     spec: &ChainSpec,
-    decoded: &SyncSender<Batch>,
+    decoded: &SyncSender<PreparedBlockBatch>,
 ) -> Duration {
     let mut last_number = None;
     let mut busy = Duration::ZERO;
     loop {
         let decoding = Stopwatch::start();
         let (raw, read_error) = read_batch(&mut source);
-        let batch = decode(spec, &raw, read_error, &mut last_number);
+        let batch = decode_batch(spec, &raw, read_error, &mut last_number);
         busy += decoding.elapsed();
         let is_last_batch = batch.last().is_none_or(Result::is_err);
         // The import may have ended at a block that it rejected.
@@ -189,10 +194,10 @@ fn read_ahead<R: Read>(
 }
 
 /// Recovers the senders of each batch. Returns the time that it was busy.
-fn recover_ahead(
+fn run_sender_recovery_stage(
     spec: &ChainSpec,
-    decoded: Receiver<Batch>,
-    recovered: &SyncSender<Batch>,
+    decoded: Receiver<PreparedBlockBatch>,
+    recovered: &SyncSender<PreparedBlockBatch>,
 ) -> Duration {
     let mut busy = Duration::ZERO;
     for mut batch in decoded {
@@ -200,7 +205,7 @@ fn recover_ahead(
         batch
             .par_iter_mut()
             .filter_map(|block| block.as_mut().ok())
-            .for_each(|block| block.recover(spec));
+            .for_each(|block| block.recover_senders(spec));
         busy += recovering.elapsed();
         if recovered.send(batch).is_err() {
             break;
@@ -209,7 +214,9 @@ fn recover_ahead(
     busy
 }
 
-fn read_batch<R: Read>(source: &mut ChainSource<R>) -> (Vec<RawBlock>, Option<SourceError>) {
+fn read_batch<R: Read>(
+    source: &mut ChainFileReader<R>,
+) -> (Vec<ChainFileBlock>, Option<ChainFileError>) {
     let mut raw = Vec::new();
     let mut bytes = 0;
     while raw.len() < IMPORT_BATCH_BLOCK_COUNT_MAX && bytes < IMPORT_BATCH_BYTES {
@@ -226,33 +233,36 @@ fn read_batch<R: Read>(source: &mut ChainSource<R>) -> (Vec<RawBlock>, Option<So
 }
 
 /// Decodes blocks on all cores. `last_number` is the number of the last block that was read.
-fn decode(
+fn decode_batch(
     spec: &ChainSpec,
-    raw: &[RawBlock],
-    read_error: Option<SourceError>,
+    raw: &[ChainFileBlock],
+    read_error: Option<ChainFileError>,
     last_number: &mut Option<u64>,
-) -> Batch {
-    let decoded = raw.par_iter().map(|raw| PreparedBlock::decode(spec, &raw.bytes));
+) -> PreparedBlockBatch {
+    let decoded = raw.par_iter().map(|raw| PreparedImportBlock::decode(spec, &raw.bytes));
     let decoded: Vec<_> = decoded.collect();
     let mut blocks = Vec::with_capacity(decoded.len());
     for (raw, decoded) in raw.iter().zip(decoded) {
         match decoded {
             Ok(block) => {
                 *last_number = Some(block.header.number);
-                blocks.push(Ok(PreparedBlock { total_difficulty: raw.total_difficulty, ..block }));
+                blocks.push(Ok(PreparedImportBlock {
+                    total_difficulty: raw.total_difficulty,
+                    ..block
+                }));
             }
             Err(error) => {
-                let block = match number_of_broken(&raw.bytes) {
-                    Some(number) => FailedBlock::Known { number, hash: None },
-                    None => FailedBlock::After { number: *last_number },
+                let block = match undecodable_block_number(&raw.bytes) {
+                    Some(number) => ImportFailureLocation::AtBlock { number, hash: None },
+                    None => ImportFailureLocation::AfterBlock { number: *last_number },
                 };
-                blocks.push(Err(ImportFailure { block, error }));
+                blocks.push(Err(ChainImportFailure { block, error }));
                 return blocks;
             }
         }
     }
-    let failure = read_error.map(|error| ImportFailure {
-        block: FailedBlock::After { number: *last_number },
+    let failure = read_error.map(|error| ChainImportFailure {
+        block: ImportFailureLocation::AfterBlock { number: *last_number },
         error: error.into(),
     });
     blocks.extend(failure.map(Err));

@@ -1,8 +1,8 @@
 //! Chain files as a stream of blocks: concatenated block RLP, or era1.
 
 use super::{
-    era::Era1,
-    record_reader::{CountingReader, RawBlock, SourceError, check_length},
+    era::Era1Reader,
+    record_reader::{ChainFileBlock, ChainFileError, OffsetTrackingReader, check_record_length},
     settings,
 };
 use blockraft_primitives::SettingsRecord;
@@ -10,54 +10,58 @@ use std::io::{self, BufRead, BufReader, Read, Seek};
 
 /// Streams the blocks of a chain file without retaining them.
 #[derive(Debug)]
-pub struct ChainSource<R> {
-    bytes: CountingReader<BufReader<R>>,
-    format: Format,
+pub struct ChainFileReader<R> {
+    reader: OffsetTrackingReader<BufReader<R>>,
+    format: ChainFileFormat,
     /// The first block, if it was read in search of the settings.
-    peeked: Option<Result<RawBlock, SourceError>>,
+    peeked_block: Option<Result<ChainFileBlock, ChainFileError>>,
 }
 
 #[derive(Debug)]
-enum Format {
+enum ChainFileFormat {
     Unknown,
     Rlp,
-    Era1(Box<Era1>),
+    Era1(Box<Era1Reader>),
     /// The file has ended or failed, and yields no more blocks.
     Ended,
 }
 
-impl<R: Read> ChainSource<R> {
+impl<R: Read> ChainFileReader<R> {
     /// Creates a reader that detects the format from the first bytes.
     pub fn new(reader: R) -> Self {
-        let bytes = CountingReader { inner: BufReader::with_capacity(1 << 20, reader), offset: 0 };
-        Self { bytes, format: Format::Unknown, peeked: None }
+        let bytes =
+            OffsetTrackingReader { inner: BufReader::with_capacity(1 << 20, reader), offset: 0 };
+        Self { reader: bytes, format: ChainFileFormat::Unknown, peeked_block: None }
     }
 
     /// Reads the settings at the start of the file, if it has any. Call it before the first block
     /// is read.
-    pub(super) fn settings(&mut self) -> Result<Option<SettingsRecord>, SourceError> {
+    pub(super) fn read_settings(&mut self) -> Result<Option<SettingsRecord>, ChainFileError> {
         let first = self.next_block();
-        let record = first.iter().flatten().find_map(|first| settings::decode(&first.bytes));
-        self.peeked = first.filter(|_| record.is_none());
+        let record =
+            first.iter().flatten().find_map(|first| settings::decode_settings_record(&first.bytes));
+        self.peeked_block = first.filter(|_| record.is_none());
         record.transpose()
     }
 
     /// Reads the next block. Returns `None` at the end of the file, and after an error.
-    pub fn next_block(&mut self) -> Option<Result<RawBlock, SourceError>> {
-        let next = self.peeked.take().or_else(|| self.read().transpose())?;
+    pub fn next_block(&mut self) -> Option<Result<ChainFileBlock, ChainFileError>> {
+        let next = self.peeked_block.take().or_else(|| self.read_block().transpose())?;
         if next.is_err() {
-            self.format = Format::Ended;
+            self.format = ChainFileFormat::Ended;
         }
         Some(next)
     }
 
-    fn read(&mut self) -> Result<Option<RawBlock>, SourceError> {
+    fn read_block(&mut self) -> Result<Option<ChainFileBlock>, ChainFileError> {
         loop {
             match &mut self.format {
-                Format::Unknown => self.format = format_of(self.bytes.inner.fill_buf()?)?,
-                Format::Rlp => return read_rlp(&mut self.bytes),
-                Format::Era1(era) => return era.read(&mut self.bytes),
-                Format::Ended => return Ok(None),
+                ChainFileFormat::Unknown => {
+                    self.format = detect_format(self.reader.inner.fill_buf()?)?
+                }
+                ChainFileFormat::Rlp => return read_rlp_block(&mut self.reader),
+                ChainFileFormat::Era1(era) => return era.next_block(&mut self.reader),
+                ChainFileFormat::Ended => return Ok(None),
             }
         }
     }
@@ -65,65 +69,67 @@ impl<R: Read> ChainSource<R> {
 
 /// Counts the blocks in a file of concatenated RLP by skipping their payloads, up to the first
 /// malformed header. Returns `None` for other formats.
-pub fn count_blocks<R: Read + Seek>(reader: R) -> io::Result<Option<u64>> {
+pub fn count_chain_file_blocks<R: Read + Seek>(reader: R) -> io::Result<Option<u64>> {
     let mut bytes = BufReader::new(reader);
-    if !matches!(format_of(bytes.fill_buf()?), Ok(Format::Rlp)) {
+    if !matches!(detect_format(bytes.fill_buf()?), Ok(ChainFileFormat::Rlp)) {
         return Ok(None);
     }
-    let mut counted = CountingReader { inner: bytes, offset: 0 };
+    let mut counted = OffsetTrackingReader { inner: bytes, offset: 0 };
     let mut count = 0;
-    while let Ok(Some((_, length))) = list_header(&mut counted) {
-        count += u64::from(count > 0 || !settings::is_tagged(counted.inner.buffer()));
+    while let Ok(Some((_, length))) = read_list_header(&mut counted) {
+        count += u64::from(count > 0 || !settings::has_settings_tag(counted.inner.buffer()));
         counted.inner.seek_relative(length as i64)?;
         counted.offset += length;
     }
     Ok(Some(count))
 }
 
-fn format_of(first: &[u8]) -> Result<Format, SourceError> {
-    let compressed = |format| Err(SourceError::Compressed { format });
+fn detect_format(first: &[u8]) -> Result<ChainFileFormat, ChainFileError> {
+    let compressed = |format| Err(ChainFileError::Compressed { format });
     match first {
         [0x1f, 0x8b, ..] => compressed("gzip"),
         [0x28, 0xb5, 0x2f, 0xfd, ..] => compressed("zstd"),
         [0xfd, b'7', b'z', b'X', b'Z', ..] => compressed("xz"),
         [b'B', b'Z', b'h', ..] => compressed("bzip2"),
-        [b'e', b'2', ..] => Ok(Format::Era1(Box::default())),
-        _ => Ok(Format::Rlp),
+        [b'e', b'2', ..] => Ok(ChainFileFormat::Era1(Box::default())),
+        _ => Ok(ChainFileFormat::Rlp),
     }
 }
 
-fn read_rlp(reader: &mut CountingReader<impl BufRead>) -> Result<Option<RawBlock>, SourceError> {
+fn read_rlp_block(
+    reader: &mut OffsetTrackingReader<impl BufRead>,
+) -> Result<Option<ChainFileBlock>, ChainFileError> {
     let offset = reader.offset;
-    let Some((header, length)) = list_header(reader)? else { return Ok(None) };
+    let Some((header, length)) = read_list_header(reader)? else { return Ok(None) };
     let mut block = header;
-    reader.append(length, &mut block, offset)?;
-    Ok(Some(RawBlock { offset, bytes: block, total_difficulty: None }))
+    reader.append_exact(length, &mut block, offset)?;
+    Ok(Some(ChainFileBlock { offset, bytes: block, total_difficulty: None }))
 }
 
 /// Reads an RLP list header, and returns its bytes and the payload's length. Returns `None` at the
 /// end of the file.
-fn list_header(
-    reader: &mut CountingReader<impl BufRead>,
-) -> Result<Option<(Vec<u8>, u64)>, SourceError> {
+fn read_list_header(
+    reader: &mut OffsetTrackingReader<impl BufRead>,
+) -> Result<Option<(Vec<u8>, u64)>, ChainFileError> {
     let offset = reader.offset;
     if reader.inner.fill_buf()?.is_empty() {
         return Ok(None);
     }
     let mut header = Vec::with_capacity(9);
-    reader.append(1, &mut header, offset)?;
+    reader.append_exact(1, &mut header, offset)?;
     let length = match header[0] {
         0xc0..=0xf7 => u64::from(header[0] - 0xc0),
         first @ 0xf8..=0xff => {
-            reader.append(u64::from(first - 0xf7), &mut header, offset)?;
+            reader.append_exact(u64::from(first - 0xf7), &mut header, offset)?;
             let digits = &header[1..];
             if digits[0] == 0 {
-                return Err(SourceError::NotABlock { offset });
+                return Err(ChainFileError::NotABlock { offset });
             }
             digits.iter().fold(0, |length, digit| length << 8 | u64::from(*digit))
         }
-        _ => return Err(SourceError::NotABlock { offset }),
+        _ => return Err(ChainFileError::NotABlock { offset }),
     };
-    check_length(offset, length)?;
+    check_record_length(offset, length)?;
     Ok(Some((header, length)))
 }
 
@@ -131,8 +137,8 @@ fn list_header(
 mod tests {
     use super::*;
 
-    fn read(bytes: &[u8]) -> (Vec<RawBlock>, Option<String>) {
-        let mut source = ChainSource::new(bytes);
+    fn read_all_blocks(bytes: &[u8]) -> (Vec<ChainFileBlock>, Option<String>) {
+        let mut source = ChainFileReader::new(bytes);
         let mut blocks = Vec::new();
         while let Some(next) = source.next_block() {
             match next {
@@ -150,12 +156,12 @@ mod tests {
     fn chain_file_is_split_into_blocks_by_rlp_length() {
         let long = [&[0xf9, 0x01, 0x00][..], &[7; 256]].concat();
         let file = [&[0xc2, 1, 2][..], &long, &[0xc0]].concat();
-        let (blocks, error) = read(&file);
+        let (blocks, error) = read_all_blocks(&file);
         let parts: Vec<_> = blocks.iter().map(|block| (block.offset, &block.bytes[..])).collect();
         assert_eq!(parts, [(0, &[0xc2, 1, 2][..]), (3, &long), (262, &[0xc0])]);
         assert_eq!(error, None);
-        assert_eq!(count_blocks(std::io::Cursor::new(&file)).unwrap(), Some(3));
-        assert_eq!(read(&[]), (Vec::new(), None));
+        assert_eq!(count_chain_file_blocks(std::io::Cursor::new(&file)).unwrap(), Some(3));
+        assert_eq!(read_all_blocks(&[]), (Vec::new(), None));
     }
 
     #[test]
@@ -175,7 +181,7 @@ mod tests {
             (b"{}", 0, "byte 0: this is not the RLP of a block"),
         ];
         for (bytes, count, expected) in rows {
-            let (blocks, error) = read(bytes);
+            let (blocks, error) = read_all_blocks(bytes);
             assert_eq!((blocks.len(), error.as_deref()), (count, Some(expected)));
         }
     }

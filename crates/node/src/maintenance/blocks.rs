@@ -7,70 +7,74 @@
 use crate::{
     clock::Stopwatch,
     error::NodeError,
-    peers::{Kind, Malformed, PeerRequest, Peers, wire},
+    peers::{MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest, wire},
 };
 use blockraft_primitives::{
     NodeId,
     limits::{BLOCK_FETCH_BYTES_MAX, SEGMENT_BLOCK_COUNT_MAX, SEGMENT_BYTES},
     node_number,
 };
-use blockraft_raft::{HandlerError, Spawner};
-use blockraft_storage::{BlockRecord, BlockScrub, Sealing, StorageError, Store};
+use blockraft_raft::{PeerHandlerError, TaskSpawner};
+use blockraft_storage::{BlockRecord, BlockScrubCursor, SegmentSealPolicy, StorageError, Store};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{ops::Range, time::Duration};
 use tokio::{sync::mpsc, time::sleep};
 
 /// The interval at which an idle loop checks for new work.
-const IDLE_PAUSE: Duration = Duration::from_millis(250);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay after work that failed, or for which no member supplied the blocks.
-const RETRY_PAUSE: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The delay before each round of the block scrub.
-const ROUND_PAUSE: Duration = Duration::from_secs(10);
+const SCRUB_ROUND_DELAY: Duration = Duration::from_secs(10);
 /// The delay after a step of the scrub, as a multiple of the step's duration. The scrub thus uses a
 /// fiftieth of a core at most.
-const SCRUB_REST: u32 = 49;
+const SCRUB_DELAY_FACTOR: u32 = 49;
 /// The number of failed backfill attempts after which this member serves clients
 /// without them.
-const BACKFILL_ATTEMPTS: u32 = 4;
-const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
+const BACKFILL_ATTEMPT_COUNT_MAX: u32 = 4;
+const BLOCK_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A postcard-encoded request for a member's stored blocks, as many as fit into a response.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum FetchBlocks {
+pub(crate) enum FetchBlocksRequest {
     /// The first blocks of the range.
     First(Range<u64>),
     /// The last blocks of the range.
     Last(Range<u64>),
 }
 
-impl PeerRequest for FetchBlocks {
-    const KIND: Kind = Kind::Blocks;
+impl TypedPeerRequest for FetchBlocksRequest {
+    const KIND: PeerMessageKind = PeerMessageKind::Blocks;
     type Response = Vec<BlockRecord>;
 
     fn timeout(&self) -> Duration {
-        FETCH_TIMEOUT
+        BLOCK_FETCH_TIMEOUT
     }
 
     fn encode(&self) -> Bytes {
         wire::to_postcard(self)
     }
 
-    fn decode_response(bytes: Bytes) -> Result<Self::Response, Malformed> {
-        BlockRecord::decode_all(&bytes).map_err(Malformed::new)
+    fn decode_response(bytes: Bytes) -> Result<Self::Response, MalformedMessageError> {
+        BlockRecord::decode_all(&bytes).map_err(MalformedMessageError::new)
     }
 }
 
-/// Responds to [`FetchBlocks`]. It reads the disk, so call it on a worker thread.
-pub(crate) fn respond(store: &Store, request: &[u8]) -> Result<Bytes, HandlerError> {
+/// Responds to [`FetchBlocksRequest`]. It reads the disk, so call it on a worker thread.
+pub(crate) fn respond_to_block_fetch(
+    store: &Store,
+    request: &[u8],
+) -> Result<Bytes, PeerHandlerError> {
     let records = match wire::from_postcard(request)? {
-        FetchBlocks::First(blocks) => store.block_records(blocks, BLOCK_FETCH_BYTES_MAX),
-        FetchBlocks::Last(blocks) => last_records(store, blocks),
+        FetchBlocksRequest::First(blocks) => store.block_records(blocks, BLOCK_FETCH_BYTES_MAX),
+        FetchBlocksRequest::Last(blocks) => last_block_records(store, blocks),
     };
-    Ok(BlockRecord::encode_all(&records.map_err(|error| HandlerError(error.to_string()))?).into())
+    Ok(BlockRecord::encode_all(&records.map_err(|error| PeerHandlerError(error.to_string()))?)
+        .into())
 }
 
-fn last_records(store: &Store, blocks: Range<u64>) -> Result<Vec<BlockRecord>, StorageError> {
+fn last_block_records(store: &Store, blocks: Range<u64>) -> Result<Vec<BlockRecord>, StorageError> {
     let mut records = Vec::new();
     let mut bytes = 0;
     for number in blocks.rev() {
@@ -90,38 +94,46 @@ fn last_records(store: &Store, blocks: Range<u64>) -> Result<Vec<BlockRecord>, S
 }
 
 /// The background task that seals, prunes, scrubs, repairs and backfills the stored blocks.
-pub(crate) struct BlockKeeper {
+pub(crate) struct BlockMaintenanceTask {
     pub(crate) store: Store,
-    pub(crate) peers: Peers,
-    pub(crate) spawner: Spawner,
+    pub(crate) peers: PeerClient,
+    pub(crate) spawner: TaskSpawner,
 }
 
-impl BlockKeeper {
+impl BlockMaintenanceTask {
     /// Runs until it is dropped. No error ends it: the blocks stay where they are, and the work is
     /// tried again.
     pub(crate) async fn run(self) {
-        tokio::join!(self.maintain(), self.scrub(), self.heal(), self.backfill());
+        tokio::join!(
+            self.run_maintenance(),
+            self.run_scrub(),
+            self.run_repair(),
+            self.run_backfill()
+        );
     }
 
-    async fn maintain(&self) {
+    async fn run_maintenance(&self) {
         loop {
-            match self.on_store(|store| store.maintain_blocks(Sealing::Full)).await {
+            match self
+                .with_store_blocking(|store| store.maintain_blocks(SegmentSealPolicy::FullSegments))
+                .await
+            {
                 Ok(true) => {}
-                Ok(false) => sleep(IDLE_PAUSE).await,
+                Ok(false) => sleep(IDLE_POLL_INTERVAL).await,
                 Err(error) => {
                     tracing::warn!(
                         %error,
                         "failed to move old blocks into a segment file, will retry; check the disk if this persists"
                     );
-                    sleep(RETRY_PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    async fn scrub(&self) {
+    async fn run_scrub(&self) {
         loop {
-            sleep(ROUND_PAUSE).await;
+            sleep(SCRUB_ROUND_DELAY).await;
             if let Err(error) = self.scrub_round().await {
                 tracing::warn!(%error, "failed to verify the stored blocks; the next scrub round will retry");
             }
@@ -129,9 +141,9 @@ impl BlockKeeper {
     }
 
     async fn scrub_round(&self) -> Result<(), NodeError> {
-        let mut position = Some(BlockScrub::default());
+        let mut position = Some(BlockScrubCursor::default());
         while let Some(mut cursor) = position {
-            let step = self.on_store(move |store| {
+            let step = self.with_store_blocking(move |store| {
                 let stopwatch = Stopwatch::start();
                 let mut damage = Vec::new();
                 let has_more = store.scrub_blocks(&mut cursor, &mut damage)?;
@@ -143,24 +155,24 @@ impl BlockKeeper {
             });
             let elapsed;
             (position, elapsed) = step.await?;
-            sleep(elapsed * SCRUB_REST).await;
+            sleep(elapsed * SCRUB_DELAY_FACTOR).await;
         }
         metrics::counter!("blockraft_blocks_scrub_rounds_total").increment(1);
         Ok(())
     }
 
-    async fn heal(&self) {
+    async fn run_repair(&self) {
         loop {
             let damaged = self.store.damaged_block_count();
             metrics::gauge!("blockraft_blocks_damaged").set(damaged as f64);
             if damaged == 0 {
-                sleep(IDLE_PAUSE).await;
+                sleep(IDLE_POLL_INTERVAL).await;
                 continue;
             }
-            let (mut source, requests) = source_channel();
-            let repairing = self.on_store(move |store| store.heal_blocks(&mut source));
-            let fetch = |blocks| self.fetch(FetchBlocks::First(blocks));
-            match tokio::join!(repairing, serve(requests, fetch)).0 {
+            let (mut source, requests) = block_fetch_channel();
+            let repairing = self.with_store_blocking(move |store| store.repair_blocks(&mut source));
+            let fetch = |blocks| self.fetch_from_peers(FetchBlocksRequest::First(blocks));
+            match tokio::join!(repairing, serve_block_requests(requests, fetch)).0 {
                 Ok(0) => {}
                 Ok(blocks) => {
                     tracing::info!(
@@ -182,28 +194,28 @@ impl BlockKeeper {
                     "stored blocks are damaged and no other member has supplied a copy, so requests for them fail; \
                      stop the node and run `blockraft db repair` with --peer or --from"
                 );
-                sleep(RETRY_PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     }
 
     /// Backfills the blocks below the first stored one, newest first, one segment at a time.
-    async fn backfill(&self) {
+    async fn run_backfill(&self) {
         let mut failures = 0;
         loop {
             let missing = self.store.missing_blocks().unwrap_or_default();
             metrics::gauge!("blockraft_blocks_missing").set((missing.end - missing.start) as f64);
             if missing.is_empty() || self.is_pulling_state() {
                 failures = 0;
-                sleep(IDLE_PAUSE).await;
+                sleep(IDLE_POLL_INTERVAL).await;
                 continue;
             }
-            let records = self.fetch_last(missing.clone()).await;
+            let records = self.fetch_last_segment(missing.clone()).await;
             if self.is_pulling_state() {
                 continue;
             }
             let is_fetched = !records.is_empty();
-            match self.on_store(move |store| store.write_older_blocks(&records)).await {
+            match self.with_store_blocking(move |store| store.backfill_blocks(&records)).await {
                 Ok(()) if is_fetched => {
                     failures = 0;
                     continue;
@@ -215,7 +227,7 @@ impl BlockKeeper {
                 ),
             }
             failures += 1;
-            if failures >= BACKFILL_ATTEMPTS && self.store.awaits_older_blocks() {
+            if failures >= BACKFILL_ATTEMPT_COUNT_MAX && self.store.is_backfill_pending() {
                 let first = missing.start;
                 let last = missing.end - 1;
                 tracing::warn!(
@@ -223,9 +235,14 @@ impl BlockKeeper {
                     last,
                     "no member supplied these historical blocks; this node treats them as pruned"
                 );
-                self.store.stop_awaiting_older_blocks();
+                self.store.abandon_backfill();
             }
-            sleep(if failures < BACKFILL_ATTEMPTS { IDLE_PAUSE } else { RETRY_PAUSE }).await;
+            sleep(if failures < BACKFILL_ATTEMPT_COUNT_MAX {
+                IDLE_POLL_INTERVAL
+            } else {
+                RETRY_DELAY
+            })
+            .await;
         }
     }
 
@@ -234,16 +251,16 @@ impl BlockKeeper {
     fn is_pulling_state(&self) -> bool {
         let status = self.peers.raft.status();
         let status = status.borrow();
-        status.transfers.contains_key(&status.id)
+        status.state_transfers.contains_key(&status.id)
     }
 
-    async fn fetch_last(&self, blocks: Range<u64>) -> Vec<BlockRecord> {
+    async fn fetch_last_segment(&self, blocks: Range<u64>) -> Vec<BlockRecord> {
         let mut blocks =
             blocks.start.max(blocks.end.saturating_sub(SEGMENT_BLOCK_COUNT_MAX))..blocks.end;
         let mut records = Vec::new();
         let mut bytes = 0;
         while !blocks.is_empty() && bytes < SEGMENT_BYTES {
-            let older = self.fetch(FetchBlocks::Last(blocks.clone())).await;
+            let older = self.fetch_from_peers(FetchBlocksRequest::Last(blocks.clone())).await;
             let Some(first) = older.first().filter(|first| blocks.contains(&first.number())) else {
                 break;
             };
@@ -256,13 +273,13 @@ impl BlockKeeper {
 
     /// Requests blocks from the other members in turn, the leader last, and returns the first
     /// non-empty response.
-    async fn fetch(&self, request: FetchBlocks) -> Vec<BlockRecord> {
+    async fn fetch_from_peers(&self, request: FetchBlocksRequest) -> Vec<BlockRecord> {
         let status = self.peers.raft.status().borrow().clone();
         let members = status.members.iter().map(|member| member.id);
         let mut peer_ids: Vec<NodeId> = members.filter(|id| *id != status.id).collect();
         peer_ids.sort_by_key(|id| Some(*id) == status.leader);
         for peer in peer_ids {
-            match self.peers.ask(peer, &request).await {
+            match self.peers.request(peer, &request).await {
                 Ok(records) if !records.is_empty() => return records,
                 Ok(_) => {}
                 Err(error) => tracing::debug!(
@@ -274,7 +291,7 @@ impl BlockKeeper {
         Vec::new()
     }
 
-    async fn on_store<T: Send + 'static>(
+    async fn with_store_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, NodeError> {
@@ -284,13 +301,14 @@ impl BlockKeeper {
     }
 }
 
-type SourceRequest = (Range<u64>, tokio::sync::oneshot::Sender<Vec<BlockRecord>>);
+type BlockRangeRequest = (Range<u64>, tokio::sync::oneshot::Sender<Vec<BlockRecord>>);
 
 /// Returns a blocking function with which a worker thread fetches blocks, and the receiver of its
 /// requests. Once the receiver is dropped, the function returns no blocks, so a node that stops
 /// does not wait for a member.
-pub(crate) fn source_channel()
--> (impl FnMut(Range<u64>) -> Vec<BlockRecord> + Send + 'static, mpsc::Receiver<SourceRequest>) {
+pub(crate) fn block_fetch_channel()
+-> (impl FnMut(Range<u64>) -> Vec<BlockRecord> + Send + 'static, mpsc::Receiver<BlockRangeRequest>)
+{
     let (sender, requests) = mpsc::channel(1);
     let source = move |blocks| {
         let (responder, response) = tokio::sync::oneshot::channel();
@@ -300,9 +318,9 @@ pub(crate) fn source_channel()
     (source, requests)
 }
 
-/// Serves the requests of a [`source_channel`] with `fetch`, until the worker drops its end.
-pub(crate) async fn serve<F: Future<Output = Vec<BlockRecord>> + Send>(
-    mut requests: mpsc::Receiver<SourceRequest>,
+/// Serves the requests of a [`block_fetch_channel`] with `fetch`, until the worker drops its end.
+pub(crate) async fn serve_block_requests<F: Future<Output = Vec<BlockRecord>> + Send>(
+    mut requests: mpsc::Receiver<BlockRangeRequest>,
     fetch: impl Fn(Range<u64>) -> F + Send,
 ) {
     while let Some((blocks, responder)) = requests.recv().await {
@@ -317,7 +335,15 @@ mod tests {
 
     #[test]
     fn block_fetch_wire_format_is_stable() {
-        wire::golden(Kind::Blocks, "first", &FetchBlocks::First(1..300).encode());
-        wire::golden(Kind::Blocks, "last", &FetchBlocks::Last(1..300).encode());
+        wire::assert_golden_bytes(
+            PeerMessageKind::Blocks,
+            "first",
+            &FetchBlocksRequest::First(1..300).encode(),
+        );
+        wire::assert_golden_bytes(
+            PeerMessageKind::Blocks,
+            "last",
+            &FetchBlocksRequest::Last(1..300).encode(),
+        );
     }
 }

@@ -8,14 +8,14 @@
 //! rebuilt.
 
 use crate::{
-    chain::Chain,
+    chain::ReplicatedChain,
     clock::Stopwatch,
     error::NodeError,
-    health::faults::{Fault, Faults},
+    health::faults::{ActiveFaults, ReadinessFault},
 };
 use alloy_primitives::B256;
-use blockraft_primitives::StateError;
-use blockraft_raft::{RaftNode, RaftStatus, Spawner};
+use blockraft_primitives::StateReadError;
+use blockraft_raft::{RaftNode, RaftStatus, TaskSpawner};
 use blockraft_storage::Store;
 use blockraft_trie::{SubtrieRoot, TrieError};
 use std::{sync::Arc, time::Duration};
@@ -23,54 +23,58 @@ use tokio::{sync::oneshot, time::sleep};
 
 /// The delays that limit the CPU use of the background state scrub.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Throttle {
+pub(crate) struct StateScrubThrottle {
     /// The delay after a step, as a multiple of the step's duration.
-    pub(crate) rest: u32,
+    pub(crate) delay_factor: u32,
     /// The minimum delay after a step, for each partition that it has checked.
-    pub(crate) pause: Duration,
+    pub(crate) partition_delay_min: Duration,
     /// The delay before each round.
-    pub(crate) round_pause: Duration,
+    pub(crate) round_delay: Duration,
 }
 
-impl Default for Throttle {
+impl Default for StateScrubThrottle {
     /// Limits the scrub to one twentieth of a core.
     fn default() -> Self {
-        Self { rest: 19, pause: Duration::from_millis(20), round_pause: Duration::from_secs(10) }
+        Self {
+            delay_factor: 19,
+            partition_delay_min: Duration::from_millis(20),
+            round_delay: Duration::from_secs(10),
+        }
     }
 }
 
 /// The time after which a step starts no further partition. Small partitions share a step, because
 /// waking the threads costs more than checking one.
-const STEP_TIME: Duration = Duration::from_millis(5);
+const STEP_TIME_BUDGET: Duration = Duration::from_millis(5);
 /// The maximum number of partitions in a step.
 const STEP_PARTITION_COUNT_MAX: usize = 32;
 /// Polling interval while waiting for the block to be persisted.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const PERSIST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of polls: a proposed block may never be applied.
-const RETRIES_MAX: usize = 200;
+const PERSIST_POLL_COUNT_MAX: usize = 200;
 
 /// The task that compares the state on disk with the state trie.
-pub(crate) struct Scrub {
-    pub(crate) chain: Arc<Chain>,
+pub(crate) struct StateScrubTask {
+    pub(crate) chain: Arc<ReplicatedChain>,
     pub(crate) raft: RaftNode,
-    pub(crate) spawner: Spawner,
-    pub(crate) throttle: Throttle,
+    pub(crate) spawner: TaskSpawner,
+    pub(crate) throttle: StateScrubThrottle,
     /// The member's faults, to which any damage is reported.
-    pub(crate) faults: Faults,
+    pub(crate) faults: ActiveFaults,
     /// Sends the fatal error that stops the node.
-    pub(crate) failed: oneshot::Sender<NodeError>,
+    pub(crate) fatal_error_sender: oneshot::Sender<NodeError>,
 }
 
 /// The block and the expected subtrie roots of one pass over all partitions.
 #[derive(Debug)]
-struct Round {
-    block: RoundBlock,
-    roots: Vec<SubtrieRoot>,
+struct StateScrubRound {
+    block: ScrubTargetBlock,
+    subtrie_roots: Vec<SubtrieRoot>,
 }
 
 /// The block whose state a scrub round verifies.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RoundBlock {
+pub(crate) struct ScrubTargetBlock {
     number: u64,
     hash: B256,
     /// The store's count of unwinds before the roots were recorded.
@@ -78,28 +82,33 @@ pub(crate) struct RoundBlock {
 }
 
 /// The result of checking consecutive partitions.
-struct Step {
+struct ScrubStepResult {
     intact_count: u8,
     /// The damage or the error at the partition after the intact ones, if the step ended there.
     damage: Result<Option<String>, NodeError>,
-    took: Duration,
+    elapsed: Duration,
 }
 
-impl Round {
+impl StateScrubRound {
     /// Starts a round by recording the trie's current block and subtrie roots.
-    fn begin(chain: &Chain) -> Result<Self, NodeError> {
+    fn start(chain: &ReplicatedChain) -> Result<Self, NodeError> {
         let unwind_count = chain.store.unwind_count();
-        let (number, hash, roots) = chain.trie.subtrie_roots()?;
-        Ok(Self { block: RoundBlock { number, hash, unwind_count }, roots })
+        let (number, hash, subtrie_roots) = chain.trie.subtrie_roots()?;
+        Ok(Self { block: ScrubTargetBlock { number, hash, unwind_count }, subtrie_roots })
     }
 
     /// Checks partition `first`, and the following ones until `time_budget` is used up.
-    fn step(&self, chain: &Chain, first: u8, time_budget: Duration) -> Step {
+    fn step(&self, chain: &ReplicatedChain, first: u8, time_budget: Duration) -> ScrubStepResult {
         let stopwatch = Stopwatch::start();
         let mut intact_count = 0;
         let mut damage = Ok(None);
         for prefix in (first..=u8::MAX).take(STEP_PARTITION_COUNT_MAX) {
-            damage = check_partition(chain, prefix, self.block, &self.roots[usize::from(prefix)]);
+            damage = verify_partition(
+                chain,
+                prefix,
+                self.block,
+                &self.subtrie_roots[usize::from(prefix)],
+            );
             if !matches!(damage, Ok(None)) {
                 break;
             }
@@ -108,24 +117,26 @@ impl Round {
                 break;
             }
         }
-        Step { intact_count, damage, took: stopwatch.elapsed() }
+        ScrubStepResult { intact_count, damage, elapsed: stopwatch.elapsed() }
     }
 }
 
-impl RoundBlock {
+impl ScrubTargetBlock {
     /// Returns whether the block is in the chain and was never unwound. A block that was unwound
     /// and applied again may not be on disk yet.
-    fn has_stayed(&self, store: &Store) -> Result<bool, NodeError> {
+    fn has_stayed_canonical(&self, store: &Store) -> Result<bool, NodeError> {
         let is_canonical = store.header(self.number)?.is_some_and(|now| now.hash() == self.hash);
         Ok(is_canonical
-            && store.unwound_since(self.unwind_count).is_none_or(|to| to >= self.number))
+            && store
+                .lowest_unwind_target_since(self.unwind_count)
+                .is_none_or(|to| to >= self.number))
     }
 }
 
-impl Scrub {
+impl StateScrubTask {
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
-        let stop = self.spawner.stop.clone();
+        let stop = self.spawner.shutdown.clone();
         // The task exits whether the scrub was cancelled or has finished.
         let _ = stop.run_until_cancelled(self.run_scrub()).await;
     }
@@ -134,18 +145,22 @@ impl Scrub {
         metrics::gauge!("blockraft_state_damaged").set(0.0);
         let mut next_partition = 0;
         loop {
-            sleep(self.throttle.round_pause).await;
+            sleep(self.throttle.round_delay).await;
             let first = next_partition;
-            let checked = match self.begin().await {
-                Ok(Some(round)) => self.check(Arc::new(round), &mut next_partition).await,
+            let checked = match self.start_round().await {
+                Ok(Some(round)) => {
+                    self.verify_partitions(Arc::new(round), &mut next_partition).await
+                }
                 // The block was never persisted or the trie is unavailable; the node handles both
                 // elsewhere.
                 Ok(None) | Err(_) => Ok(None),
             };
             match checked {
                 Ok(None) => {}
-                Ok(Some(damage)) => return self.refuse(damage).await,
-                Err(NodeError::State(StateError::Pruned { .. } | StateError::UnknownBlock(_))) => {
+                Ok(Some(damage)) => return self.report_damage(damage).await,
+                Err(NodeError::State(
+                    StateReadError::Pruned { .. } | StateReadError::UnknownBlock(_),
+                )) => {
                     tracing::debug!(
                         partition = next_partition,
                         "state scrub interrupted: the block being checked was pruned or unwound"
@@ -157,35 +172,35 @@ impl Scrub {
                     }
                 }
                 // Treat an unreadable state as damaged.
-                Err(error) => return self.refuse(format!("cannot be read: {error}")).await,
+                Err(error) => return self.report_damage(format!("cannot be read: {error}")).await,
             }
         }
     }
 
-    async fn begin(&self) -> Result<Option<Round>, NodeError> {
+    async fn start_round(&self) -> Result<Option<StateScrubRound>, NodeError> {
         let chain = self.chain.clone();
         let start = move || {
-            let round = Round::begin(&chain);
-            chain.store.flush_idle_backlog();
+            let round = StateScrubRound::start(&chain);
+            chain.store.persist_queued_empty_blocks();
             round
         };
         let started = self.spawner.tasks.spawn_blocking(start).await;
         let round = started
             .unwrap_or(Err(NodeError::TaskEnded("scrub task that records partition roots")))?;
-        for _ in 0..RETRIES_MAX {
-            if self.chain.store.persisted_head() >= round.block.number {
+        for _ in 0..PERSIST_POLL_COUNT_MAX {
+            if self.chain.store.persisted_head_number() >= round.block.number {
                 return Ok(Some(round));
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(PERSIST_POLL_INTERVAL).await;
         }
         Ok(None)
     }
 
     /// Checks the partitions from `next_partition` to the last, and advances `next_partition`.
     /// Returns the damage, if there is any.
-    async fn check(
+    async fn verify_partitions(
         &self,
-        round: Arc<Round>,
+        round: Arc<StateScrubRound>,
         next_partition: &mut u8,
     ) -> Result<Option<String>, NodeError> {
         loop {
@@ -193,9 +208,9 @@ impl Scrub {
             let round = round.clone();
             let first = *next_partition;
             let reading =
-                move || chain.trie.on_scrub_thread(|| round.step(&chain, first, STEP_TIME));
+                move || chain.trie.on_scrub_thread(|| round.step(&chain, first, STEP_TIME_BUDGET));
             let read = self.spawner.tasks.spawn_blocking(reading).await;
-            let Step { intact_count, damage, took: elapsed } =
+            let ScrubStepResult { intact_count, damage, elapsed } =
                 read.unwrap_or(Err(NodeError::TaskEnded("reading of a partition")))?;
             *next_partition = first.wrapping_add(intact_count);
             metrics::gauge!("blockraft_scrub_partitions")
@@ -203,8 +218,8 @@ impl Scrub {
             if let Some(damage) = damage? {
                 return Ok(Some(damage));
             }
-            let delay_min = self.throttle.pause * intact_count.into();
-            sleep(delay_min.max(elapsed * self.throttle.rest)).await;
+            let delay_min = self.throttle.partition_delay_min * intact_count.into();
+            sleep(delay_min.max(elapsed * self.throttle.delay_factor)).await;
             if *next_partition == 0 {
                 break;
             }
@@ -216,58 +231,58 @@ impl Scrub {
 
     /// Reports the damage as a fault, which prevents this member from leading. Stops the node if it
     /// is the leader and only voter.
-    async fn refuse(self, damage: String) {
+    async fn report_damage(self, damage: String) {
         metrics::gauge!("blockraft_state_damaged").set(1.0);
         tracing::error!(
             %damage,
             "THE STATE ON DISK IS DAMAGED: this node will not lead; stop it and run `blockraft db repair`"
         );
         let fault = format!("the state on disk is damaged: {damage}");
-        self.faults.set(Fault::Damage, Some(fault));
+        self.faults.set(ReadinessFault::StateDamaged, Some(fault));
         let mut status = self.raft.status();
         let is_irreplaceable = |now: &RaftStatus| {
-            now.is_leader() && !now.members.iter().any(|m| m.voter && m.id != now.id)
+            now.is_leader() && !now.members.iter().any(|m| m.is_voter && m.id != now.id)
         };
         // If the status channel is closed, the node is already stopping.
         if status.wait_for(is_irreplaceable).await.is_ok() {
             // If the receiver is gone, the node is already stopping.
-            let _ = self.failed.send(NodeError::StateDamaged(damage));
+            let _ = self.fatal_error_sender.send(NodeError::StateDamaged(damage));
         }
     }
 }
 
 /// Computes the root of a partition from the state on disk as of a block. Returns `None` if it is
 /// `expected`, and [`StateError::UnknownBlock`] if the block has left the chain.
-pub(crate) fn check_partition(
-    chain: &Chain,
+pub(crate) fn verify_partition(
+    chain: &ReplicatedChain,
     prefix: u8,
-    block: RoundBlock,
+    block: ScrubTargetBlock,
     expected: &SubtrieRoot,
 ) -> Result<Option<String>, NodeError> {
     let store = &chain.store;
-    let root = chain.trie.flat_root(prefix, block.number);
-    if !block.has_stayed(store)? {
-        return Err(StateError::UnknownBlock(block.number).into());
+    let root = chain.trie.partition_root_from_flat_state(prefix, block.number);
+    if !block.has_stayed_canonical(store)? {
+        return Err(StateReadError::UnknownBlock(block.number).into());
     }
     let problem = match root {
         Ok(root) if root == *expected => {
-            repair_table(chain, prefix);
+            repair_trie_table(chain, prefix);
             return Ok(None);
         }
         Ok(_) => format!("its hash is not the one of block {}", block.number),
-        Err(NodeError::State(error @ StateError::Corrupt { .. })) => error.to_string(),
-        Err(NodeError::Trie(error @ TrieError::LeafOrder { .. })) => error.to_string(),
+        Err(NodeError::State(error @ StateReadError::Corrupt { .. })) => error.to_string(),
+        Err(NodeError::Trie(error @ TrieError::LeafOutOfOrder { .. })) => error.to_string(),
         Err(error) => return Err(error),
     };
-    if let Err(error) = chain.trie.distrust(prefix) {
+    if let Err(error) = chain.trie.invalidate_partition_marker(prefix) {
         tracing::warn!(
             %error,
             "failed to mark the state trie partition as damaged, so a restart may not detect the \
              damage; stop the node and run `blockraft db repair`"
         );
     }
-    let records = store.damaged_records(prefix);
-    let place = format!("shard {}, partition {prefix:#04x}", store.shard_of(prefix));
+    let records = store.find_damaged_records(prefix);
+    let place = format!("shard {}, partition {prefix:#04x}", store.shard_of_partition(prefix));
     Ok(Some(match records.first() {
         Some(record) => format!("{record} ({place}: {problem})"),
         None => format!("{place}: {problem}"),
@@ -276,8 +291,8 @@ pub(crate) fn check_partition(
 
 /// Rebuilds the trie's table of a partition with an intact flat state, if it is damaged. The next
 /// round repeats a failed attempt.
-fn repair_table(chain: &Chain, partition: u8) {
-    match chain.trie.repair_table(partition) {
+fn repair_trie_table(chain: &ReplicatedChain, partition: u8) {
+    match chain.trie.repair_partition_records(partition) {
         Ok(false) => {}
         Ok(true) => {
             metrics::counter!("blockraft_trie_repairs_total").increment(1);
@@ -296,10 +311,10 @@ fn repair_table(chain: &Chain, partition: u8) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chain::tests::World;
+    use crate::chain::tests::ChainTestHarness;
     use alloy_primitives::keccak256;
     use blockraft_primitives::{CommittedBlock, LogEntry};
-    use blockraft_storage::AppliedStep;
+    use blockraft_storage::StateMachineStep;
     use std::{
         fs,
         io::{Seek, SeekFrom, Write},
@@ -308,34 +323,38 @@ mod tests {
     #[test]
     fn scrub_does_not_report_a_reapplied_block_as_corruption() {
         let dir = tempfile::tempdir().unwrap();
-        let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 23);
-        world.admit_some();
-        let entry = world.build().entry;
+        let mut world = ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0)], 23);
+        world.admit_random_transactions();
+        let entry = world.build().encoded_entry;
         world.apply_block(&entry);
         let chain = &world.chain;
         let store = &world.chain.store;
         store.persist().unwrap();
-        let Round { block, roots } = Round::begin(chain).unwrap();
+        let StateScrubRound { block, subtrie_roots } = StateScrubRound::start(chain).unwrap();
 
         let LogEntry::Block(content) = LogEntry::decode(&entry).unwrap() else { unreachable!() };
         let sealed = store.block(1).unwrap().unwrap();
         let diff = content.diff;
         let reapplied =
             Some(CommittedBlock { block: sealed, diff, access_list: content.access_list });
-        store.unwind(0, AppliedStep::blank(store.applied())).unwrap();
-        store.apply(AppliedStep { block: reapplied, ..AppliedStep::blank(store.applied()) });
-        for (prefix, root) in (0..=u8::MAX).zip(&roots) {
-            let checked = check_partition(chain, prefix, block, root);
-            assert!(matches!(checked, Err(NodeError::State(StateError::UnknownBlock(1)))));
+        store.unwind(0, StateMachineStep::position_only(store.applied_position())).unwrap();
+        store.apply(StateMachineStep {
+            block: reapplied,
+            ..StateMachineStep::position_only(store.applied_position())
+        });
+        for (prefix, root) in (0..=u8::MAX).zip(&subtrie_roots) {
+            let checked = verify_partition(chain, prefix, block, root);
+            assert!(matches!(checked, Err(NodeError::State(StateReadError::UnknownBlock(1)))));
         }
     }
 
     #[test]
     fn scrub_step_ends_at_its_limits_or_at_a_damaged_partition() {
         let dir = tempfile::tempdir().unwrap();
-        let world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 23);
-        let mut round = Round::begin(&world.chain).unwrap();
-        round.roots[100] = round.roots.iter().find(|it| **it != round.roots[100]).unwrap().clone();
+        let world = ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0)], 23);
+        let mut round = StateScrubRound::start(&world.chain).unwrap();
+        round.subtrie_roots[100] =
+            round.subtrie_roots.iter().find(|it| **it != round.subtrie_roots[100]).unwrap().clone();
         for (first, time_budget, expected) in [
             (0, Duration::ZERO, (1, false)),
             (0, Duration::MAX, (32, false)),
@@ -356,26 +375,28 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         let forks = [("shanghai", 0), ("cancun", 0), ("prague", 0)];
-        let mut world = World::new(&path, &forks, 23);
-        let grow = |world: &mut World| {
-            world.admit_some();
-            let entry = world.build().entry;
+        let mut world = ChainTestHarness::new(&path, &forks, 23);
+        let grow = |world: &mut ChainTestHarness| {
+            world.admit_random_transactions();
+            let entry = world.build().encoded_entry;
             world.apply_block(&entry);
         };
         for _ in 0..5 {
             grow(&mut world);
         }
-        let begin = |world: &World| Round::begin(&world.chain).unwrap();
+        let begin = |world: &ChainTestHarness| StateScrubRound::start(&world.chain).unwrap();
         let round = begin(&world);
         // The chain advances, but the round still checks the block at which it began.
         for _ in 0..3 {
             grow(&mut world);
         }
         world.chain.store.persist().unwrap();
-        let damaged = |world: &World, Round { block, roots }: &Round| -> Vec<String> {
+        let damaged = |world: &ChainTestHarness,
+                       StateScrubRound { block, subtrie_roots }: &StateScrubRound|
+         -> Vec<String> {
             let check =
-                |(prefix, root)| check_partition(&world.chain, prefix, *block, root).unwrap();
-            (0..=u8::MAX).zip(roots).filter_map(check).collect()
+                |(prefix, root)| verify_partition(&world.chain, prefix, *block, root).unwrap();
+            (0..=u8::MAX).zip(subtrie_roots).filter_map(check).collect()
         };
         assert_eq!(damaged(&world, &round), Vec::<String>::new());
 

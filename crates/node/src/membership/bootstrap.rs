@@ -4,15 +4,18 @@
 
 use crate::{
     error::NodeError,
-    health::faults::{Fault, Faults},
-    membership::introduction::Introducer,
+    health::faults::{ActiveFaults, ReadinessFault},
+    membership::introduction::NodeIntroducer,
 };
 use alloy_primitives::B256;
-use blockraft_membership::{Founder, FoundingStep, Introduction, Introductions};
-use blockraft_primitives::{NodeId, node_number, raft_id};
+use blockraft_membership::{
+    ClusterBootstrapPolicy, ClusterBootstrapStep, NodeIntroduction, PeerIntroductionResults,
+};
+use blockraft_primitives::{NodeId, generate_raft_id, node_number};
 use blockraft_raft::{
-    Member, MembershipChangeError, RaftNode, Transport, has_lost_entries, members_at, members_ever,
-    needs_new_id, skip_lost_entries, survey,
+    MemberAddresses, MembershipChangeError, PeerTransport, RaftNode, all_members_in_log,
+    applied_members, log_has_lost_entries, needs_new_raft_id, skip_lost_log_entries,
+    summarize_member_log,
 };
 use blockraft_storage::{StorageError, Store};
 use std::{
@@ -24,38 +27,43 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 /// The interval between polls of the other members.
-const PAUSE: Duration = Duration::from_millis(200);
+const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a node that is the only initial member listens for a former cluster before it
 /// bootstraps a new one. A cluster that it belonged to before it lost its log dials it more often
 /// than that.
-const LISTENING: Duration = Duration::from_secs(3);
+const FORMER_CLUSTER_LISTEN_PERIOD: Duration = Duration::from_secs(3);
 
 /// Assigns a fresh random Raft id to a member whose log is new.
-pub(crate) fn give_new_id(store: &mut Store) -> Result<(), NodeError> {
+pub(crate) fn assign_new_raft_id(store: &mut Store) -> Result<(), NodeError> {
     let number = node_number(store.identity().node_id);
     let random = u64::from_be_bytes(*B256::random().last_chunk().expect("it has 32 bytes"));
-    Ok(store.set_node_id(raft_id(number, random).ok_or(NodeError::NodeIdTooGreat(number))?)?)
+    Ok(store
+        .set_node_id(generate_raft_id(number, random).ok_or(NodeError::NodeIdTooLarge(number))?)?)
 }
 
 /// Gives the member a new Raft id if its log is new or has lost entries, so that it votes only
 /// after it has caught up.
 ///
 /// # Errors
-/// [`NodeError::LogLost`] for the only voter, which has no source for lost entries. Its directory
-/// stays as it is.
-pub(crate) fn settle_id(store: &mut Store, datadir: &Path) -> Result<(), NodeError> {
+/// [`NodeError::RaftLogLost`] for the only voter, which has no source for lost entries. Its
+/// directory stays as it is.
+pub(crate) fn renew_raft_id_if_needed(store: &mut Store, datadir: &Path) -> Result<(), NodeError> {
     let log = store.raft_log();
-    let applied = store.applied();
+    let applied = store.applied_position();
     let id = store.identity().node_id;
-    if has_lost_entries(&log, &applied)? {
+    if log_has_lost_entries(&log, &applied)? {
         let index = applied.position.unwrap_or_default().index;
-        let path = match log.check_reaches(index) {
-            Err(StorageError::LogBehind { path, .. }) => path,
+        let path = match log.ensure_reaches_applied(index) {
+            Err(StorageError::LogBehindDatabase { path, .. }) => path,
             _ => datadir.join("log"),
         };
-        if survey(&log, &applied)?.voters.iter().eq([&id]) {
-            return Err(NodeError::LogLost { datadir: datadir.to_owned(), path, applied: index });
+        if summarize_member_log(&log, &applied)?.voters.iter().eq([&id]) {
+            return Err(NodeError::RaftLogLost {
+                datadir: datadir.to_owned(),
+                path,
+                applied: index,
+            });
         }
         tracing::error!(
             "the raft log in {} has lost entries: it lacks entry {index}, which the database has applied. This member \
@@ -63,35 +71,35 @@ pub(crate) fn settle_id(store: &mut Store, datadir: &Path) -> Result<(), NodeErr
             path.display()
         );
     }
-    if needs_new_id(&log, &applied, id)? {
-        give_new_id(store)?;
-        skip_lost_entries(&log, &applied)?;
+    if needs_new_raft_id(&log, &applied, id)? {
+        assign_new_raft_id(store)?;
+        skip_lost_log_entries(&log, &applied)?;
     }
     Ok(())
 }
 
 /// Refuses to start if the log belongs to a cluster that never had the nodes of `--members`. Former
 /// members may have been removed or have moved; for those, the log takes precedence.
-pub(crate) fn check_members(
-    configured: &BTreeMap<u64, Member>,
+pub(crate) fn check_configured_members(
+    configured: &BTreeMap<u64, MemberAddresses>,
     store: &Store,
 ) -> Result<(), NodeError> {
     let log = store.raft_log();
-    let applied = store.applied();
+    let applied = store.applied_position();
     let is_known = |ids: &BTreeSet<NodeId>| {
         configured.keys().all(|number| ids.iter().any(|id| node_number(*id) == *number))
     };
-    if log.bounds()?.last.is_none() || is_known(&members_at(&applied)?.into_keys().collect()) {
+    if log.bounds()?.last.is_none() || is_known(&applied_members(&applied)?.into_keys().collect()) {
         return Ok(());
     }
-    let (all_members, is_complete) = members_ever(&log)?;
+    let (all_members, is_complete) = all_members_in_log(&log)?;
     if is_known(&all_members) {
         return Ok(());
     }
-    let members = survey(&log, &applied)?.members;
-    let error = NodeError::OtherMembers {
-        configured: list(configured.iter().map(|(number, member)| (*number, member))),
-        logged: list(members.iter().map(|(id, member)| (node_number(*id), member))),
+    let members = summarize_member_log(&log, &applied)?.members;
+    let error = NodeError::MembersMismatch {
+        configured: format_members(configured.iter().map(|(number, member)| (*number, member))),
+        logged: format_members(members.iter().map(|(id, member)| (node_number(*id), member))),
     };
     if is_complete {
         return Err(error);
@@ -104,10 +112,11 @@ pub(crate) fn check_members(
 /// Returns whether a directory has no log yet, or a log with only one member.
 pub fn has_no_peers(store: &Store) -> Result<bool, NodeError> {
     let log = store.raft_log();
-    Ok(log.bounds()?.last.is_none() || survey(&log, &store.applied())?.members.len() <= 1)
+    Ok(log.bounds()?.last.is_none()
+        || summarize_member_log(&log, &store.applied_position())?.members.len() <= 1)
 }
 
-fn list<'a>(members: impl Iterator<Item = (u64, &'a Member)>) -> String {
+fn format_members<'a>(members: impl Iterator<Item = (u64, &'a MemberAddresses)>) -> String {
     // A machine may have two ids while it catches up after losing its log.
     let members: BTreeSet<_> =
         members.map(|(number, member)| (number, &member.raft_addr)).collect();
@@ -116,115 +125,129 @@ fn list<'a>(members: impl Iterator<Item = (u64, &'a Member)>) -> String {
 }
 
 /// The task that bootstraps or joins a cluster while this node has no Raft log.
-pub(crate) struct FoundingTask {
+pub(crate) struct BootstrapTask {
     pub(crate) raft: RaftNode,
-    pub(crate) transport: Transport,
-    pub(crate) introducer: Arc<Introducer>,
-    pub(crate) faults: Faults,
+    pub(crate) transport: PeerTransport,
+    pub(crate) introducer: Arc<NodeIntroducer>,
+    pub(crate) faults: ActiveFaults,
     /// The nodes of `--peers`, by their numbers.
-    pub(crate) peers: BTreeMap<u64, Member>,
+    pub(crate) peers: BTreeMap<u64, MemberAddresses>,
     /// Whether this node may bootstrap a cluster.
-    pub(crate) is_founder: bool,
+    pub(crate) may_bootstrap: bool,
     /// Whether no earlier cluster can know this node, so that it need not listen for one.
     pub(crate) is_standalone: bool,
 }
 
-impl FoundingTask {
+impl BootstrapTask {
     /// Runs until the node has a log.
     pub(crate) async fn run(self) {
         // The fault ends with the first entry, even while a request to another initial member
         // hangs.
         let clear_fault = async {
             let _ = self.raft.status().wait_for(|status| status.last_log_index.is_some()).await;
-            self.faults.set(Fault::NoLog, None);
+            self.faults.set(ReadinessFault::NoRaftLog, None);
         };
-        tokio::join!(self.found_or_join(), clear_fault);
+        tokio::join!(self.bootstrap_or_join(), clear_fault);
     }
 
     /// Reports the reason for waiting in the node's status, unless that names a refused peer.
-    fn report(&self, reason: &str) {
+    fn report_wait_reason(&self, reason: &str) {
         let has_log = self.raft.status().borrow().last_log_index.is_some();
-        let is_reported = !has_log && self.introducer.refusal().is_none();
-        self.faults.set(Fault::NoLog, is_reported.then(|| format!("no log yet: {reason}")));
+        let is_reported = !has_log && self.introducer.unsupported_peer_message().is_none();
+        self.faults
+            .set(ReadinessFault::NoRaftLog, is_reported.then(|| format!("no log yet: {reason}")));
     }
 
-    async fn found_or_join(&self) {
+    async fn bootstrap_or_join(&self) {
         let started_at = Instant::now();
-        let founder = Founder { may_found: self.is_founder };
+        let founder = ClusterBootstrapPolicy { may_bootstrap: self.may_bootstrap };
         let mut logged_reason = String::new();
         while self.raft.status().borrow().last_log_index.is_none() {
-            let local = self.introducer.own();
+            let local = self.introducer.local_introduction();
             // An initial member that is also a peer is queried at its address in `--members`, which
             // comes last.
             let others = self.peers.iter().chain(self.introducer.configured_members());
             let others = others.filter(|(number, _)| **number != node_number(local.id));
             let responses = others.map(async |(number, member)| {
-                (*number, self.introducer.ask(&member.raft_addr).await.map_err(|e| e.to_string()))
+                (
+                    *number,
+                    self.introducer
+                        .exchange_introductions(&member.raft_addr)
+                        .await
+                        .map_err(|e| e.to_string()),
+                )
             });
             let responses = futures::future::join_all(responses).await.into_iter().collect();
-            let may_have_former_cluster =
-                self.is_dialled(&responses) || !self.has_listened(&local, started_at);
+            let may_have_former_cluster = self.was_dialled_by_cluster(&responses)
+                || !self.has_listened_long_enough(&local, started_at);
             let plan = match (
-                founder.plan(&local, &responses, may_have_former_cluster),
-                self.introducer.refusal(),
+                founder.next_step(&local, &responses, may_have_former_cluster),
+                self.introducer.unsupported_peer_message(),
             ) {
-                (FoundingStep::Found(_) | FoundingStep::Wait(_), Some(refusal)) => {
-                    FoundingStep::Wait(refusal)
-                }
+                (
+                    ClusterBootstrapStep::Bootstrap(_) | ClusterBootstrapStep::Wait(_),
+                    Some(refusal),
+                ) => ClusterBootstrapStep::Wait(refusal),
                 (plan, _) => plan,
             };
             let reason = match plan {
-                FoundingStep::Found(ids) => match self.found(&ids).await {
+                ClusterBootstrapStep::Bootstrap(ids) => match self.bootstrap_cluster(&ids).await {
                     Ok(()) => {
                         return tracing::info!(members = ?local.founders, "bootstrapped a new cluster");
                     }
                     Err(error) => error.to_string(),
                 },
-                FoundingStep::Join(address) => match self.introducer.ask(&address).await {
-                    Ok(leader) => {
-                        let advice = not_added(&local, &leader);
-                        self.faults.set(Fault::NotMember, advice.clone());
-                        advice.unwrap_or_else(|| {
+                ClusterBootstrapStep::Join(address) => {
+                    match self.introducer.exchange_introductions(&address).await {
+                        Ok(leader) => {
+                            let advice = add_member_hint(&local, &leader);
+                            self.faults.set(ReadinessFault::NotMember, advice.clone());
+                            advice.unwrap_or_else(|| {
                             "the cluster already exists: waiting for its leader to add this node".to_owned()
                         })
+                        }
+                        Err(error) => format!("the cluster's leader does not answer: {error}"),
                     }
-                    Err(error) => format!("the cluster's leader does not answer: {error}"),
-                },
-                FoundingStep::Wait(reason) => reason,
+                }
+                ClusterBootstrapStep::Wait(reason) => reason,
             };
             if logged_reason != reason {
                 tracing::info!("this node is not in a cluster and has no log yet: {reason}");
                 logged_reason = reason;
             }
-            self.report(&logged_reason);
-            sleep(PAUSE).await;
+            self.report_wait_reason(&logged_reason);
+            sleep(BOOTSTRAP_POLL_INTERVAL).await;
         }
     }
 
-    async fn found(&self, ids: &BTreeSet<NodeId>) -> Result<(), MembershipChangeError> {
+    async fn bootstrap_cluster(&self, ids: &BTreeSet<NodeId>) -> Result<(), MembershipChangeError> {
         let configured = self.introducer.configured_members();
         let members = ids.iter().map(|id| (*id, configured[&node_number(*id)].clone()));
         self.raft.initialize(members.collect()).await
     }
 
     /// Returns whether a node with a log has recently dialled this one.
-    fn is_dialled(&self, responses: &Introductions) -> bool {
+    fn was_dialled_by_cluster(&self, responses: &PeerIntroductionResults) -> bool {
         let founders: BTreeSet<NodeId> =
             responses.values().flatten().map(|other| other.id).collect();
         let has_log = |id| !founders.contains(&id) && !self.introducer.is_newcomer(id);
-        self.transport.silence_of_callers(has_log).is_some_and(|silence| silence < LISTENING)
+        self.transport
+            .time_since_inbound_connection(has_log)
+            .is_some_and(|silence| silence < FORMER_CLUSTER_LISTEN_PERIOD)
     }
 
     /// Returns whether this node has listened long enough for a former cluster. That is necessary
     /// only with a single initial member; with several, the peers report such a cluster.
-    fn has_listened(&self, local: &Introduction, started_at: Instant) -> bool {
-        self.is_standalone || local.founders.len() > 1 || started_at.elapsed() >= LISTENING
+    fn has_listened_long_enough(&self, local: &NodeIntroduction, started_at: Instant) -> bool {
+        self.is_standalone
+            || local.founders.len() > 1
+            || started_at.elapsed() >= FORMER_CLUSTER_LISTEN_PERIOD
     }
 }
 
 /// Returns a message with the command that adds this node, if the leader's membership does not
 /// include it.
-fn not_added(local: &Introduction, leader: &Introduction) -> Option<String> {
+fn add_member_hint(local: &NodeIntroduction, leader: &NodeIntroduction) -> Option<String> {
     let number = node_number(local.id);
     let is_missing = !leader.members.keys().any(|id| node_number(*id) == number);
     let addresses = local.address.as_ref().map_or_else(

@@ -4,18 +4,21 @@
 //! number.
 
 use crate::{
-    health::status::cluster_status,
-    peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerRequest, Peers, wire},
+    health::status::cluster_status_from_raft,
+    peers::{
+        LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
+        TypedPeerRequest, wire,
+    },
 };
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{
     NodeId,
-    limits::{LEADER_WAIT_MS, PROMOTED_LAG_ENTRY_COUNT_MAX},
+    limits::{NO_LEADER_TIMEOUT_MS, PROMOTION_LAG_ENTRY_COUNT_MAX},
     node_number,
 };
 use blockraft_raft::{
-    HandlerError, Member, MemberStatus, MembershipChangeError, RaftNode, RaftStatus, TransferError,
-    members_ever,
+    LeadershipTransferError, MemberAddresses, MembershipChangeError, PeerHandlerError,
+    RaftMemberStatus, RaftNode, RaftStatus, all_members_in_log,
 };
 use blockraft_storage::Store;
 use bytes::Bytes;
@@ -26,7 +29,7 @@ use tokio::time::{Instant, timeout};
 /// An operator's command to list or change the cluster's members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case", deny_unknown_fields)]
-pub enum Command {
+pub enum MembershipCommand {
     /// Show the members.
     List,
     /// Add a learner, which receives the log but does not vote.
@@ -57,7 +60,7 @@ pub enum Command {
 
 /// The leader's response to a membership command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Reply {
+pub(crate) enum MembershipCommandResponse {
     /// The change is committed. Holds the leader's view of the cluster after it, with a warning if
     /// the change was already in effect.
     Done(Box<ClusterStatus>),
@@ -68,103 +71,117 @@ pub(crate) enum Reply {
 }
 
 /// How long a membership or settings change may take to be committed.
-pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CHANGE_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl PeerRequest for Command {
-    const KIND: Kind = Kind::Membership;
-    type Response = Reply;
+impl TypedPeerRequest for MembershipCommand {
+    const KIND: PeerMessageKind = PeerMessageKind::Membership;
+    type Response = MembershipCommandResponse;
 
     fn timeout(&self) -> Duration {
-        2 * COMMIT_TIMEOUT
+        2 * CHANGE_COMMIT_TIMEOUT
     }
 
     fn encode(&self) -> Bytes {
         wire::to_json(self)
     }
 
-    fn decode_response(bytes: Bytes) -> Result<Reply, Malformed> {
+    fn decode_response(bytes: Bytes) -> Result<MembershipCommandResponse, MalformedMessageError> {
         wire::from_json(&bytes)
     }
 }
 
-impl LeaderRequest for Command {
+impl LeaderRequest for MembershipCommand {
     const IS_IDEMPOTENT: bool = false;
 
-    fn should_retry(response: &Reply) -> bool {
-        *response == Reply::NotLeader
+    fn should_retry(response: &MembershipCommandResponse) -> bool {
+        *response == MembershipCommandResponse::NotLeader
     }
 }
 
 /// Executes a command on the leader, forwarding it if necessary.
-pub(crate) async fn carry_out(peers: &Peers, store: &Store, command: &Command) -> Reply {
-    let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-    match peers.at_leader(command, || lead(&peers.raft, store, command), deadline).await {
+pub(crate) async fn execute_membership_command(
+    peers: &PeerClient,
+    store: &Store,
+    command: &MembershipCommand,
+) -> MembershipCommandResponse {
+    let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
+    match peers
+        .request_from_leader(command, || execute_as_leader(&peers.raft, store, command), deadline)
+        .await
+    {
         Ok(response) => response,
-        Err(LeaderError::NoLeader) => Reply::NotLeader,
-        Err(error) => {
-            Reply::Refused(format!("{error}: check `blockraft member list` before retrying"))
-        }
+        Err(LeaderRequestError::NoLeader) => MembershipCommandResponse::NotLeader,
+        Err(error) => MembershipCommandResponse::Refused(format!(
+            "{error}: check `blockraft member list` before retrying"
+        )),
     }
 }
 
 /// Responds to a command that an operator gave another member.
-pub(crate) async fn respond(
+pub(crate) async fn respond_to_membership_command(
     raft: &RaftNode,
     store: &Store,
     request: &[u8],
-) -> Result<Bytes, HandlerError> {
-    Ok(wire::to_json(&lead(raft, store, &wire::from_json(request)?).await))
+) -> Result<Bytes, PeerHandlerError> {
+    Ok(wire::to_json(&execute_as_leader(raft, store, &wire::from_json(request)?).await))
 }
 
 /// Executes a membership command, if this node leads.
-async fn lead(raft: &RaftNode, store: &Store, command: &Command) -> Reply {
+async fn execute_as_leader(
+    raft: &RaftNode,
+    store: &Store,
+    command: &MembershipCommand,
+) -> MembershipCommandResponse {
     let status = raft.status().borrow().clone();
     if !status.is_leader() {
-        return Reply::NotLeader;
+        return MembershipCommandResponse::NotLeader;
     }
-    if let Err(reason) = allow(command, &status) {
-        if is_in_effect(command, &status) && !names_stranger(command, store).await {
-            return confirm(raft, command, &status, &reason).await;
+    if let Err(reason) = validate_command(command, &status) {
+        if is_in_effect(command, &status) && !removes_unknown_node(command, store).await {
+            return confirm_already_in_effect(raft, command, &status, &reason).await;
         }
-        return Reply::Refused(reason.to_string());
+        return MembershipCommandResponse::Refused(reason.to_string());
     }
-    match timeout(COMMIT_TIMEOUT, change(raft, command, &status)).await {
+    match timeout(CHANGE_COMMIT_TIMEOUT, apply_membership_change(raft, command, &status)).await {
         Ok(Ok(())) => {
-            if *command != Command::List {
+            if *command != MembershipCommand::List {
                 tracing::info!(?command, "applied an operator's membership command");
             }
-            Reply::Done(Box::new(cluster_status(&raft.status().borrow())))
+            MembershipCommandResponse::Done(Box::new(cluster_status_from_raft(
+                &raft.status().borrow(),
+            )))
         }
         Ok(Err(response)) => response,
-        Err(_) => Reply::Refused(format!(
+        Err(_) => MembershipCommandResponse::Refused(format!(
             "not committed within {} s, but the change may still take effect: check `blockraft member list` before retrying",
-            COMMIT_TIMEOUT.as_secs()
+            CHANGE_COMMIT_TIMEOUT.as_secs()
         )),
     }
 }
 
 /// Returns whether the membership is already the one that a command requests.
-fn is_in_effect(command: &Command, status: &RaftStatus) -> bool {
+fn is_in_effect(command: &MembershipCommand, status: &RaftStatus) -> bool {
     match command {
-        Command::List | Command::MoveLeader { to: None } => false,
-        Command::Add { id, raft_addr, rpc_addr } => with_number(status, *id)
-            .any(|it| it.member.raft_addr == *raft_addr && it.member.rpc_addr == *rpc_addr),
-        Command::Promote { id } => {
-            with_number(status, *id).next().is_some() && is_seen(command, status)
+        MembershipCommand::List | MembershipCommand::MoveLeader { to: None } => false,
+        MembershipCommand::Add { id, raft_addr, rpc_addr } => members_with_number(status, *id)
+            .any(|it| it.addresses.raft_addr == *raft_addr && it.addresses.rpc_addr == *rpc_addr),
+        MembershipCommand::Promote { id } => {
+            members_with_number(status, *id).next().is_some()
+                && is_reflected_in_status(command, status)
         }
-        Command::Remove { .. } => is_seen(command, status),
-        Command::MoveLeader { to: Some(id) } => *id == node_number(status.id),
+        MembershipCommand::Remove { .. } => is_reflected_in_status(command, status),
+        MembershipCommand::MoveLeader { to: Some(id) } => *id == node_number(status.id),
     }
 }
 
 /// Returns whether a command removes a node that has never been a member, which suggests a typing
 /// error. Only a log that reaches back to the bootstrap can show that.
-async fn names_stranger(command: &Command, store: &Store) -> bool {
-    let Command::Remove { id } = *command else { return false };
+async fn removes_unknown_node(command: &MembershipCommand, store: &Store) -> bool {
+    let MembershipCommand::Remove { id } = *command else { return false };
     let log = store.raft_log();
     let search = move || {
         log.bounds().is_ok_and(|bounds| bounds.first == Some(0))
-            && members_ever(&log).is_ok_and(|(members, is_complete)| {
+            && all_members_in_log(&log).is_ok_and(|(members, is_complete)| {
                 is_complete && members.into_iter().all(|member| node_number(member) != id)
             })
     };
@@ -173,89 +190,106 @@ async fn names_stranger(command: &Command, store: &Store) -> bool {
 
 /// Responds to a command that is in effect in `status`, once that membership is committed. The
 /// command is retried if the membership or the leader changes meanwhile.
-async fn confirm(
+async fn confirm_already_in_effect(
     raft: &RaftNode,
-    command: &Command,
+    command: &MembershipCommand,
     status: &RaftStatus,
-    reason: &Refusal,
-) -> Reply {
+    reason: &MembershipCommandRefusal,
+) -> MembershipCommandResponse {
     let settled = async {
-        raft.barrier().await.ok()?;
+        raft.read_barrier().await.ok()?;
         let is_settled = |now: &RaftStatus| {
             now.term != status.term
-                || (!now.is_changing && now.committed_index >= status.last_log_index)
+                || (!now.is_membership_changing && now.committed_index >= status.last_log_index)
         };
         raft.status().wait_for(is_settled).await.ok().map(|now| now.clone())
     };
-    match timeout(COMMIT_TIMEOUT, settled).await {
+    match timeout(CHANGE_COMMIT_TIMEOUT, settled).await {
         Ok(Some(now)) if now.term == status.term && is_in_effect(command, &now) => {
             let warning = Some(reason.to_string());
-            Reply::Done(Box::new(ClusterStatus { warning, ..cluster_status(&now) }))
+            MembershipCommandResponse::Done(Box::new(ClusterStatus {
+                warning,
+                ..cluster_status_from_raft(&now)
+            }))
         }
-        _ => Reply::NotLeader,
+        _ => MembershipCommandResponse::NotLeader,
     }
 }
 
 /// Performs a membership change and waits until this node's status reflects it.
-async fn change(raft: &RaftNode, command: &Command, status: &RaftStatus) -> Result<(), Reply> {
+async fn apply_membership_change(
+    raft: &RaftNode,
+    command: &MembershipCommand,
+    status: &RaftStatus,
+) -> Result<(), MembershipCommandResponse> {
     match command {
-        Command::List => {}
+        MembershipCommand::List => {}
         // The machine may have no log, and so no Raft id, yet. Its number is a placeholder until
         // the leader contacts it.
-        Command::Add { id, raft_addr, rpc_addr } => {
-            let member = Member { raft_addr: raft_addr.clone(), rpc_addr: rpc_addr.clone() };
+        MembershipCommand::Add { id, raft_addr, rpc_addr } => {
+            let member =
+                MemberAddresses { raft_addr: raft_addr.clone(), rpc_addr: rpc_addr.clone() };
             raft.add_learner(*id, member, BTreeSet::new()).await?;
         }
-        Command::Promote { id } => {
-            let (voters, learners): (Vec<_>, _) = with_number(status, *id).partition(|m| m.voter);
-            let learner = newest(learners)
-                .ok_or_else(|| Reply::Refused(Refusal::NotMember(*id).to_string()))?;
-            raft.promote(learner.id, voters.iter().map(|member| member.id).collect()).await?;
+        MembershipCommand::Promote { id } => {
+            let (voters, learners): (Vec<_>, _) =
+                members_with_number(status, *id).partition(|m| m.is_voter);
+            let learner = current_incarnation(learners).ok_or_else(|| {
+                MembershipCommandResponse::Refused(
+                    MembershipCommandRefusal::NotMember(*id).to_string(),
+                )
+            })?;
+            raft.promote_learner(learner.id, voters.iter().map(|member| member.id).collect())
+                .await?;
         }
         // Let the next leader remove this node: removing itself would leave the cluster without a
         // leader until an election.
-        Command::Remove { id } if *id == node_number(status.id) => {
+        MembershipCommand::Remove { id } if *id == node_number(status.id) => {
             raft.transfer_leadership(None).await?;
-            return Err(Reply::NotLeader);
+            return Err(MembershipCommandResponse::NotLeader);
         }
-        Command::Remove { id } => {
-            raft.remove(with_number(status, *id).map(|member| member.id).collect()).await?;
+        MembershipCommand::Remove { id } => {
+            raft.remove_members(members_with_number(status, *id).map(|member| member.id).collect())
+                .await?;
         }
-        Command::MoveLeader { to } => {
-            let voter = |number| with_number(status, number).find(|member| member.voter);
+        MembershipCommand::MoveLeader { to } => {
+            let voter = |number| members_with_number(status, number).find(|member| member.is_voter);
             let to = to.and_then(voter).map(|member| member.id);
             raft.transfer_leadership(to).await?;
         }
     }
     // Without a sender Raft has stopped, and there is nothing to wait for.
-    let _ = raft.status().wait_for(|status| is_seen(command, status)).await;
+    let _ = raft.status().wait_for(|status| is_reflected_in_status(command, status)).await;
     Ok(())
 }
 
-fn is_seen(command: &Command, status: &RaftStatus) -> bool {
-    let members = |number: &u64| with_number(status, *number);
+fn is_reflected_in_status(command: &MembershipCommand, status: &RaftStatus) -> bool {
+    let members = |number: &u64| members_with_number(status, *number);
     match command {
-        Command::List | Command::MoveLeader { .. } => true,
-        Command::Add { id, .. } => members(id).next().is_some(),
-        Command::Promote { id } => members(id).all(|member| member.voter),
-        Command::Remove { id } => members(id).next().is_none(),
+        MembershipCommand::List | MembershipCommand::MoveLeader { .. } => true,
+        MembershipCommand::Add { id, .. } => members(id).next().is_some(),
+        MembershipCommand::Promote { id } => members(id).all(|member| member.is_voter),
+        MembershipCommand::Remove { id } => members(id).next().is_none(),
     }
 }
 
 /// Returns the members with this node number: one for each Raft id of the machine.
-fn with_number(status: &RaftStatus, number: u64) -> impl Iterator<Item = &MemberStatus> {
+fn members_with_number(
+    status: &RaftStatus,
+    number: u64,
+) -> impl Iterator<Item = &RaftMemberStatus> {
     status.members.iter().filter(move |member| node_number(member.id) == number)
 }
 
 /// Returns the current one of a machine's Raft ids, preferring one that responds and then the
 /// longest log.
-fn newest(ids: Vec<&MemberStatus>) -> Option<&MemberStatus> {
-    ids.into_iter().max_by_key(|member| (member.answers, member.matched_index))
+fn current_incarnation(ids: Vec<&RaftMemberStatus>) -> Option<&RaftMemberStatus> {
+    ids.into_iter().max_by_key(|member| (member.is_responsive, member.matched_index))
 }
 
 /// The reason why the leader refuses a membership command.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-enum Refusal {
+enum MembershipCommandRefusal {
     #[error("node {0} is not a member")]
     NotMember(u64),
     #[error("a node id must be 1 or more")]
@@ -277,71 +311,85 @@ enum Refusal {
     #[error("node {id} is still {lag} log entries behind the leader: retry when it has caught up")]
     Lagging { id: u64, lag: u64 },
     #[error(
-        "only {answering} of the {count} remaining voters are reachable, so the cluster would lose its quorum"
+        "only {answering} of the {voter_count} remaining voters are reachable, so the cluster would lose its quorum"
     )]
-    NoQuorum { count: usize, answering: usize },
+    NoQuorum { voter_count: usize, answering: usize },
 }
 
 /// Validates a command on the leader. Refuses one that is meaningless or would leave the cluster
 /// unable to commit.
-fn allow(command: &Command, status: &RaftStatus) -> Result<(), Refusal> {
+fn validate_command(
+    command: &MembershipCommand,
+    status: &RaftStatus,
+) -> Result<(), MembershipCommandRefusal> {
     let members = &status.members;
     let member = |number: &u64| {
         let (learners, voters): (Vec<_>, Vec<_>) =
-            with_number(status, *number).partition(|member| !member.voter);
-        newest(learners).or_else(|| newest(voters)).ok_or(Refusal::NotMember(*number))
+            members_with_number(status, *number).partition(|member| !member.is_voter);
+        current_incarnation(learners)
+            .or_else(|| current_incarnation(voters))
+            .ok_or(MembershipCommandRefusal::NotMember(*number))
     };
     match command {
-        Command::List | Command::MoveLeader { to: None } => {}
-        Command::Add { id, raft_addr, .. } => {
-            refuse_if(*id == 0, Refusal::ZeroId)?;
-            refuse_if(member(id).is_ok(), Refusal::AlreadyMember(*id))?;
-            if let Some(other) = members.iter().find(|m| m.member.raft_addr == *raft_addr) {
-                return Err(Refusal::AddressInUse {
+        MembershipCommand::List | MembershipCommand::MoveLeader { to: None } => {}
+        MembershipCommand::Add { id, raft_addr, .. } => {
+            refuse_if(*id == 0, MembershipCommandRefusal::ZeroId)?;
+            refuse_if(member(id).is_ok(), MembershipCommandRefusal::AlreadyMember(*id))?;
+            if let Some(other) = members.iter().find(|m| m.addresses.raft_addr == *raft_addr) {
+                return Err(MembershipCommandRefusal::AddressInUse {
                     address: raft_addr.clone(),
                     owner: node_number(other.id),
                 });
             }
         }
-        Command::Promote { id } => {
+        MembershipCommand::Promote { id } => {
             let member = member(id)?;
-            refuse_if(member.voter, Refusal::AlreadyVoter(*id))?;
+            refuse_if(member.is_voter, MembershipCommandRefusal::AlreadyVoter(*id))?;
             // A new leader assumes that all members respond, so this one must also have
             // acknowledged entries.
-            let matched = member.matched_index.filter(|_| member.answers == Some(true));
-            let matched = matched.ok_or(Refusal::Unresponsive(*id))?;
+            let matched = member.matched_index.filter(|_| member.is_responsive == Some(true));
+            let matched = matched.ok_or(MembershipCommandRefusal::Unresponsive(*id))?;
             let lag = status.last_log_index.unwrap_or(0).saturating_sub(matched);
-            refuse_if(lag > PROMOTED_LAG_ENTRY_COUNT_MAX, Refusal::Lagging { id: *id, lag })?;
+            refuse_if(
+                lag > PROMOTION_LAG_ENTRY_COUNT_MAX,
+                MembershipCommandRefusal::Lagging { id: *id, lag },
+            )?;
         }
-        Command::Remove { id } => {
+        MembershipCommand::Remove { id } => {
             member(id)?;
-            if with_number(status, *id).any(|member| member.voter) {
-                let is_remaining = |m: &&MemberStatus| m.voter && node_number(m.id) != *id;
+            if members_with_number(status, *id).any(|member| member.is_voter) {
+                let is_remaining = |m: &&RaftMemberStatus| m.is_voter && node_number(m.id) != *id;
                 let remaining: Vec<_> = members.iter().filter(is_remaining).collect();
-                let answering = remaining.iter().filter(|m| m.answers == Some(true)).count();
-                refuse_if(remaining.is_empty(), Refusal::LastVoter(*id))?;
+                let answering = remaining.iter().filter(|m| m.is_responsive == Some(true)).count();
+                refuse_if(remaining.is_empty(), MembershipCommandRefusal::LastVoter(*id))?;
                 refuse_if(
                     2 * answering <= remaining.len(),
-                    Refusal::NoQuorum { count: remaining.len(), answering },
+                    MembershipCommandRefusal::NoQuorum { voter_count: remaining.len(), answering },
                 )?;
             }
         }
-        Command::MoveLeader { to: Some(id) } => {
-            refuse_if(*id == node_number(status.id), Refusal::AlreadyLeader(*id))?;
-            let voter = with_number(status, *id).find(|member| member.voter);
+        MembershipCommand::MoveLeader { to: Some(id) } => {
+            refuse_if(*id == node_number(status.id), MembershipCommandRefusal::AlreadyLeader(*id))?;
+            let voter = members_with_number(status, *id).find(|member| member.is_voter);
             let member = voter.map_or_else(|| member(id), Ok)?;
-            refuse_if(!member.voter, Refusal::NotVoter(*id))?;
-            refuse_if(member.answers != Some(true), Refusal::Unresponsive(*id))?;
+            refuse_if(!member.is_voter, MembershipCommandRefusal::NotVoter(*id))?;
+            refuse_if(
+                member.is_responsive != Some(true),
+                MembershipCommandRefusal::Unresponsive(*id),
+            )?;
         }
     }
     Ok(())
 }
 
-fn refuse_if(condition: bool, refusal: Refusal) -> Result<(), Refusal> {
+fn refuse_if(
+    condition: bool,
+    refusal: MembershipCommandRefusal,
+) -> Result<(), MembershipCommandRefusal> {
     if condition { Err(refusal) } else { Ok(()) }
 }
 
-impl From<MembershipChangeError> for Reply {
+impl From<MembershipChangeError> for MembershipCommandResponse {
     fn from(error: MembershipChangeError) -> Self {
         match error {
             MembershipChangeError::NotLeader { .. } => Self::NotLeader,
@@ -350,10 +398,10 @@ impl From<MembershipChangeError> for Reply {
     }
 }
 
-impl From<TransferError> for Reply {
-    fn from(error: TransferError) -> Self {
+impl From<LeadershipTransferError> for MembershipCommandResponse {
+    fn from(error: LeadershipTransferError) -> Self {
         match error {
-            TransferError::NotLeader { .. } => Self::NotLeader,
+            LeadershipTransferError::NotLeader { .. } => Self::NotLeader,
             other => Self::Refused(other.to_string()),
         }
     }
@@ -362,21 +410,24 @@ impl From<TransferError> for Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_raft::{MemberStatus, Role};
+    use blockraft_raft::{RaftMemberStatus, RaftRole};
 
     /// Node 1 leads; 2 and 3 vote, but 3 does not respond; 4 does not vote yet and has half of the
     /// log.
-    fn cluster() -> RaftStatus {
-        let member = |id: NodeId, voter, matched_index, answers| MemberStatus {
+    fn leader_status() -> RaftStatus {
+        let member = |id: NodeId, is_voter, matched_index, answers| RaftMemberStatus {
             id,
-            member: Member { raft_addr: format!("r{id}:1"), rpc_addr: format!("r{id}:2") },
-            voter,
+            addresses: MemberAddresses {
+                raft_addr: format!("r{id}:1"),
+                rpc_addr: format!("r{id}:2"),
+            },
+            is_voter,
             matched_index: Some(matched_index),
-            answers: Some(answers),
+            is_responsive: Some(answers),
         };
         RaftStatus {
             id: 1,
-            role: Role::Leader,
+            role: RaftRole::Leader,
             leader: Some(1),
             last_log_index: Some(10_000),
             members: vec![
@@ -389,63 +440,66 @@ mod tests {
         }
     }
 
-    fn add(id: NodeId, raft_addr: &str) -> Command {
-        Command::Add { id, raft_addr: raft_addr.to_owned(), rpc_addr: "new:2".to_owned() }
+    fn add_command(id: NodeId, raft_addr: &str) -> MembershipCommand {
+        MembershipCommand::Add { id, raft_addr: raft_addr.to_owned(), rpc_addr: "new:2".to_owned() }
     }
 
     #[test]
     fn safe_membership_changes_are_accepted() {
-        let mut caught_up = cluster();
+        let mut caught_up = leader_status();
         caught_up.members[3].matched_index = Some(9_990);
         for command in [
-            Command::List,
-            add(5, "new:1"),
-            Command::Promote { id: 4 },
-            Command::Remove { id: 3 },
-            Command::Remove { id: 4 },
-            Command::MoveLeader { to: None },
-            Command::MoveLeader { to: Some(2) },
+            MembershipCommand::List,
+            add_command(5, "new:1"),
+            MembershipCommand::Promote { id: 4 },
+            MembershipCommand::Remove { id: 3 },
+            MembershipCommand::Remove { id: 4 },
+            MembershipCommand::MoveLeader { to: None },
+            MembershipCommand::MoveLeader { to: Some(2) },
         ] {
-            assert_eq!(allow(&command, &caught_up), Ok(()), "{command:?}");
+            assert_eq!(validate_command(&command, &caught_up), Ok(()), "{command:?}");
         }
     }
 
     #[test]
     fn unsafe_membership_changes_are_rejected_with_a_reason() {
         for (command, reason) in [
-            (add(0, "new:1"), "a node id must be 1 or more"),
-            (add(4, "new:1"), "node 4 is already a member"),
-            (add(5, "r2:1"), "the address r2:1 is already used by node 2"),
-            (Command::Promote { id: 5 }, "node 5 is not a member"),
-            (Command::Promote { id: 2 }, "node 2 is already a voter"),
+            (add_command(0, "new:1"), "a node id must be 1 or more"),
+            (add_command(4, "new:1"), "node 4 is already a member"),
+            (add_command(5, "r2:1"), "the address r2:1 is already used by node 2"),
+            (MembershipCommand::Promote { id: 5 }, "node 5 is not a member"),
+            (MembershipCommand::Promote { id: 2 }, "node 2 is already a voter"),
             (
-                Command::Promote { id: 4 },
+                MembershipCommand::Promote { id: 4 },
                 "node 4 is still 5000 log entries behind the leader: retry when it has caught up",
             ),
-            (Command::Remove { id: 5 }, "node 5 is not a member"),
+            (MembershipCommand::Remove { id: 5 }, "node 5 is not a member"),
             (
-                Command::Remove { id: 2 },
+                MembershipCommand::Remove { id: 2 },
                 "only 1 of the 2 remaining voters are reachable, so the cluster would lose its quorum",
             ),
-            (Command::MoveLeader { to: Some(1) }, "node 1 is already the leader"),
-            (Command::MoveLeader { to: Some(3) }, "node 3 does not answer"),
-            (Command::MoveLeader { to: Some(4) }, "node 4 is not a voter"),
+            (MembershipCommand::MoveLeader { to: Some(1) }, "node 1 is already the leader"),
+            (MembershipCommand::MoveLeader { to: Some(3) }, "node 3 does not answer"),
+            (MembershipCommand::MoveLeader { to: Some(4) }, "node 4 is not a voter"),
         ] {
-            assert_eq!(allow(&command, &cluster()).unwrap_err().to_string(), reason);
+            assert_eq!(
+                validate_command(&command, &leader_status()).unwrap_err().to_string(),
+                reason
+            );
         }
-        let mut never_started = cluster();
+        let mut never_started = leader_status();
         never_started.members[3].matched_index = None;
-        let refused = allow(&Command::Promote { id: 4 }, &never_started);
-        assert_eq!(refused, Err(Refusal::Unresponsive(4)));
-        let mut single_member = cluster();
+        let refused = validate_command(&MembershipCommand::Promote { id: 4 }, &never_started);
+        assert_eq!(refused, Err(MembershipCommandRefusal::Unresponsive(4)));
+        let mut single_member = leader_status();
         single_member.members.truncate(1);
-        let refused = allow(&Command::Remove { id: 1 }, &single_member);
-        assert_eq!(refused, Err(Refusal::LastVoter(1)));
+        let refused = validate_command(&MembershipCommand::Remove { id: 1 }, &single_member);
+        assert_eq!(refused, Err(MembershipCommandRefusal::LastVoter(1)));
     }
 
     #[test]
     fn command_is_in_effect_only_if_the_membership_matches_all_its_arguments() {
-        let add_fourth = |raft_addr: &str, rpc_addr: &str| Command::Add {
+        let add_fourth = |raft_addr: &str, rpc_addr: &str| MembershipCommand::Add {
             id: 4,
             raft_addr: raft_addr.to_owned(),
             rpc_addr: rpc_addr.to_owned(),
@@ -454,23 +508,32 @@ mod tests {
             (add_fourth("r4:1", "r4:2"), true),
             (add_fourth("r4:1", "new:2"), false),
             (add_fourth("new:1", "r4:2"), false),
-            (Command::Promote { id: 2 }, true),
-            (Command::Promote { id: 4 }, false),
-            (Command::Promote { id: 5 }, false),
-            (Command::Remove { id: 5 }, true),
-            (Command::Remove { id: 2 }, false),
-            (Command::MoveLeader { to: Some(1) }, true),
-            (Command::MoveLeader { to: Some(3) }, false),
-            (Command::MoveLeader { to: None }, false),
+            (MembershipCommand::Promote { id: 2 }, true),
+            (MembershipCommand::Promote { id: 4 }, false),
+            (MembershipCommand::Promote { id: 5 }, false),
+            (MembershipCommand::Remove { id: 5 }, true),
+            (MembershipCommand::Remove { id: 2 }, false),
+            (MembershipCommand::MoveLeader { to: Some(1) }, true),
+            (MembershipCommand::MoveLeader { to: Some(3) }, false),
+            (MembershipCommand::MoveLeader { to: None }, false),
         ] {
-            assert_eq!(is_in_effect(&command, &cluster()), expected, "{command:?}");
+            assert_eq!(is_in_effect(&command, &leader_status()), expected, "{command:?}");
         }
     }
 
     #[test]
     fn membership_wire_format_is_stable() {
-        wire::golden(Kind::Membership, "request", &add(5, "new:1").encode());
-        let response = Reply::Done(Box::new(cluster_status(&cluster())));
-        wire::golden(Kind::Membership, "response", &wire::to_json(&response));
+        wire::assert_golden_bytes(
+            PeerMessageKind::Membership,
+            "request",
+            &add_command(5, "new:1").encode(),
+        );
+        let response =
+            MembershipCommandResponse::Done(Box::new(cluster_status_from_raft(&leader_status())));
+        wire::assert_golden_bytes(
+            PeerMessageKind::Membership,
+            "response",
+            &wire::to_json(&response),
+        );
     }
 }

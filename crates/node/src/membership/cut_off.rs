@@ -1,77 +1,78 @@
 //! Leader discovery for a member that no leader contacts. It introduces itself to the others, so
 //! that the leader learns its address if it has moved, and so that it learns if it was removed.
 
-use super::introduction::Introducer;
-use crate::health::faults::{Fault, Faults};
-use blockraft_membership::Introduction;
+use super::introduction::NodeIntroducer;
+use crate::health::faults::{ActiveFaults, ReadinessFault};
+use blockraft_membership::NodeIntroduction;
 use blockraft_primitives::node_number;
 use blockraft_raft::RaftNode;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::sleep;
 
 /// The interval at which the member checks whether its leader has fallen silent.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const LEADER_CONTACT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The additional delay after a round of introductions.
-const ROUND_PAUSE: Duration = Duration::from_millis(750);
+const DISCOVERY_ROUND_DELAY: Duration = Duration::from_millis(750);
 
 /// The task that searches for the leader while this member has no contact with it.
-pub(crate) struct CutOffTask {
+pub(crate) struct LeaderDiscoveryTask {
     pub(crate) raft: RaftNode,
-    pub(crate) introducer: Arc<Introducer>,
-    pub(crate) faults: Faults,
+    pub(crate) introducer: Arc<NodeIntroducer>,
+    pub(crate) faults: ActiveFaults,
     /// How long the leader may be silent before this member searches for it. A leader does not
     /// notify a member that it removes.
-    pub(crate) silence_max: Duration,
+    pub(crate) leader_silence_max: Duration,
 }
 
-impl CutOffTask {
+impl LeaderDiscoveryTask {
     /// Runs until it is dropped.
     pub(crate) async fn run(self) {
         loop {
-            sleep(CHECK_INTERVAL).await;
+            sleep(LEADER_CONTACT_CHECK_INTERVAL).await;
             if self.raft.last_log_index().is_none() {
                 continue;
             }
             if !self.has_lost_contact() {
-                self.faults.set(Fault::NotMember, None);
+                self.faults.set(ReadinessFault::NotMember, None);
                 continue;
             }
             if let Some(leader) = self.find_leader().await {
-                let removal = removal(&self.introducer.own(), &leader);
-                if self.faults.set(Fault::NotMember, removal.clone()) {
+                let removal = removal_message(&self.introducer.local_introduction(), &leader);
+                if self.faults.set(ReadinessFault::NotMember, removal.clone()) {
                     tracing::error!("{}", removal.unwrap_or_default());
                 }
             }
-            sleep(ROUND_PAUSE).await;
+            sleep(DISCOVERY_ROUND_DELAY).await;
         }
     }
 
     fn has_lost_contact(&self) -> bool {
         let status = self.raft.status().borrow().clone();
         let leader = status.leader.filter(|leader| *leader != status.id);
-        let silence = leader.and_then(|leader| self.raft.silences().remove(&leader));
-        status.is_cut_off || silence.is_some_and(|silence| silence > self.silence_max)
+        let silence = leader.and_then(|leader| self.raft.time_since_peer_contact().remove(&leader));
+        status.is_isolated || silence.is_some_and(|silence| silence > self.leader_silence_max)
     }
 
     /// Introduces this node at all addresses that it knows, and then to the leader that those nodes
     /// name. Returns the leader's response.
-    async fn find_leader(&self) -> Option<Introduction> {
-        let local = self.introducer.own();
+    async fn find_leader(&self) -> Option<NodeIntroduction> {
+        let local = self.introducer.local_introduction();
         let configured = self.introducer.configured_members().values().map(|m| &m.raft_addr);
         let others =
             local.members.iter().filter(|(id, _)| **id != local.id).map(|(_, address)| address);
         let addresses: BTreeSet<_> = others.chain(configured).collect();
-        let requests = addresses.into_iter().map(|address| self.introducer.ask(address));
+        let requests =
+            addresses.into_iter().map(|address| self.introducer.exchange_introductions(address));
         let responses = futures::future::join_all(requests).await;
         let mut others = responses.iter().flatten().filter(|other| other.id != local.id);
         let address = others.find_map(|other| other.members.get(&other.leader?))?;
-        let leader = self.introducer.ask(address).await.ok()?;
+        let leader = self.introducer.exchange_introductions(address).await.ok()?;
         (leader.leader == Some(leader.id) && leader.id != local.id).then_some(leader)
     }
 }
 
 /// Returns a message for the operator if this machine is not in the leader's membership.
-fn removal(local: &Introduction, leader: &Introduction) -> Option<String> {
+fn removal_message(local: &NodeIntroduction, leader: &NodeIntroduction) -> Option<String> {
     let number = node_number(local.id);
     (!leader.members.keys().any(|id| node_number(*id) == number)).then(|| {
         format!(

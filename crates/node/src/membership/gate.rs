@@ -6,11 +6,11 @@
 
 use crate::{
     compat::unsupported,
-    health::{monitor::PeerMonitor, probe::Probe},
-    peers::Kind,
+    health::{monitor::PeerMonitor, probe::HealthProbe},
+    peers::PeerMessageKind,
 };
 use blockraft_primitives::NodeId;
-use blockraft_raft::{Handler, HandlerError, Plane};
+use blockraft_raft::{PeerHandlerError, PeerRequestHandler, TrafficPlane};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, ready};
 use std::{sync::Arc, time::Duration};
@@ -18,54 +18,55 @@ use tokio::time::{Instant, timeout};
 
 /// How long a vote or a heartbeat on a new connection waits for a probe of its sender. Over a
 /// longer round trip only the periodic probes are used, so that elections stay quick.
-const CHECK_WAIT: Duration = Duration::from_millis(50);
+const RELEASE_CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long the startup request of an unsupported release waits for a probe of its sender. Its
 /// sender waits one second for the response.
-const STARTUP_CHECK_WAIT: Duration = Duration::from_millis(500);
+const STARTUP_RELEASE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A transport handler that refuses the requests of incompatible releases, and passes all others to
 /// `inner`.
-pub(crate) struct ProgramGate {
+pub(crate) struct PeerReleaseGate {
     pub(crate) monitor: Arc<PeerMonitor>,
-    pub(crate) inner: Arc<dyn Handler>,
+    pub(crate) inner: Arc<dyn PeerRequestHandler>,
 }
 
-impl Handler for ProgramGate {
+impl PeerRequestHandler for PeerReleaseGate {
     fn handle(
         &self,
         peer: NodeId,
-        plane: Plane,
+        plane: TrafficPlane,
         kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
-        if unsupported::is_retired_request(plane, kind, &payload) {
+    ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
+        if unsupported::is_obsolete_request(plane, kind, &payload) {
             self.monitor.mark_unsupported(peer, Instant::now());
-            return ready(Err(HandlerError(unsupported::refusal(peer)))).boxed();
+            return ready(Err(PeerHandlerError(unsupported::unsupported_release_message(peer))))
+                .boxed();
         }
-        if unsupported::is_startup_request(plane, kind, &payload)
-            && needs_check(&self.monitor, peer)
+        if unsupported::is_legacy_startup_request(plane, kind, &payload)
+            && needs_release_check(&self.monitor, peer)
         {
             let monitor = self.monitor.clone();
             let inner = self.inner.clone();
             return async move {
-                check(&monitor, peer, STARTUP_CHECK_WAIT).await;
+                probe_peer_release(&monitor, peer, STARTUP_RELEASE_CHECK_TIMEOUT).await;
                 // After a refusal, the peer would assume that no member has a log, and bootstrap a
                 // cluster.
                 inner.handle(peer, plane, kind, payload).await
             }
             .boxed();
         }
-        if plane == Plane::Control && needs_check(&self.monitor, peer) {
+        if plane == TrafficPlane::Control && needs_release_check(&self.monitor, peer) {
             let monitor = self.monitor.clone();
             let inner = self.inner.clone();
             return async move {
-                check(&monitor, peer, CHECK_WAIT).await;
-                admit(&monitor, peer, plane, kind)?;
+                probe_peer_release(&monitor, peer, RELEASE_CHECK_TIMEOUT).await;
+                check_peer_allowed(&monitor, peer, plane, kind)?;
                 inner.handle(peer, plane, kind, payload).await
             }
             .boxed();
         }
-        match admit(&self.monitor, peer, plane, kind) {
+        match check_peer_allowed(&self.monitor, peer, plane, kind) {
             Ok(()) => self.inner.handle(peer, plane, kind, payload),
             Err(refusal) => ready(Err(refusal)).boxed(),
         }
@@ -74,27 +75,33 @@ impl Handler for ProgramGate {
 
 /// Returns whether the peer has dialled since its last probe. A restarted process must dial again,
 /// so a peer that has not still runs the release that was probed.
-fn needs_check(monitor: &PeerMonitor, peer: NodeId) -> bool {
-    let dialled = monitor.peers.transport.silence_of_callers(|id| id == peer);
-    let probed_at = monitor.table().rows.get(&peer).and_then(|row| row.probed_at);
+fn needs_release_check(monitor: &PeerMonitor, peer: NodeId) -> bool {
+    let dialled = monitor.peers.transport.time_since_inbound_connection(|id| id == peer);
+    let probed_at = monitor.lock_table().rows.get(&peer).and_then(|row| row.probed_at);
     probed_at.is_none_or(|at| dialled.is_some_and(|dialled| dialled < at.elapsed()))
 }
 
 /// Probes a peer for at most `probe_timeout`. The result is recorded in the peer table.
-async fn check(monitor: &PeerMonitor, peer: NodeId, probe_timeout: Duration) {
+async fn probe_peer_release(monitor: &PeerMonitor, peer: NodeId, probe_timeout: Duration) {
     let sent_at = Instant::now();
-    let _ = timeout(probe_timeout, monitor.probe(peer, Probe::default())).await;
+    let _ = timeout(probe_timeout, monitor.probe(peer, HealthProbe::default())).await;
     // Later messages on this connection do not wait again, even if the peer was silent.
-    monitor.table().row(peer).probed_at = Some(sent_at);
+    monitor.lock_table().row_mut(peer).probed_at = Some(sent_at);
 }
 
-fn admit(monitor: &PeerMonitor, peer: NodeId, plane: Plane, kind: u8) -> Result<(), HandlerError> {
-    let table = monitor.table();
+fn check_peer_allowed(
+    monitor: &PeerMonitor,
+    peer: NodeId,
+    plane: TrafficPlane,
+    kind: u8,
+) -> Result<(), PeerHandlerError> {
+    let table = monitor.lock_table();
     let Some(reason) = table.excluded.get(&peer) else { return Ok(()) };
     // A peer that was just upgraded would mistake a refused probe for an unsupported release here.
     // Introductions keep a restored node from serving a second chain.
-    let is_always_served = [Kind::Fitness as u8, Kind::Introduction as u8].contains(&kind);
-    let is_served = matches!(plane, Plane::Data | Plane::Execution)
+    let is_always_served =
+        [PeerMessageKind::Fitness as u8, PeerMessageKind::Introduction as u8].contains(&kind);
+    let is_served = matches!(plane, TrafficPlane::Data | TrafficPlane::Execution)
         && (is_always_served || !table.is_unsupported(peer));
-    if is_served { Ok(()) } else { Err(HandlerError(reason.clone())) }
+    if is_served { Ok(()) } else { Err(PeerHandlerError(reason.clone())) }
 }

@@ -2,19 +2,19 @@
 //! lost their log, were restored or have moved, and the leader that admits them.
 
 use crate::{
-    health::{monitor::PeerMonitor, probe::Probe},
-    peers::{Kind, Malformed, PeerRequest, Peers, wire},
+    health::{monitor::PeerMonitor, probe::HealthProbe},
+    peers::{MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest, wire},
 };
-use blockraft_membership::{Introduction, Usage};
-use blockraft_primitives::{NodeId, limits::VISITOR_COUNT_MAX, node_number};
-use blockraft_raft::{HandlerError, Member};
+use blockraft_membership::{ClientUsageStatus, NodeIntroduction};
+use blockraft_primitives::{NodeId, limits::JOINING_NODE_COUNT_MAX, node_number};
+use blockraft_raft::{MemberAddresses, PeerHandlerError};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-impl PeerRequest for Introduction {
-    const KIND: Kind = Kind::Introduction;
+impl TypedPeerRequest for NodeIntroduction {
+    const KIND: PeerMessageKind = PeerMessageKind::Introduction;
     type Response = Self;
 
     fn timeout(&self) -> Duration {
@@ -25,7 +25,7 @@ impl PeerRequest for Introduction {
         wire::to_json(self)
     }
 
-    fn decode_response(bytes: Bytes) -> Result<Self, Malformed> {
+    fn decode_response(bytes: Bytes) -> Result<Self, MalformedMessageError> {
         wire::from_json(&bytes)
     }
 }
@@ -33,67 +33,67 @@ impl PeerRequest for Introduction {
 /// Introduces this node to others, and remembers the addresses of those that have introduced
 /// themselves.
 #[derive(Debug)]
-pub(crate) struct Introducer {
-    peers: Peers,
+pub(crate) struct NodeIntroducer {
+    peers: PeerClient,
     monitor: Arc<PeerMonitor>,
     /// The members in `--members`.
-    configured: BTreeMap<u64, Member>,
+    configured_members: BTreeMap<u64, MemberAddresses>,
     /// The addresses that this node listens at, if they name one host.
-    listening: Option<Member>,
+    listen_addresses: Option<MemberAddresses>,
     /// The addresses that nodes without a log have announced.
-    visitors: Mutex<BTreeMap<NodeId, Option<Member>>>,
+    newcomers: Mutex<BTreeMap<NodeId, Option<MemberAddresses>>>,
     /// The addresses that members have announced, where the membership has others.
-    moved: Mutex<BTreeMap<NodeId, Member>>,
-    usage: Mutex<Usage>,
+    moved_members: Mutex<BTreeMap<NodeId, MemberAddresses>>,
+    usage: Mutex<ClientUsageStatus>,
     /// Reports a split brain: the introduction of a node whose cluster includes this machine, while
     /// this node is the only member of another cluster.
-    apart_from: watch::Sender<Option<Introduction>>,
+    split_brain_sender: watch::Sender<Option<NodeIntroduction>>,
 }
 
-impl Introducer {
+impl NodeIntroducer {
     pub(crate) fn new(
         monitor: Arc<PeerMonitor>,
-        configured: BTreeMap<u64, Member>,
-        listening: Option<Member>,
-        split_brain_sender: watch::Sender<Option<Introduction>>,
+        configured_members: BTreeMap<u64, MemberAddresses>,
+        listen_addresses: Option<MemberAddresses>,
+        split_brain_sender: watch::Sender<Option<NodeIntroduction>>,
     ) -> Self {
         Self {
             peers: monitor.peers.clone(),
             monitor,
-            configured,
-            listening,
-            visitors: Mutex::default(),
-            moved: Mutex::default(),
+            configured_members,
+            listen_addresses,
+            newcomers: Mutex::default(),
+            moved_members: Mutex::default(),
             usage: Mutex::default(),
-            apart_from: split_brain_sender,
+            split_brain_sender,
         }
     }
 
     /// Sets what this node reports about clients' use of its chain.
-    pub(crate) fn set_usage(&self, usage: Usage) {
+    pub(crate) fn set_usage(&self, usage: ClientUsageStatus) {
         *self.usage.lock() = usage;
     }
 
     /// Returns the members in `--members`.
-    pub(crate) fn configured_members(&self) -> &BTreeMap<u64, Member> {
-        &self.configured
+    pub(crate) fn configured_members(&self) -> &BTreeMap<u64, MemberAddresses> {
+        &self.configured_members
     }
 
     /// Returns the introduction that this node sends to others.
-    pub(crate) fn own(&self) -> Introduction {
+    pub(crate) fn local_introduction(&self) -> NodeIntroduction {
         let status = self.peers.raft.status();
         let status = status.borrow();
-        let members = status.members.iter().map(|m| (m.id, m.member.raft_addr.clone()));
-        Introduction {
+        let members = status.members.iter().map(|m| (m.id, m.addresses.raft_addr.clone()));
+        NodeIntroduction {
             id: status.id,
             address: self
-                .configured
+                .configured_members
                 .get(&node_number(status.id))
-                .or(self.listening.as_ref())
+                .or(self.listen_addresses.as_ref())
                 .cloned(),
-            founders: self.configured.keys().copied().collect(),
+            founders: self.configured_members.keys().copied().collect(),
             members: members.collect(),
-            leader: status.leader.filter(|_| !status.is_cut_off),
+            leader: status.leader.filter(|_| !status.is_isolated),
             usage: *self.usage.lock(),
         }
     }
@@ -102,43 +102,48 @@ impl Introducer {
     ///
     /// # Errors
     /// Fails if no node of this cluster responds there; the message gives the cause.
-    pub(crate) async fn ask(&self, address: &str) -> io::Result<Introduction> {
-        let id = self.peers.transport.identify(address).await?;
-        let local = self.own();
+    pub(crate) async fn exchange_introductions(
+        &self,
+        address: &str,
+    ) -> io::Result<NodeIntroduction> {
+        let id = self.peers.transport.identify_node_at(address).await?;
+        let local = self.local_introduction();
         if id == local.id {
             return Ok(local);
         }
         self.peers.transport.set_address(id, address);
         // The probe records the node's release, so that an unsupported release is refused before it
         // becomes a member.
-        let (response, _) =
-            tokio::join!(self.peers.ask(id, &local), self.monitor.probe(id, Probe::default()));
+        let (response, _) = tokio::join!(
+            self.peers.request(id, &local),
+            self.monitor.probe(id, HealthProbe::default())
+        );
         response.map_err(io::Error::other)
     }
 
     /// Returns the operator's message if a recently contacted node runs a release before the
     /// upgrade window.
-    pub(crate) fn refusal(&self) -> Option<String> {
-        self.monitor.table().refusal()
+    pub(crate) fn unsupported_peer_message(&self) -> Option<String> {
+        self.monitor.lock_table().unsupported_peer_message()
     }
 
     /// Responds to a node that introduces itself.
-    pub(crate) fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
-        let visitor: Introduction = wire::from_json(request)?;
-        let local = self.own();
-        if local.is_apart_from(&visitor) {
-            self.apart_from.send_replace(Some(visitor.clone()));
+    pub(crate) fn respond(&self, request: &[u8]) -> Result<Bytes, PeerHandlerError> {
+        let visitor: NodeIntroduction = wire::from_json(request)?;
+        let local = self.local_introduction();
+        if local.has_split_brain_with(&visitor) {
+            self.split_brain_sender.send_replace(Some(visitor.clone()));
         }
         if let Some((known, announced)) =
             local.members.get(&visitor.id).zip(visitor.address.as_ref())
             && *known != announced.raft_addr
         {
-            self.moved.lock().insert(visitor.id, announced.clone());
+            self.moved_members.lock().insert(visitor.id, announced.clone());
         }
-        let mut visitors = self.visitors.lock();
+        let mut visitors = self.newcomers.lock();
         if !visitor.members.is_empty() {
             visitors.remove(&visitor.id);
-        } else if visitors.len() < VISITOR_COUNT_MAX || visitors.contains_key(&visitor.id) {
+        } else if visitors.len() < JOINING_NODE_COUNT_MAX || visitors.contains_key(&visitor.id) {
             visitors.insert(visitor.id, visitor.address);
         }
         drop(visitors);
@@ -147,25 +152,25 @@ impl Introducer {
 
     /// Returns whether a node has introduced itself as one without a log.
     pub(crate) fn is_newcomer(&self, id: NodeId) -> bool {
-        self.visitors.lock().contains_key(&id)
+        self.newcomers.lock().contains_key(&id)
     }
 
     /// Returns the addresses that nodes with this number and without a log have announced.
-    pub(crate) fn newcomers(&self, number: u64) -> Vec<Member> {
-        let visitors = self.visitors.lock();
+    pub(crate) fn newcomer_addresses(&self, number: u64) -> Vec<MemberAddresses> {
+        let visitors = self.newcomers.lock();
         let matching = visitors.iter().filter(|(id, _)| node_number(**id) == number);
         matching.filter_map(|(_, address)| address.clone()).collect()
     }
 
     /// Removes and returns the address that a member has announced, if it differs from the one in
     /// the membership.
-    pub(crate) fn take_move(&self, id: NodeId) -> Option<Member> {
-        self.moved.lock().remove(&id)
+    pub(crate) fn take_moved_address(&self, id: NodeId) -> Option<MemberAddresses> {
+        self.moved_members.lock().remove(&id)
     }
 
     /// Forgets a newcomer that belongs to the cluster now.
-    pub(crate) fn forget(&self, id: NodeId) {
-        self.visitors.lock().remove(&id);
+    pub(crate) fn forget_newcomer(&self, id: NodeId) {
+        self.newcomers.lock().remove(&id);
     }
 }
 
@@ -175,15 +180,18 @@ mod tests {
 
     #[test]
     fn peer_discovery_message_wire_format_is_stable() {
-        let introduction = Introduction {
+        let introduction = NodeIntroduction {
             id: 2,
-            address: Some(Member { raft_addr: "b:1".to_owned(), rpc_addr: "b:2".to_owned() }),
+            address: Some(MemberAddresses {
+                raft_addr: "b:1".to_owned(),
+                rpc_addr: "b:2".to_owned(),
+            }),
             founders: [1, 2].into(),
             members: [(1, "a:1".to_owned()), (2, "b:1".to_owned())].into(),
             leader: Some(1),
-            usage: Usage::default(),
+            usage: ClientUsageStatus::default(),
         };
-        wire::golden(Kind::Introduction, "request", &introduction.encode());
-        assert_eq!(Introduction::decode_response(introduction.encode()), Ok(introduction));
+        wire::assert_golden_bytes(PeerMessageKind::Introduction, "request", &introduction.encode());
+        assert_eq!(NodeIntroduction::decode_response(introduction.encode()), Ok(introduction));
     }
 }

@@ -2,10 +2,15 @@
 //! machines that have lost their log, promotes them in place of their former ids, and records
 //! changed addresses.
 
-use crate::membership::{changes::COMMIT_TIMEOUT, introduction::Introducer};
-use blockraft_membership::{DueChange, Verdict, classify, due_change, is_missing};
+use crate::membership::{changes::CHANGE_COMMIT_TIMEOUT, introduction::NodeIntroducer};
+use blockraft_membership::{
+    AutomaticMembershipChange, RejoinDecision, decide_rejoin, is_member_unresponsive,
+    next_membership_change,
+};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_raft::{MemberStatus, MembershipChangeError, RaftNode, RaftStatus, Transport};
+use blockraft_raft::{
+    MembershipChangeError, PeerTransport, RaftMemberStatus, RaftNode, RaftStatus,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -14,35 +19,45 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 /// Interval between membership checks.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The task that reconciles the membership while this member leads.
-pub(crate) struct MembershipTask {
+pub(crate) struct MembershipReconciler {
     raft: RaftNode,
-    transport: Transport,
-    introducer: Arc<Introducer>,
+    transport: PeerTransport,
+    introducer: Arc<NodeIntroducer>,
     /// Members that were found at their address in the membership, although `--members` names
     /// another one.
-    settled: BTreeSet<NodeId>,
+    verified_addresses: BTreeSet<NodeId>,
     /// The last refusal that was logged for each node, by its number.
-    told: BTreeMap<u64, String>,
+    logged_refusals: BTreeMap<u64, String>,
 }
 
-impl MembershipTask {
-    pub(crate) fn new(raft: RaftNode, transport: Transport, introducer: Arc<Introducer>) -> Self {
-        Self { raft, transport, introducer, settled: BTreeSet::new(), told: BTreeMap::new() }
+impl MembershipReconciler {
+    pub(crate) fn new(
+        raft: RaftNode,
+        transport: PeerTransport,
+        introducer: Arc<NodeIntroducer>,
+    ) -> Self {
+        Self {
+            raft,
+            transport,
+            introducer,
+            verified_addresses: BTreeSet::new(),
+            logged_refusals: BTreeMap::new(),
+        }
     }
 
     /// Runs until it is dropped.
     pub(crate) async fn run(mut self) {
         loop {
-            sleep(PAUSE).await;
+            sleep(RECONCILE_INTERVAL).await;
             let status = self.raft.status().borrow().clone();
-            if !status.is_leader() || status.is_cut_off {
-                self.settled.clear();
+            if !status.is_leader() || status.is_isolated {
+                self.verified_addresses.clear();
                 continue;
             }
-            if let Err(error) = self.check_members(&status).await {
+            if let Err(error) = self.reconcile(&status).await {
                 // Leadership was lost or the change is in progress; the next check will retry if
                 // needed.
                 tracing::debug!(%error, "an automatic membership change failed; the leader will retry it if it is still needed");
@@ -50,14 +65,14 @@ impl MembershipTask {
         }
     }
 
-    async fn check_members(&mut self, status: &RaftStatus) -> Result<(), MembershipChangeError> {
-        match due_change(&status.view()) {
-            Some(DueChange::Completion) => {
+    async fn reconcile(&mut self, status: &RaftStatus) -> Result<(), MembershipChangeError> {
+        match next_membership_change(&status.membership_view()) {
+            Some(AutomaticMembershipChange::LeaveJointConsensus) => {
                 tracing::info!("completing an interrupted membership change");
-                return committed(self.raft.complete_change()).await;
+                return wait_for_commit(self.raft.complete_membership_change()).await;
             }
-            Some(DueChange::Return { id, instead_of }) => {
-                committed(self.raft.promote(id, instead_of)).await?;
+            Some(AutomaticMembershipChange::ReplaceVoter { id, replaces }) => {
+                wait_for_commit(self.raft.promote_learner(id, replaces)).await?;
                 tracing::info!(
                     node = node_number(id),
                     "member has caught up and is promoted to voter"
@@ -67,27 +82,32 @@ impl MembershipTask {
             None => {}
         }
         for member in &status.members {
-            self.follow_move(member).await?;
+            self.update_moved_address(member).await?;
         }
-        self.visit_missing(status).await
+        self.readmit_missing_members(status).await
     }
 
     /// Looks for a member at the address that it has announced or that `--members` names, unless it
     /// is where the membership says.
-    async fn follow_move(&mut self, member: &MemberStatus) -> Result<(), MembershipChangeError> {
+    async fn update_moved_address(
+        &mut self,
+        member: &RaftMemberStatus,
+    ) -> Result<(), MembershipChangeError> {
         let configured = self.introducer.configured_members().get(&node_number(member.id));
-        let configured = configured.filter(|_| !self.settled.contains(&member.id)).cloned();
-        let expected = self.introducer.take_move(member.id).or(configured);
-        let Some(expected) = expected.filter(|at| at.raft_addr != member.member.raft_addr) else {
+        let configured =
+            configured.filter(|_| !self.verified_addresses.contains(&member.id)).cloned();
+        let expected = self.introducer.take_moved_address(member.id).or(configured);
+        let Some(expected) = expected.filter(|at| at.raft_addr != member.addresses.raft_addr)
+        else {
             return Ok(());
         };
         let is_at = async |address: &str| {
-            self.transport.identify(address).await.is_ok_and(|found| found == member.id)
+            self.transport.identify_node_at(address).await.is_ok_and(|found| found == member.id)
         };
-        if is_at(&member.member.raft_addr).await {
-            self.settled.insert(member.id);
+        if is_at(&member.addresses.raft_addr).await {
+            self.verified_addresses.insert(member.id);
         } else if is_at(&expected.raft_addr).await {
-            committed(self.raft.move_member(member.id, expected.clone())).await?;
+            wait_for_commit(self.raft.update_member_addresses(member.id, expected.clone())).await?;
             let address = &expected.raft_addr;
             tracing::info!(
                 node = node_number(member.id),
@@ -99,34 +119,42 @@ impl MembershipTask {
     }
 
     /// Probes the addresses of missing members for machines that have lost their log.
-    async fn visit_missing(&mut self, status: &RaftStatus) -> Result<(), MembershipChangeError> {
+    async fn readmit_missing_members(
+        &mut self,
+        status: &RaftStatus,
+    ) -> Result<(), MembershipChangeError> {
         let mut candidates = Vec::new();
-        for missing in status.members.iter().filter(|m| m.id != status.id && is_missing(m)) {
+        for missing in
+            status.members.iter().filter(|m| m.id != status.id && is_member_unresponsive(m))
+        {
             let number = node_number(missing.id);
-            candidates.push((number, missing.member.clone()));
+            candidates.push((number, missing.addresses.clone()));
             // A member that may only be slow is not replaced by another machine.
-            if missing.answers == Some(false) {
-                candidates
-                    .extend(self.introducer.newcomers(number).into_iter().map(|at| (number, at)));
+            if missing.is_responsive == Some(false) {
+                candidates.extend(
+                    self.introducer.newcomer_addresses(number).into_iter().map(|at| (number, at)),
+                );
             }
         }
         // Probe concurrently: a dead machine may time out instead of refusing the connection.
-        let found =
-            candidates.iter().map(|(_, addresses)| self.introducer.ask(&addresses.raft_addr));
+        let found = candidates
+            .iter()
+            .map(|(_, addresses)| self.introducer.exchange_introductions(&addresses.raft_addr));
         let found = futures::future::join_all(found).await;
         for ((number, addresses), found) in candidates.into_iter().zip(found) {
             let Ok(found) = found else { continue };
-            match classify(&status.view(), number, &found) {
-                Verdict::Known => {}
-                Verdict::Refuse(reason) => {
-                    if self.told.insert(number, reason.clone()).as_ref() != Some(&reason) {
+            match decide_rejoin(&status.membership_view(), number, &found) {
+                RejoinDecision::AlreadyMember => {}
+                RejoinDecision::Refuse(reason) => {
+                    if self.logged_refusals.insert(number, reason.clone()).as_ref() != Some(&reason)
+                    {
                         tracing::error!(address = addresses.raft_addr, "{reason}");
                     }
                 }
-                Verdict::TakeIn { instead_of } => {
-                    committed(self.raft.add_learner(found.id, addresses, instead_of)).await?;
-                    self.introducer.forget(found.id);
-                    self.told.remove(&number);
+                RejoinDecision::AddLearner { replaces } => {
+                    wait_for_commit(self.raft.add_learner(found.id, addresses, replaces)).await?;
+                    self.introducer.forget_newcomer(found.id);
+                    self.logged_refusals.remove(&number);
                     tracing::info!(
                         node = number,
                         "member's Raft log was reset; replicating the cluster's log to it"
@@ -141,8 +169,10 @@ impl MembershipTask {
 }
 
 /// Waits, with a timeout, until a change is committed.
-async fn committed(
+async fn wait_for_commit(
     change: impl Future<Output = Result<(), MembershipChangeError>>,
 ) -> Result<(), MembershipChangeError> {
-    timeout(COMMIT_TIMEOUT, change).await.unwrap_or(Err(MembershipChangeError::Unknown))
+    timeout(CHANGE_COMMIT_TIMEOUT, change)
+        .await
+        .unwrap_or(Err(MembershipChangeError::OutcomeUnknown))
 }

@@ -6,100 +6,107 @@
 //! querying while it is the only member. If it finds a cluster that takes precedence, it abandons
 //! its own chain and joins, unless a client has used that chain.
 
-use super::introduction::Introducer;
+use super::introduction::NodeIntroducer;
 use crate::{
     error::NodeError,
-    health::faults::{Fault, Faults},
+    health::faults::{ActiveFaults, ReadinessFault},
 };
-use blockraft_membership::{Introduction, SearchOutcome, SoleMember, Usage, UsageMark};
+use blockraft_membership::{
+    ClientActivityCounters, ClientUsageStatus, NodeIntroduction, SplitBrainResolver,
+    SplitBrainSearchOutcome,
+};
 use blockraft_raft::RaftStatus;
-use blockraft_replica::Origin;
+use blockraft_replica::BlockProposer;
 use blockraft_storage::Store;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::sleep};
 
 /// Initial interval between searches for a second cluster. It doubles while no other cluster is
 /// found.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(4);
+const SPLIT_BRAIN_SEARCH_INTERVAL_MIN: Duration = Duration::from_millis(250);
+const SPLIT_BRAIN_SEARCH_INTERVAL_MAX: Duration = Duration::from_secs(4);
 
 /// The task that detects a split brain by searching for a second cluster of the same name.
-pub(crate) struct SplitWatcher {
+pub(crate) struct SplitBrainDetector {
     pub(crate) store: Store,
-    pub(crate) introducer: Arc<Introducer>,
+    pub(crate) introducer: Arc<NodeIntroducer>,
     /// The addresses of the other members in `--members`, and of those that a restored backup
     /// names.
     pub(crate) addresses: BTreeSet<String>,
     pub(crate) raft: watch::Receiver<RaftStatus>,
     /// The mark up to which no client has used the chain; `None` if the chain must never be
     /// abandoned.
-    pub(crate) unused_at: Option<UsageMark>,
+    pub(crate) unused_at: Option<ClientActivityCounters>,
     /// A node of another cluster that has introduced itself, and whose cluster has this machine.
-    pub(crate) heard_of: watch::Receiver<Option<Introduction>>,
-    pub(crate) faults: Faults,
+    pub(crate) rival_introduction: watch::Receiver<Option<NodeIntroduction>>,
+    pub(crate) faults: ActiveFaults,
 }
 
-impl SplitWatcher {
+impl SplitBrainDetector {
     /// Keeps this node unready until its first search has finished, if there are addresses to
     /// query. Call it before the tasks that serve clients start.
-    pub(crate) fn hold_clients(&mut self) {
-        if !self.addresses.is_empty() && self.introducer.own().is_alone() {
+    pub(crate) fn block_clients_until_checked(&mut self) {
+        if !self.addresses.is_empty() && self.introducer.local_introduction().is_single_member() {
             let text =
                 "this node is the only member, and first asks the other addresses that it knows";
-            self.faults.set(Fault::Searching, Some(text.to_owned()));
+            self.faults.set(ReadinessFault::SplitBrainCheckPending, Some(text.to_owned()));
         }
         self.publish_usage();
     }
 
     /// Completes with the error that makes the node join the other cluster.
     pub(crate) async fn run(mut self) -> NodeError {
-        let mut interval = PAUSE_MIN;
-        let mut member = SoleMember::default();
-        let rival = loop {
+        let mut interval = SPLIT_BRAIN_SEARCH_INTERVAL_MIN;
+        let mut member = SplitBrainResolver::default();
+        let peer_number = loop {
             self.publish_usage();
-            let others = self.search().await;
-            match member.end_search(&self.introducer.own(), &others) {
-                SearchOutcome::Yield { rival } => break rival,
-                SearchOutcome::Wait { rival } => {
-                    self.faults.set(Fault::SecondCluster, Some(leaderless(rival)));
+            let others = self.find_other_nodes().await;
+            match member.finish_search(&self.introducer.local_introduction(), &others) {
+                SplitBrainSearchOutcome::YieldToPeerCluster { peer_number } => break peer_number,
+                SplitBrainSearchOutcome::WaitForPeerLeader { peer_number } => {
+                    self.faults.set(
+                        ReadinessFault::SplitBrain,
+                        Some(leaderless_rival_message(peer_number)),
+                    );
                 }
-                SearchOutcome::Repeat => {
-                    self.faults.set(Fault::SecondCluster, None);
+                SplitBrainSearchOutcome::SearchAgain => {
+                    self.faults.set(ReadinessFault::SplitBrain, None);
                 }
-                SearchOutcome::Serve => {
-                    self.faults.set(Fault::SecondCluster, None);
-                    self.faults.set(Fault::Searching, None);
+                SplitBrainSearchOutcome::ServeClients => {
+                    self.faults.set(ReadinessFault::SplitBrain, None);
+                    self.faults.set(ReadinessFault::SplitBrainCheckPending, None);
                     self.publish_usage();
-                    interval = (2 * interval).min(PAUSE_MAX);
+                    interval = (2 * interval).min(SPLIT_BRAIN_SEARCH_INTERVAL_MAX);
                 }
             }
             tokio::select! {
                 () = sleep(interval), if !self.addresses.is_empty() || self.unused_at.is_some() => {}
-                Ok(()) = self.heard_of.changed() => {}
+                Ok(()) = self.rival_introduction.changed() => {}
                 else => std::future::pending().await,
             }
         };
-        self.yield_to(rival).await
+        self.abandon_chain_for(peer_number).await
     }
 
     /// Returns the nodes that respond at the known addresses or have introduced themselves, while
     /// this node is its cluster's only member.
-    async fn search(&self) -> Vec<Introduction> {
-        if !self.introducer.own().is_alone() {
+    async fn find_other_nodes(&self) -> Vec<NodeIntroduction> {
+        if !self.introducer.local_introduction().is_single_member() {
             return Vec::new();
         }
-        let requests = self.addresses.iter().map(|address| self.introducer.ask(address));
+        let requests =
+            self.addresses.iter().map(|address| self.introducer.exchange_introductions(address));
         let responses = futures::future::join_all(requests).await;
-        let visitor = self.heard_of.borrow().clone();
+        let visitor = self.rival_introduction.borrow().clone();
         responses.into_iter().flatten().chain(visitor).collect()
     }
 
-    async fn yield_to(mut self, rival: u64) -> NodeError {
+    async fn abandon_chain_for(mut self, rival: u64) -> NodeError {
         let diagnosis = format!(
             "this node was restored or lost its log, and has a chain apart from its cluster, which node {rival} belongs to"
         );
         // From now on this chain takes no transaction.
-        self.faults.set(Fault::SecondCluster, Some(diagnosis.clone()));
+        self.faults.set(ReadinessFault::SplitBrain, Some(diagnosis.clone()));
         self.publish_usage();
         // After a crash, acknowledged transactions may be only in the log.
         let last = self.raft.borrow().last_log_index;
@@ -109,7 +116,7 @@ impl SplitWatcher {
         self.publish_usage();
         match self.unused_at {
             Some(unused_at) => {
-                crate::health::retirement::wait_until_possible(
+                crate::health::retirement::wait_until_chain_can_retire(
                     &self.store,
                     &self.faults,
                     &diagnosis,
@@ -118,40 +125,45 @@ impl SplitWatcher {
                 tracing::warn!(
                     "{diagnosis}: no client has used the local chain, so it is given up and this node rejoins the cluster"
                 );
-                NodeError::FoundedApart { unused_at }
+                NodeError::SplitBrain { unused_at }
             }
             None => {
                 let advice = format!("{diagnosis}: {}", NodeError::REJOIN_HINT);
                 tracing::error!("{advice}");
-                self.faults.set(Fault::SecondCluster, Some(advice));
+                self.faults.set(ReadinessFault::SplitBrain, Some(advice));
                 std::future::pending().await
             }
         }
     }
 
     fn publish_usage(&mut self) {
-        self.unused_at = self.unused_at.and_then(|mark| advance_usage(mark, &self.store));
-        let is_held = self.faults.has(Fault::Searching) || self.faults.has(Fault::SecondCluster);
-        self.introducer.set_usage(Usage { is_held, is_unused: self.unused_at.is_some() });
+        self.unused_at = self.unused_at.and_then(|mark| advance_mark_if_unused(mark, &self.store));
+        let is_held = self.faults.contains(ReadinessFault::SplitBrainCheckPending)
+            || self.faults.contains(ReadinessFault::SplitBrain);
+        self.introducer
+            .set_usage(ClientUsageStatus { is_held, is_unused: self.unused_at.is_some() });
     }
 }
 
 /// Returns a chain's current height and counters, from which later use by clients is detected.
-pub(crate) fn usage_mark(store: &Store) -> UsageMark {
-    UsageMark {
+pub(crate) fn current_usage_mark(store: &Store) -> ClientActivityCounters {
+    ClientActivityCounters {
         height: store.head_number(),
-        next_admission: store.applied().next_admission,
-        command_index: store.development().index,
+        next_admission: store.applied_position().next_admission,
+        command_index: store.development_state().log_index,
     }
 }
 
 /// Returns the current mark if no client has used the chain since `mark`.
-pub(crate) fn advance_usage(mark: UsageMark, store: &Store) -> Option<UsageMark> {
+pub(crate) fn advance_mark_if_unused(
+    mark: ClientActivityCounters,
+    store: &Store,
+) -> Option<ClientActivityCounters> {
     let is_empty = |number| matches!(store.header(number), Ok(Some(header)) if header.transaction_root_is_empty());
-    mark.advance(usage_mark(store), is_empty)
+    mark.advance_if_unused(current_usage_mark(store), is_empty)
 }
 
-fn leaderless(rival: u64) -> String {
+fn leaderless_rival_message(rival: u64) -> String {
     format!(
         "node {rival} still runs in a former cluster of the same name, which has no leader: stop it, save and then remove its data \
          directory, or restore this node with another --cluster-name"
@@ -160,7 +172,7 @@ fn leaderless(rival: u64) -> String {
 
 /// Returns whether a cluster has built the chain, so that none of it was imported. The head decides
 /// if block 1 is no longer stored.
-pub(crate) fn is_own_chain(store: &Store) -> bool {
+pub(crate) fn is_cluster_built_chain(store: &Store) -> bool {
     let first = store.header(1).unwrap_or_else(|_| Some(store.head()));
-    first.is_none_or(|first| Origin::is_marked(&first))
+    first.is_none_or(|first| BlockProposer::is_cluster_block(&first))
 }

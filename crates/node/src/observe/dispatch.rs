@@ -1,20 +1,20 @@
 //! The record of which members executed the transactions of a block, and whose outcomes were used
 //! in it.
 
-use blockraft_api::{LocalReason, PartReport, PartitionMapReport};
+use blockraft_api::{BuilderExecutionReason, MemberExecutionReport, PartitionMapReport};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_scheduler::{PartitionMap, TxGroup};
+use blockraft_scheduler::{PartitionMap, TxGroupSummary};
 use std::collections::BTreeMap;
 
 /// The partition map that a block was planned with.
 #[derive(Clone, Debug)]
-pub(crate) struct PlannedMap {
+pub(crate) struct PlannedPartitionMap {
     pub(crate) map: PartitionMap,
     /// Whether each group was dispatched to the owner of its anchor's partition.
     pub(crate) is_binding: bool,
 }
 
-impl PlannedMap {
+impl PlannedPartitionMap {
     /// Returns the map for reports, with node numbers instead of Raft ids.
     pub(crate) fn report(&self) -> PartitionMapReport {
         PartitionMapReport {
@@ -28,68 +28,75 @@ impl PlannedMap {
 /// The record of which members executed a block's transactions, on the node that built it. Indices
 /// are those of the block's candidates.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Dispatch {
+pub(crate) struct BlockExecutionRecord {
     /// The Raft id of this node.
-    pub(crate) builder: NodeId,
+    pub(crate) builder_id: NodeId,
     /// Why no transaction went to another member; `None` if some did.
-    pub(crate) local_reason: Option<LocalReason>,
-    pub(crate) map: Option<PlannedMap>,
+    pub(crate) local_reason: Option<BuilderExecutionReason>,
+    pub(crate) partition_map: Option<PlannedPartitionMap>,
     /// The group of each candidate that the plan covered; `None` for the fee recipient's
     /// transactions.
-    pub(crate) groups: Vec<Option<TxGroup>>,
+    pub(crate) groups: Vec<Option<TxGroupSummary>>,
     /// The shares of the block's work: each has the member that executed it, and its ascending
     /// candidate indices.
-    pub(crate) parts: Vec<(NodeId, Vec<usize>)>,
+    pub(crate) shares: Vec<(NodeId, Vec<usize>)>,
     /// Ascending indices of the outcomes that went into the block.
-    pub(crate) kept: Vec<usize>,
+    pub(crate) used_outcomes: Vec<usize>,
     /// The candidate index of each transaction of the block.
-    pub(crate) included: Vec<usize>,
+    pub(crate) included_candidates: Vec<usize>,
 }
 
-impl Dispatch {
+impl BlockExecutionRecord {
     /// Returns the record of a block that `builder` executes without other members.
-    pub(crate) fn local(builder: NodeId, reason: LocalReason) -> Self {
-        Self { builder, local_reason: Some(reason), ..Self::default() }
+    pub(crate) fn local(builder_id: NodeId, reason: BuilderExecutionReason) -> Self {
+        Self { builder_id, local_reason: Some(reason), ..Self::default() }
     }
 
     /// Returns the member whose execution of the block's transaction at `position` counted, and the
     /// reason if that is the builder.
-    pub(super) fn executor_of(&self, position: usize) -> Option<(NodeId, Option<LocalReason>)> {
-        let index = *self.included.get(position)?;
+    pub(super) fn executor_of(
+        &self,
+        position: usize,
+    ) -> Option<(NodeId, Option<BuilderExecutionReason>)> {
+        let index = *self.included_candidates.get(position)?;
         if self.groups.get(index) == Some(&None) {
-            return Some((self.builder, Some(LocalReason::FeeRecipient)));
+            return Some((self.builder_id, Some(BuilderExecutionReason::FeeRecipient)));
         }
         if self.local_reason.is_some() {
-            return Some((self.builder, self.local_reason));
+            return Some((self.builder_id, self.local_reason));
         }
-        let part = self.parts.iter().find(|(_, indices)| indices.binary_search(&index).is_ok());
-        let binding = self.map.as_ref().filter(|planned| planned.is_binding);
-        let anchor = self.group_of(position).and_then(|group| group.anchor);
-        let is_owner =
-            binding.zip(anchor).map(|(planned, anchor)| planned.map.owner(anchor) == self.builder);
-        let is_kept = self.kept.binary_search(&index).is_ok();
+        let part = self.shares.iter().find(|(_, indices)| indices.binary_search(&index).is_ok());
+        let binding = self.partition_map.as_ref().filter(|planned| planned.is_binding);
+        let anchor = self.group_of(position).and_then(|group| group.anchor_partition);
+        let is_owner = binding
+            .zip(anchor)
+            .map(|(planned, anchor)| planned.map.owner(anchor) == self.builder_id);
+        let is_kept = self.used_outcomes.binary_search(&index).is_ok();
         let reason = match (part, is_owner) {
-            _ if index >= self.groups.len() => LocalReason::Unplanned,
-            (Some((member, _)), _) if *member != self.builder && is_kept => {
+            _ if index >= self.groups.len() => BuilderExecutionReason::Unplanned,
+            (Some((member, _)), _) if *member != self.builder_id && is_kept => {
                 return Some((*member, None));
             }
-            (Some((member, _)), _) if *member != self.builder => LocalReason::RunAgain,
-            (_, Some(true)) => LocalReason::OwnPartition,
-            (Some(_), None) => LocalReason::OwnShare,
-            (None, None) | (_, Some(false)) => LocalReason::Late,
+            (Some((member, _)), _) if *member != self.builder_id => {
+                BuilderExecutionReason::RunAgain
+            }
+            (_, Some(true)) => BuilderExecutionReason::OwnPartition,
+            (Some(_), None) => BuilderExecutionReason::OwnShare,
+            (None, None) | (_, Some(false)) => BuilderExecutionReason::Late,
         };
-        Some((self.builder, Some(reason)))
+        Some((self.builder_id, Some(reason)))
     }
 
     /// Returns the group of the block's transaction at `position`.
-    pub(super) fn group_of(&self, position: usize) -> Option<TxGroup> {
-        *self.groups.get(*self.included.get(position)?)?
+    pub(super) fn group_of(&self, position: usize) -> Option<TxGroupSummary> {
+        *self.groups.get(*self.included_candidates.get(position)?)?
     }
 
     /// Returns the number of transactions that other members ran and how many of those outcomes
     /// were kept, if they ran any.
     pub(super) fn remote_counts(&self) -> Option<(u64, u64)> {
-        let remote = self.report().into_iter().filter(|it| it.node_id != node_number(self.builder));
+        let remote =
+            self.report().into_iter().filter(|it| it.node_id != node_number(self.builder_id));
         remote
             .map(|part| (part.transaction_count, part.kept_count.unwrap_or_default()))
             .reduce(|a, b| (a.0 + b.0, a.1 + b.1))
@@ -97,17 +104,23 @@ impl Dispatch {
 
     /// Returns how many transactions each member ran and how many of its outcomes were kept, by
     /// member number.
-    pub(super) fn report(&self) -> Vec<PartReport> {
+    pub(super) fn report(&self) -> Vec<MemberExecutionReport> {
         let mut counts: BTreeMap<u64, (usize, usize)> = BTreeMap::new();
-        if self.local_reason == Some(LocalReason::OwnPartition) {
-            counts.insert(node_number(self.builder), (self.included.len(), self.included.len()));
+        if self.local_reason == Some(BuilderExecutionReason::OwnPartition) {
+            counts.insert(
+                node_number(self.builder_id),
+                (self.included_candidates.len(), self.included_candidates.len()),
+            );
         }
-        for (member, indices) in &self.parts {
+        for (member, indices) in &self.shares {
             let (ran, kept) = counts.entry(node_number(*member)).or_default();
             *ran += indices.len();
-            *kept += indices.iter().filter(|index| self.kept.binary_search(index).is_ok()).count();
+            *kept += indices
+                .iter()
+                .filter(|index| self.used_outcomes.binary_search(index).is_ok())
+                .count();
         }
-        let report = |(node_id, (ran, kept))| PartReport {
+        let report = |(node_id, (ran, kept))| MemberExecutionReport {
             node_id,
             transaction_count: ran as u64,
             kept_count: Some(kept as u64),
@@ -117,13 +130,13 @@ impl Dispatch {
 
     /// Adds the kept outcomes to the metrics. Call it once the block is applied, so that discarded
     /// blocks do not count.
-    pub(super) fn count_kept(&self) {
+    pub(super) fn record_outcome_metrics(&self) {
         let mut remote_total = 0;
-        for PartReport { node_id, kept_count, .. } in self.report() {
+        for MemberExecutionReport { node_id, kept_count, .. } in self.report() {
             let kept = kept_count.unwrap_or_default();
             metrics::counter!("blockraft_execution_outcomes_kept_total", "member" => node_id.to_string())
                 .increment(kept);
-            if node_id != node_number(self.builder) {
+            if node_id != node_number(self.builder_id) {
                 remote_total += kept;
             }
         }
@@ -134,57 +147,78 @@ impl Dispatch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use LocalReason::{FeeRecipient, Late, Light, OwnPartition, OwnShare, RunAgain, Unplanned};
+    use BuilderExecutionReason::{
+        FeeRecipient, Late, Light, OwnPartition, OwnShare, RunAgain, Unplanned,
+    };
     use blockraft_scheduler::PartitionId;
 
-    const OWN: PartitionId = PartitionId(0);
-    const OTHER: PartitionId = PartitionId(255);
+    const LOCAL_PARTITION: PartitionId = PartitionId(0);
+    const REMOTE_PARTITION: PartitionId = PartitionId(255);
 
     /// Candidate 1 was left out of the block, so later positions differ from their indices.
-    fn shared(is_binding: bool, anchor: PartitionId) -> Dispatch {
-        Dispatch {
-            builder: 1,
+    fn distributed_block(is_binding: bool, anchor: PartitionId) -> BlockExecutionRecord {
+        BlockExecutionRecord {
+            builder_id: 1,
             local_reason: None,
-            map: Some(PlannedMap { map: PartitionMap::split_evenly(&[1, 2]), is_binding }),
-            groups: vec![Some(TxGroup { size: 2, anchor: Some(anchor) }); 6],
-            parts: vec![(1, vec![0]), (2, vec![1, 2, 3]), (1, vec![4]), (3, Vec::new())],
-            kept: vec![0, 2, 4],
-            included: vec![0, 2, 3, 4, 5, 6],
+            partition_map: Some(PlannedPartitionMap {
+                map: PartitionMap::split_evenly(&[1, 2]),
+                is_binding,
+            }),
+            groups: vec![Some(TxGroupSummary { size: 2, anchor_partition: Some(anchor) }); 6],
+            shares: vec![(1, vec![0]), (2, vec![1, 2, 3]), (1, vec![4]), (3, Vec::new())],
+            used_outcomes: vec![0, 2, 4],
+            included_candidates: vec![0, 2, 3, 4, 5, 6],
         }
     }
 
     #[test]
     fn block_report_names_the_node_that_executed_each_tx_and_why_the_leader_ran_any_itself() {
         let rows = [
-            (true, 0, OWN, Some((1, Some(OwnPartition)))),
-            (true, 1, OTHER, Some((2, None))),
-            (true, 2, OTHER, Some((1, Some(RunAgain)))),
-            (true, 3, OTHER, Some((1, Some(Late)))),
-            (true, 4, OTHER, Some((1, Some(Late)))),
-            (true, 5, OTHER, Some((1, Some(Unplanned)))),
-            (true, 6, OTHER, None),
-            (false, 3, OTHER, Some((1, Some(OwnShare)))),
-            (false, 4, OWN, Some((1, Some(Late)))),
+            (true, 0, LOCAL_PARTITION, Some((1, Some(OwnPartition)))),
+            (true, 1, REMOTE_PARTITION, Some((2, None))),
+            (true, 2, REMOTE_PARTITION, Some((1, Some(RunAgain)))),
+            (true, 3, REMOTE_PARTITION, Some((1, Some(Late)))),
+            (true, 4, REMOTE_PARTITION, Some((1, Some(Late)))),
+            (true, 5, REMOTE_PARTITION, Some((1, Some(Unplanned)))),
+            (true, 6, REMOTE_PARTITION, None),
+            (false, 3, REMOTE_PARTITION, Some((1, Some(OwnShare)))),
+            (false, 4, LOCAL_PARTITION, Some((1, Some(Late)))),
         ];
         for (is_binding, position, anchor, expected) in rows {
-            assert_eq!(shared(is_binding, anchor).executor_of(position), expected, "{position}");
+            assert_eq!(
+                distributed_block(is_binding, anchor).executor_of(position),
+                expected,
+                "{position}"
+            );
         }
-        let local = Dispatch { included: vec![0], ..Dispatch::local(1, Light) };
+        let local = BlockExecutionRecord {
+            included_candidates: vec![0],
+            ..BlockExecutionRecord::local(1, Light)
+        };
         assert_eq!(local.executor_of(0), Some((1, Some(Light))));
-        let payout = Dispatch { groups: vec![None; 6], ..shared(true, OTHER) };
+        let payout = BlockExecutionRecord {
+            groups: vec![None; 6],
+            ..distributed_block(true, REMOTE_PARTITION)
+        };
         assert_eq!(payout.executor_of(4), Some((1, Some(FeeRecipient))));
     }
 
     #[test]
     fn block_report_counts_transactions_executed_and_results_reused_for_each_node() {
-        let part = |node_id, transaction_count, kept| PartReport {
+        let part = |node_id, transaction_count, kept| MemberExecutionReport {
             node_id,
             transaction_count,
             kept_count: Some(kept),
         };
-        assert_eq!(shared(true, OWN).remote_counts(), Some((3, 1)));
-        assert_eq!(shared(true, OWN).report(), [part(1, 2, 2), part(2, 3, 1)]);
-        let local = |reason| Dispatch { included: vec![0, 1], ..Dispatch::local(1, reason) };
+        assert_eq!(distributed_block(true, LOCAL_PARTITION).remote_counts(), Some((3, 1)));
+        assert_eq!(
+            distributed_block(true, LOCAL_PARTITION).report(),
+            [part(1, 2, 2), part(2, 3, 1)]
+        );
+        let local = |reason| BlockExecutionRecord {
+            included_candidates: vec![0, 1],
+            ..BlockExecutionRecord::local(1, reason)
+        };
         assert_eq!(local(OwnPartition).report(), [part(1, 2, 2)]);
         assert_eq!(local(Light).report(), []);
     }

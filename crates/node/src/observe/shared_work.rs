@@ -1,13 +1,13 @@
 //! Totals of the work that this member has done for others.
 
-use blockraft_api::HelpReport;
+use blockraft_api::WorkSharingReport;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Work that this member has done for others since it started.
 #[derive(Debug, Default)]
 pub(crate) struct SharedWorkTotals {
-    pub(crate) transactions: AtomicU64,
-    pub(crate) senders: AtomicU64,
+    pub(crate) executed_transactions: AtomicU64,
+    pub(crate) recovered_senders: AtomicU64,
 }
 
 impl SharedWorkTotals {
@@ -17,11 +17,11 @@ impl SharedWorkTotals {
     }
 
     /// Returns the totals for the live status page.
-    pub(crate) fn report(&self) -> HelpReport {
+    pub(crate) fn report(&self) -> WorkSharingReport {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        HelpReport {
-            transactions: read(&self.transactions),
-            senders: read(&self.senders),
+        WorkSharingReport {
+            transactions: read(&self.executed_transactions),
+            senders: read(&self.recovered_senders),
             subtries: 0,
         }
     }

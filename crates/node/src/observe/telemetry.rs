@@ -10,13 +10,13 @@ use metrics_process::collector::{Metrics, collect};
 use std::{sync::OnceLock, time::Duration};
 
 /// Bucket bounds of every `_seconds` histogram: 0.1 ms to 10 s.
-const SECONDS: [f64; 16] = [
+const HISTOGRAM_BUCKETS_SECONDS: [f64; 16] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0,
 ];
 
 /// Interval at which histogram samples are aggregated. Until then, each sample occupies memory.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The help text of every metric, one per line. The `tidy.rs` test checks that every metric in the
 /// code is listed here.
@@ -126,34 +126,34 @@ process_start_time_seconds Start time of the process since unix epoch in seconds
 process_threads Number of threads.
 process_virtual_memory_bytes Virtual memory size in bytes.";
 
-static HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
+static PROMETHEUS_HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
 
 /// Installs the metrics registry, once per process; nodes of one process (tests) share it.
-pub(crate) fn install() -> Result<PrometheusHandle, NodeError> {
-    if let Some(handle) = HANDLE.get() {
+pub(crate) fn install_metrics_recorder() -> Result<PrometheusHandle, NodeError> {
+    if let Some(handle) = PROMETHEUS_HANDLE.get() {
         return Ok(handle.clone());
     }
     let builder = PrometheusBuilder::new()
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS)
-        .map_err(|error| NodeError::Metrics(error.to_string()))?;
+        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &HISTOGRAM_BUCKETS_SECONDS)
+        .map_err(|error| NodeError::MetricsSetup(error.to_string()))?;
     let recorder = builder.build_recorder();
     let handle = recorder.handle();
-    metrics::with_local_recorder(&recorder, register_retired);
+    metrics::with_local_recorder(&recorder, register_deprecated_metrics);
     // Another node of this process may have been quicker: then its registry serves both.
     if metrics::set_global_recorder(recorder).is_ok() {
-        let _ = HANDLE.set(handle.clone());
+        let _ = PROMETHEUS_HANDLE.set(handle.clone());
     }
     for (name, help) in HELP.lines().filter_map(|line| line.split_once(' ')) {
         // The registry keeps the text by name, whatever the metric's kind.
         metrics::describe_gauge!(name, help);
     }
     metrics::gauge!("blockraft_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
-    Ok(HANDLE.get().cloned().unwrap_or(handle))
+    Ok(PROMETHEUS_HANDLE.get().cloned().unwrap_or(handle))
 }
 
 /// Registers the metrics of root sharing at zero, so that dashboards and alerts of earlier releases
 /// still find them.
-fn register_retired() {
+fn register_deprecated_metrics() {
     metrics::counter!("blockraft_root_catch_ups_total").increment(0);
     metrics::counter!("blockraft_root_decisions_total").increment(0);
     metrics::counter!("blockraft_root_units_hashed_total").increment(0);
@@ -164,8 +164,8 @@ fn register_retired() {
 
 /// Aggregates histogram samples periodically, for as long as it is polled. Otherwise only a scrape
 /// would aggregate them.
-pub(crate) async fn drain_samples(registry: PrometheusHandle) {
-    let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
+pub(crate) async fn run_metrics_upkeep(registry: PrometheusHandle) {
+    let mut ticks = tokio::time::interval(METRICS_UPKEEP_INTERVAL);
     loop {
         ticks.tick().await;
         registry.run_upkeep();
@@ -173,11 +173,17 @@ pub(crate) async fn drain_samples(registry: PrometheusHandle) {
 }
 
 /// Renders all metrics in Prometheus' text format.
-pub(crate) fn page(registry: &PrometheusHandle, store: &Store, codes: &CodeCache) -> String {
-    for (cache, bytes) in store.cache_sizes().into_iter().chain([("block_code", codes.bytes())]) {
+pub(crate) fn render_metrics_page(
+    registry: &PrometheusHandle,
+    store: &Store,
+    codes: &CodeCache,
+) -> String {
+    for (cache, bytes) in
+        store.cache_sizes().into_iter().chain([("block_code", codes.memory_usage_bytes())])
+    {
         metrics::gauge!("blockraft_cache_bytes", "cache" => cache).set(bytes as f64);
     }
-    let age = clock::unix_seconds().saturating_sub(store.head().timestamp);
+    let age = clock::unix_now_seconds().saturating_sub(store.head().timestamp);
     metrics::gauge!("blockraft_block_age_seconds").set(age as f64);
     match store.free_disk_bytes() {
         Ok(disks) => disks.into_iter().for_each(|(part, bytes)| {
@@ -186,11 +192,12 @@ pub(crate) fn page(registry: &PrometheusHandle, store: &Store, codes: &CodeCache
         Err(error) => tracing::debug!(%error, "cannot determine the free disk space for metrics"),
     }
     metrics::gauge!("blockraft_storage_retired_generations")
-        .set(store.retired_generations().len() as f64);
+        .set(store.retired_generation_names().len() as f64);
     let mut page = registry.render();
-    let stages = serial::seconds().map(|(stage, sum)| (format!("{{stage=\"{stage}\"}}"), sum));
+    let stages =
+        serial::lock_seconds_by_stage().map(|(stage, sum)| (format!("{{stage=\"{stage}\"}}"), sum));
     write_metric(&mut page, "blockraft_serial_seconds_total", "counter", &stages);
-    write_process(&mut page, &collect());
+    write_process_metrics(&mut page, &collect());
     page
 }
 
@@ -204,7 +211,7 @@ fn write_metric(page: &mut String, name: &str, kind: &str, samples: &[(String, f
 }
 
 /// Appends the standard process metrics.
-fn write_process(page: &mut String, process: &Metrics) {
+fn write_process_metrics(page: &mut String, process: &Metrics) {
     let to_float = |value: Option<u64>| value.map(|value| value as f64);
     let values = [
         ("process_cpu_seconds_total", "counter", process.cpu_seconds_total),
@@ -227,7 +234,7 @@ mod tests {
 
     #[test]
     fn deprecated_metrics_of_distributed_state_root_hashing_are_exported_as_zero() {
-        let page = install().unwrap().render();
+        let page = install_metrics_recorder().unwrap().render();
         let names = HELP.lines().filter_map(|line| line.split(' ').next());
         let retired: Vec<_> = names.filter(|name| name.starts_with("blockraft_root_")).collect();
         assert_eq!(retired.len(), 6);
@@ -238,7 +245,7 @@ mod tests {
 
     #[test]
     fn metric_samples_are_aggregated_without_a_scraper() {
-        let registry = install().unwrap();
+        let registry = install_metrics_recorder().unwrap();
         let histogram = metrics::histogram!("blockraft_raft_apply_duration_seconds");
         (0..1000).for_each(|_| histogram.record(0.5));
         registry.run_upkeep();
@@ -256,7 +263,7 @@ mod tests {
         let mut page = String::new();
         let process =
             Metrics { cpu_seconds_total: Some(1.25), open_fds: Some(7), ..Metrics::default() };
-        write_process(&mut page, &process);
+        write_process_metrics(&mut page, &process);
         let expected = "# HELP process_cpu_seconds_total Total user and system CPU time spent in seconds.\n\
                         # TYPE process_cpu_seconds_total counter\nprocess_cpu_seconds_total 1.25\n\n";
         assert!(page.starts_with(expected), "{page}");

@@ -7,86 +7,86 @@
 mod report;
 
 use crate::{
-    clock::MicroClock,
-    observe::dispatch::{Dispatch, PlannedMap},
+    clock::MicrosecondClock,
+    observe::dispatch::{BlockExecutionRecord, PlannedPartitionMap},
 };
 use alloy_primitives::{B256, map::B256Map};
-use blockraft_api::{LocalReason, StageTimes, TxTimeline};
+use blockraft_api::{BuilderExecutionReason, TxStageTimes, TxTimeline};
 use blockraft_primitives::{
     NodeId, PartitionSet, SealedBlock, StateDiff, Transaction,
     limits::{PIPELINE_BLOCK_COUNT_MAX, TIMELINE_BLOCK_COUNT_MAX, TIMELINE_TX_COUNT_MAX},
     node_number,
 };
-use blockraft_replica::Origin;
+use blockraft_replica::BlockProposer;
 use blockraft_scheduler::PartitionId;
 use parking_lot::Mutex;
-use report::Elections;
+use report::LeaderChangeHistory;
 use std::{
     collections::VecDeque,
     sync::atomic::{AtomicU64, Ordering},
 };
 
 /// Microseconds on this process's clock; zero if not measured.
-pub(crate) type Micros = u64;
+pub(crate) type TimelineMicros = u64;
 
 /// The times at which a locally built block passed each build stage.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct BuildStages {
-    pub(crate) begun: Micros,
+pub(crate) struct BlockBuildTimes {
+    pub(crate) started_at: TimelineMicros,
     /// The time at which the candidate transactions were taken from the pool.
-    pub(crate) cut: Micros,
-    pub(crate) executed: Micros,
+    pub(crate) cut_at: TimelineMicros,
+    pub(crate) executed_at: TimelineMicros,
     /// The time at which the state root was computed.
-    pub(crate) rooted: Micros,
+    pub(crate) root_computed_at: TimelineMicros,
     /// The time at which the log entry was encoded.
-    pub(crate) encoded: Micros,
+    pub(crate) encoded_at: TimelineMicros,
     /// The time at which the block was proposed to Raft.
-    pub(crate) proposed: Micros,
+    pub(crate) proposed_at: TimelineMicros,
 }
 
 /// A committed block that is about to be applied.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct BlockCommit {
-    committed: Micros,
+pub(crate) struct BlockCommitRecord {
+    committed_at: TimelineMicros,
     log_index: u64,
     /// The partitions that the block changes; empty unless reports are being requested.
-    changed: PartitionSet,
+    changed_partitions: PartitionSet,
 }
 
 /// The times at which recent blocks and transactions passed each stage.
 #[derive(Debug)]
-pub(crate) struct Timelines {
-    clock: MicroClock,
-    arrivals: Mutex<Arrivals>,
+pub(crate) struct TimelineRecorder {
+    clock: MicrosecondClock,
+    arrivals: Mutex<PendingTxArrivals>,
     /// Blocks of this node that are proposed and not applied.
-    proposed: Mutex<VecDeque<(B256, BuildStages)>>,
+    proposed_blocks: Mutex<VecDeque<(B256, BlockBuildTimes)>>,
     /// The execution records of blocks that are not applied yet, by the parent's hash.
-    dispatches: Mutex<VecDeque<(B256, Dispatch)>>,
+    execution_records: Mutex<VecDeque<(B256, BlockExecutionRecord)>>,
     /// The partition map of the last block that this node planned.
-    partition_map: Mutex<Option<PlannedMap>>,
+    partition_map: Mutex<Option<PlannedPartitionMap>>,
     /// The time until which changed partitions are recorded; each report extends it.
-    watched_until: AtomicU64,
-    blocks: Mutex<VecDeque<BlockTimes>>,
-    elections: Mutex<Elections>,
+    record_partitions_until: AtomicU64,
+    blocks: Mutex<VecDeque<BlockTimeline>>,
+    elections: Mutex<LeaderChangeHistory>,
 }
 
 /// Arrival times of transactions not yet in a block. They are held in two maps that rotate, so that
 /// transactions which are never included expire.
 #[derive(Debug, Default)]
-struct Arrivals {
-    young: B256Map<Arrival>,
-    old: B256Map<Arrival>,
+struct PendingTxArrivals {
+    current: B256Map<TxArrival>,
+    previous: B256Map<TxArrival>,
 }
 
 /// When and how a transaction reached this node's gateway and pool.
 #[derive(Clone, Copy, Debug, Default)]
-struct Arrival {
-    received: Micros,
-    admitted: Micros,
-    /// Raft id of the member that recovered the sender for this node's gateway; valid if `received`
-    /// is set.
+struct TxArrival {
+    received_at: TimelineMicros,
+    admitted_at: TimelineMicros,
+    /// Raft id of the member that recovered the sender for this node's gateway; valid if
+    /// `received_at` is set.
     recovered_by: NodeId,
-    /// Index of the `Admit` entry; valid if `admitted` is set.
+    /// Index of the `Admit` entry; valid if `admitted_at` is set.
     log_index: u64,
     /// Whether this node proposed that entry.
     is_admitted_here: bool,
@@ -94,7 +94,7 @@ struct Arrival {
 
 /// The recorded stage times of an applied block and its transactions.
 #[derive(Debug)]
-struct BlockTimes {
+struct BlockTimeline {
     /// The block's position among those applied since the node started, counted from 1.
     sequence: u64,
     number: u64,
@@ -103,54 +103,54 @@ struct BlockTimes {
     gas_used: u64,
     gas_limit: u64,
     /// The node number of the member that built the block.
-    builder: Option<NodeId>,
+    builder_id: Option<NodeId>,
     /// The Raft term in which the block was built.
     term: Option<u64>,
     /// `None` unless this node executed the block.
-    dispatch: Option<Dispatch>,
-    build: BuildStages,
-    committed: Micros,
+    execution: Option<BlockExecutionRecord>,
+    build: BlockBuildTimes,
+    committed_at: TimelineMicros,
     log_index: u64,
-    changed: PartitionSet,
-    applied: Micros,
+    changed_partitions: PartitionSet,
+    applied_at: TimelineMicros,
     /// The arrival of each transaction, in block order.
-    arrivals: Vec<Arrival>,
+    arrivals: Vec<TxArrival>,
 }
 
-impl Arrivals {
-    fn note(&mut self, hash: &B256, note: impl FnOnce(&mut Arrival)) {
-        if let Some(known) = self.young.get_mut(hash) {
+impl PendingTxArrivals {
+    fn update(&mut self, hash: &B256, note: impl FnOnce(&mut TxArrival)) {
+        if let Some(known) = self.current.get_mut(hash) {
             return note(known);
         }
-        if self.young.len() >= TIMELINE_TX_COUNT_MAX / 2 {
-            self.old = std::mem::take(&mut self.young);
+        if self.current.len() >= TIMELINE_TX_COUNT_MAX / 2 {
+            self.previous = std::mem::take(&mut self.current);
         }
-        let mut arrival = self.old.remove(hash).unwrap_or_default();
+        let mut arrival = self.previous.remove(hash).unwrap_or_default();
         note(&mut arrival);
-        self.young.insert(*hash, arrival);
+        self.current.insert(*hash, arrival);
     }
 
     /// Removes an included transaction, which keeps the maps as small as the pool.
-    fn take(&mut self, hash: &B256) -> Arrival {
-        self.young.remove(hash).or_else(|| self.old.remove(hash)).unwrap_or_default()
+    fn take(&mut self, hash: &B256) -> TxArrival {
+        self.current.remove(hash).or_else(|| self.previous.remove(hash)).unwrap_or_default()
     }
 }
 
-impl Timelines {
+impl TimelineRecorder {
     pub(crate) fn new() -> Self {
         Self {
-            clock: MicroClock::start(),
+            clock: MicrosecondClock::start(),
             arrivals: Mutex::default(),
-            proposed: Mutex::default(),
-            dispatches: Mutex::default(),
+            proposed_blocks: Mutex::default(),
+            execution_records: Mutex::default(),
             partition_map: Mutex::default(),
-            watched_until: AtomicU64::new(0),
+            record_partitions_until: AtomicU64::new(0),
             blocks: Mutex::default(),
             elections: Mutex::default(),
         }
     }
 
-    pub(crate) fn now(&self) -> Micros {
+    pub(crate) fn now(&self) -> TimelineMicros {
         self.clock.now()
     }
 
@@ -159,15 +159,15 @@ impl Timelines {
     pub(crate) fn record_arrival(
         &self,
         transactions: &[Transaction],
-        at: Micros,
+        at: TimelineMicros,
         recovered_by: NodeId,
     ) {
         let mut arrivals = self.arrivals.lock();
         for tx in transactions {
             // If a transaction is submitted again, its first arrival counts.
-            arrivals.note(tx.tx_hash(), |arrival| {
-                if arrival.received == 0 {
-                    arrival.received = at;
+            arrivals.update(tx.tx_hash(), |arrival| {
+                if arrival.received_at == 0 {
+                    arrival.received_at = at;
                     arrival.recovered_by = recovered_by;
                 }
             });
@@ -182,35 +182,37 @@ impl Timelines {
         log_index: u64,
         is_admitted_here: bool,
     ) {
-        let admitted = self.now();
+        let admitted_at = self.now();
         let mut arrivals = self.arrivals.lock();
         for tx in transactions {
-            arrivals.note(tx.tx_hash(), |arrival| {
-                *arrival = Arrival { admitted, log_index, is_admitted_here, ..*arrival };
+            arrivals.update(tx.tx_hash(), |arrival| {
+                *arrival = TxArrival { admitted_at, log_index, is_admitted_here, ..*arrival };
             });
         }
     }
 
     /// Records that this node has proposed a block.
-    pub(crate) fn record_proposal(&self, hash: B256, stages: BuildStages) {
-        let mut proposed = self.proposed.lock();
+    pub(crate) fn record_proposal(&self, hash: B256, stages: BlockBuildTimes) {
+        let mut proposed = self.proposed_blocks.lock();
         if proposed.len() >= TIMELINE_BLOCK_COUNT_MAX {
             proposed.pop_front();
         }
-        proposed.push_back((hash, BuildStages { proposed: self.now(), ..stages }));
+        proposed.push_back((hash, BlockBuildTimes { proposed_at: self.now(), ..stages }));
     }
 
     /// Returns the number of blocks that this node has proposed and not applied yet.
     pub(crate) fn proposed_count(&self) -> usize {
-        self.proposed.lock().len()
+        self.proposed_blocks.lock().len()
     }
 
     /// Records the execution of a block on this parent.
-    pub(crate) fn record_dispatch(&self, parent: B256, dispatch: Dispatch) {
-        if dispatch.map.is_some() || dispatch.local_reason == Some(LocalReason::Alone) {
-            self.partition_map.lock().clone_from(&dispatch.map);
+    pub(crate) fn record_execution(&self, parent: B256, dispatch: BlockExecutionRecord) {
+        if dispatch.partition_map.is_some()
+            || dispatch.local_reason == Some(BuilderExecutionReason::Alone)
+        {
+            self.partition_map.lock().clone_from(&dispatch.partition_map);
         }
-        let mut dispatches = self.dispatches.lock();
+        let mut dispatches = self.execution_records.lock();
         if dispatches.len() > PIPELINE_BLOCK_COUNT_MAX {
             dispatches.pop_front();
         }
@@ -218,29 +220,30 @@ impl Timelines {
     }
 
     /// Notes that this node has learnt of the Raft commit of a block with these changes.
-    pub(crate) fn committed(&self, log_index: u64, diff: &StateDiff) -> BlockCommit {
-        let committed = self.now();
+    pub(crate) fn record_commit(&self, log_index: u64, diff: &StateDiff) -> BlockCommitRecord {
+        let committed_at = self.now();
         // Hashing the addresses delays the block, so it is done only while reports are being
         // requested.
-        let is_watched = committed < self.watched_until.load(Ordering::Relaxed);
+        let is_watched = committed_at < self.record_partitions_until.load(Ordering::Relaxed);
         let accounts = if is_watched { &diff.accounts[..] } else { &[] };
-        let changed = accounts.iter().map(|account| PartitionId::of(account.address).0).collect();
-        BlockCommit { committed, log_index, changed }
+        let changed_partitions =
+            accounts.iter().map(|account| PartitionId::of_address(account.address).0).collect();
+        BlockCommitRecord { committed_at, log_index, changed_partitions }
     }
 
     /// Records that a block has become visible.
-    pub(crate) fn applied(&self, block: &SealedBlock, commit: BlockCommit) {
-        let BlockCommit { committed, log_index, changed } = commit;
-        let applied = self.now();
+    pub(crate) fn record_applied(&self, block: &SealedBlock, commit: BlockCommitRecord) {
+        let BlockCommitRecord { committed_at, log_index, changed_partitions } = commit;
+        let applied_at = self.now();
         let hash = block.hash();
         let build = {
-            let mut proposed = self.proposed.lock();
+            let mut proposed = self.proposed_blocks.lock();
             let at = proposed.iter().position(|(key, _)| *key == hash);
             // Earlier proposals were never applied.
             at.and_then(|at| proposed.drain(..=at).next_back()).map(|(_, stages)| stages)
         };
         if let Some(build) = build {
-            record_stages(&build, committed);
+            record_stage_metrics(&build, committed_at);
         }
         let mut arrivals: Vec<_> = {
             let mut known = self.arrivals.lock();
@@ -249,55 +252,57 @@ impl Timelines {
         // An instant block is cut before its transactions are in the log. Its builder had accepted
         // them when it began the block.
         if let Some(build) = build {
-            let instant = arrivals.iter_mut().filter(|arrival| arrival.admitted > build.cut);
-            instant.for_each(|arrival| arrival.admitted = build.begun.max(arrival.received));
+            let instant = arrivals.iter_mut().filter(|arrival| arrival.admitted_at > build.cut_at);
+            instant.for_each(|arrival| {
+                arrival.admitted_at = build.started_at.max(arrival.received_at)
+            });
         }
-        let origin = Origin::of(&block.header);
+        let origin = BlockProposer::from_header(&block.header);
         // This node may have executed another block on the same parent.
-        let dispatch = self.take_dispatch(block.header.parent_hash).filter(|dispatch| {
+        let execution = self.take_execution_record(block.header.parent_hash).filter(|execution| {
             (build.is_some() || origin.is_none())
-                && dispatch.included.len() == block.transactions.len()
+                && execution.included_candidates.len() == block.transactions.len()
         });
-        if let Some(dispatch) = &dispatch {
-            dispatch.count_kept();
+        if let Some(execution) = &execution {
+            execution.record_outcome_metrics();
         }
         let build = build.unwrap_or_default();
         let mut blocks = self.blocks.lock();
         let sequence = blocks.back().map_or(0, |block| block.sequence) + 1;
-        blocks.push_back(BlockTimes {
+        blocks.push_back(BlockTimeline {
             sequence,
             number: block.header.number,
             hash,
             timestamp: block.header.timestamp,
             gas_used: block.header.gas_used,
             gas_limit: block.header.gas_limit,
-            builder: origin.map(|origin| origin.proposer),
+            builder_id: origin.map(|origin| origin.member_number),
             term: origin.map(|origin| origin.term),
-            dispatch,
+            execution,
             build,
-            committed,
+            committed_at,
             log_index,
-            changed,
-            applied,
+            changed_partitions,
+            applied_at,
             arrivals,
         });
         let mut elections = self.elections.lock();
         if elections.is_awaiting_block() {
-            elections.find_gap(&blocks);
+            elections.measure_block_gap(&blocks);
         }
         drop(elections);
-        evict(&mut blocks);
+        evict_old_blocks(&mut blocks);
     }
 
-    fn take_dispatch(&self, parent: B256) -> Option<Dispatch> {
-        let mut dispatches = self.dispatches.lock();
+    fn take_execution_record(&self, parent: B256) -> Option<BlockExecutionRecord> {
+        let mut dispatches = self.execution_records.lock();
         let at = dispatches.iter().rposition(|(key, _)| *key == parent)?;
         dispatches.drain(..=at).next_back().map(|(_, dispatch)| dispatch)
     }
 
     /// Returns what the node with the number `node_id` recorded of the transaction at `index` of a
     /// block. The caller adds the fields that come from the store.
-    pub(crate) fn find(
+    pub(crate) fn transaction_timeline(
         &self,
         block: &B256,
         index: usize,
@@ -307,47 +312,49 @@ impl Timelines {
         let blocks = self.blocks.lock();
         let times = blocks.iter().rev().find(|times| times.hash == *block)?;
         let arrival = times.arrivals.get(index)?;
-        let BuildStages { begun, cut, executed, rooted, proposed, .. } = times.build;
+        let BlockBuildTimes {
+            started_at, cut_at, executed_at, root_computed_at, proposed_at, ..
+        } = times.build;
         let all = [
-            arrival.received,
-            arrival.admitted,
-            begun,
-            cut,
-            executed,
-            rooted,
-            proposed,
-            times.committed,
-            times.applied,
+            arrival.received_at,
+            arrival.admitted_at,
+            started_at,
+            cut_at,
+            executed_at,
+            root_computed_at,
+            proposed_at,
+            times.committed_at,
+            times.applied_at,
         ];
         let start = all.into_iter().filter(|at| *at != 0).min()?;
-        let after = |at: Micros| (at != 0).then(|| at - start);
-        let stages = StageTimes {
-            received: after(arrival.received),
-            admitted: after(arrival.admitted),
-            begun: after(begun),
-            in_block: after(cut),
-            executed: after(executed),
-            rooted: after(rooted),
-            proposed: after(proposed),
-            committed: after(times.committed),
-            applied: after(times.applied),
+        let after = |at: TimelineMicros| (at != 0).then(|| at - start);
+        let stages = TxStageTimes {
+            received: after(arrival.received_at),
+            admitted: after(arrival.admitted_at),
+            begun: after(started_at),
+            in_block: after(cut_at),
+            executed: after(executed_at),
+            rooted: after(root_computed_at),
+            proposed: after(proposed_at),
+            committed: after(times.committed_at),
+            applied: after(times.applied_at),
         };
-        let dispatch = times.dispatch.as_ref();
+        let dispatch = times.execution.as_ref();
         let (executor, local_reason) = dispatch.and_then(|it| it.executor_of(index)).unzip();
         let group = dispatch.and_then(|it| it.group_of(index));
         let (block_remote_count, block_kept_count) =
-            dispatch.and_then(Dispatch::remote_counts).unzip();
+            dispatch.and_then(BlockExecutionRecord::remote_counts).unzip();
         Some(TxTimeline {
             block_number: times.number,
             block_hash: times.hash,
             transaction_index: index as u64,
             node_id,
-            builder_id: times.builder,
+            builder_id: times.builder_id,
             executor_id: executor.map(node_number),
             local_reason: local_reason.flatten(),
             partition: Some(partition.0),
             group_size: group.map(|group| group.size.into()),
-            anchor_partition: group.and_then(|group| group.anchor).map(|anchor| anchor.0),
+            anchor_partition: group.and_then(|group| group.anchor_partition).map(|anchor| anchor.0),
             block_remote_count,
             block_kept_count,
             recovered_by: stages.received.map(|_| node_number(arrival.recovered_by)),
@@ -363,7 +370,7 @@ impl Timelines {
 
 /// Enforces the limits after a block was added. Empty blocks are retained only while reports show
 /// them, and displace no others.
-fn evict(blocks: &mut VecDeque<BlockTimes>) {
+fn evict_old_blocks(blocks: &mut VecDeque<BlockTimeline>) {
     if let Some(unreported) = blocks.len().checked_sub(TIMELINE_BLOCK_COUNT_MAX + 1)
         && blocks[unreported].arrivals.is_empty()
     {
@@ -380,14 +387,14 @@ fn evict(blocks: &mut VecDeque<BlockTimes>) {
 }
 
 /// Records the duration of each stage of a block that this node built.
-fn record_stages(build: &BuildStages, committed: Micros) {
+fn record_stage_metrics(build: &BlockBuildTimes, committed: TimelineMicros) {
     let stages = [
-        ("cut", build.begun, build.cut),
-        ("execute", build.cut, build.executed),
-        ("root", build.executed, build.rooted),
-        ("encode", build.rooted, build.encoded),
-        ("propose", build.encoded, build.proposed),
-        ("replicate", build.proposed, committed),
+        ("cut", build.started_at, build.cut_at),
+        ("execute", build.cut_at, build.executed_at),
+        ("root", build.executed_at, build.root_computed_at),
+        ("encode", build.root_computed_at, build.encoded_at),
+        ("propose", build.encoded_at, build.proposed_at),
+        ("replicate", build.proposed_at, committed),
     ];
     for (stage, from, to) in stages {
         let seconds = to.saturating_sub(from) as f64 / 1e6;
@@ -415,8 +422,9 @@ mod tests {
         term: Option<u64>,
         transactions: Vec<Transaction>,
     ) -> SealedBlock {
-        let extra_data =
-            term.map_or_else(Default::default, |term| Origin { term, proposer: 1 }.extra_data());
+        let extra_data = term.map_or_else(Default::default, |term| {
+            BlockProposer { term, member_number: 1 }.to_extra_data()
+        });
         let header = alloy_consensus::Header { number, extra_data, ..Default::default() };
         SealedBlock {
             header: alloy_consensus::Sealable::seal_slow(header),
@@ -428,19 +436,22 @@ mod tests {
     }
 
     /// Applies a block that changes no state, as log entry 43.
-    pub(super) fn apply(timelines: &Timelines, block: &SealedBlock) {
-        timelines.applied(block, timelines.committed(43, &StateDiff::default()));
+    pub(super) fn apply(timelines: &TimelineRecorder, block: &SealedBlock) {
+        timelines.record_applied(block, timelines.record_commit(43, &StateDiff::default()));
     }
 
-    fn find(timelines: &Timelines, block: &B256, index: usize) -> Option<TxTimeline> {
-        timelines.find(block, index, PartitionId(0), 1)
+    fn find(timelines: &TimelineRecorder, block: &B256, index: usize) -> Option<TxTimeline> {
+        timelines.transaction_timeline(block, index, PartitionId(0), 1)
     }
 
     #[test]
     fn transaction_report_omits_execution_details_of_a_block_replaced_after_a_leader_change() {
-        let timelines = Timelines::new();
-        let dispatch = Dispatch::local(1, LocalReason::Light);
-        timelines.record_dispatch(B256::ZERO, Dispatch { included: vec![0], ..dispatch });
+        let timelines = TimelineRecorder::new();
+        let dispatch = BlockExecutionRecord::local(1, BuilderExecutionReason::Light);
+        timelines.record_execution(
+            B256::ZERO,
+            BlockExecutionRecord { included_candidates: vec![0], ..dispatch },
+        );
         let successors = block(1, Some(2), vec![transaction(0)]);
         apply(&timelines, &successors);
         let timeline = find(&timelines, &successors.hash(), 0).unwrap();
@@ -449,19 +460,19 @@ mod tests {
 
     #[test]
     fn transaction_latency_trace_lists_locally_observed_stages_in_order() {
-        let timelines = Timelines::new();
+        let timelines = TimelineRecorder::new();
         let own = block(1, Some(1), vec![transaction(0)]);
         let foreign = block(2, None, vec![transaction(1)]);
         timelines.record_arrival(&own.transactions, timelines.now(), 3);
         timelines.record_admission(own.transactions.iter(), 41, true);
         let now = || timelines.now();
-        let stages = BuildStages {
-            begun: now(),
-            cut: now(),
-            executed: now(),
-            rooted: now(),
-            encoded: now(),
-            proposed: 0,
+        let stages = BlockBuildTimes {
+            started_at: now(),
+            cut_at: now(),
+            executed_at: now(),
+            root_computed_at: now(),
+            encoded_at: now(),
+            proposed_at: 0,
         };
         // A proposal that was never applied is forgotten.
         timelines.record_proposal(B256::repeat_byte(1), stages);
@@ -487,18 +498,18 @@ mod tests {
         ];
         assert_eq!(found.received, Some(0));
         assert!(seen.iter().all(Option::is_some) && seen.is_sorted(), "{found:?}");
-        assert!(timelines.proposed.lock().is_empty());
+        assert!(timelines.proposed_blocks.lock().is_empty());
 
         let found = find(&timelines, &foreign.hash(), 0).unwrap().stages;
         let applied = found.applied;
-        assert_eq!(found, StageTimes { committed: Some(0), applied, ..StageTimes::default() });
+        assert_eq!(found, TxStageTimes { committed: Some(0), applied, ..TxStageTimes::default() });
         assert_eq!(find(&timelines, &foreign.hash(), 1), None);
         assert_eq!(find(&timelines, &B256::ZERO, 0), None);
     }
 
     #[test]
     fn empty_blocks_do_not_evict_transaction_latency_traces() {
-        let timelines = Timelines::new();
+        let timelines = TimelineRecorder::new();
         let first = block(0, None, vec![transaction(0)]);
         let limit = TIMELINE_BLOCK_COUNT_MAX as u64;
         apply(&timelines, &first);
@@ -511,7 +522,7 @@ mod tests {
 
     #[test]
     fn number_of_retained_transaction_latency_traces_is_bounded() {
-        let timelines = Timelines::new();
+        let timelines = TimelineRecorder::new();
         for number in 0..TIMELINE_BLOCK_COUNT_MAX as u64 + 1 {
             apply(&timelines, &block(number, None, vec![transaction(number)]));
         }
@@ -521,6 +532,6 @@ mod tests {
         timelines.record_admission(many.iter(), 1, false);
         timelines.record_admission(many.iter(), 1, false);
         let arrivals = timelines.arrivals.lock();
-        assert!(arrivals.young.len() + arrivals.old.len() <= TIMELINE_TX_COUNT_MAX);
+        assert!(arrivals.current.len() + arrivals.previous.len() <= TIMELINE_TX_COUNT_MAX);
     }
 }

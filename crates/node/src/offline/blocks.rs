@@ -1,44 +1,45 @@
 //! Repairs the stored blocks of a stopped data directory.
 
-use super::{Maintenance, SnapshotPeer};
+use super::{MaintenanceStore, RepairSourcePeer};
 use crate::{
     error::NodeError,
-    maintenance::blocks::{FetchBlocks, serve, source_channel},
+    maintenance::blocks::{FetchBlocksRequest, block_fetch_channel, serve_block_requests},
     peers,
-    worker::on_worker,
+    worker::run_blocking_task,
 };
-use blockraft_raft::{Security, Spawner, Transport, TransportConfig};
+use blockraft_raft::{PeerTransport, PeerTransportConfig, TaskSpawner, TransportSecurity};
 
 /// Repairs the blocks and the index that a scrub has found damaged. The blocks are fetched from a
 /// running member, if one is given. Returns the directory and the number of repaired blocks.
 ///
 /// # Errors
 /// The member cannot be reached, or its blocks are of another chain.
-pub async fn repair_blocks(
-    maintenance: Maintenance,
-    peer: Option<(&SnapshotPeer, Security)>,
-) -> Result<(Maintenance, u64), NodeError> {
-    let spawner = Spawner::default();
-    let _stop = spawner.stop.clone().drop_guard();
+pub async fn repair_stored_blocks(
+    maintenance: MaintenanceStore,
+    peer: Option<(&RepairSourcePeer, TransportSecurity)>,
+) -> Result<(MaintenanceStore, u64), NodeError> {
+    let spawner = TaskSpawner::default();
+    let _stop = spawner.shutdown.clone().drop_guard();
     let mut member = None;
     if let Some((peer, security)) = peer {
-        let config = TransportConfig { security, ..TransportConfig::default() };
-        let transport = Transport::new(*maintenance.identity(), config, spawner);
-        let id = transport.identify(&peer.address).await.map_err(|error| {
-            NodeError::NoSource(format!("node {} at {}: {error}", peer.id, peer.address))
+        let config = PeerTransportConfig { security, ..PeerTransportConfig::default() };
+        let transport = PeerTransport::new(*maintenance.identity(), config, spawner);
+        let id = transport.identify_node_at(&peer.address).await.map_err(|error| {
+            NodeError::NoRebuildSource(format!("node {} at {}: {error}", peer.id, peer.address))
         })?;
         transport.set_address(id, &peer.address);
         member = Some((transport, id));
     }
-    let (mut source, requests) = source_channel();
-    let repairing = on_worker(move || {
+    let (mut source, requests) = block_fetch_channel();
+    let repairing = run_blocking_task(move || {
         let repaired = maintenance.repair_blocks(&mut source)?;
         Ok((maintenance, repaired))
     });
     let member = member.as_ref();
     let fetch = |blocks| async move {
         let Some((transport, id)) = member else { return Vec::new() };
-        let fetched = peers::ask(transport, *id, &FetchBlocks::First(blocks)).await;
+        let fetched =
+            peers::send_peer_request(transport, *id, &FetchBlocksRequest::First(blocks)).await;
         fetched
             .inspect_err(|error| {
                 tracing::warn!(
@@ -48,5 +49,5 @@ pub async fn repair_blocks(
             })
             .unwrap_or_default()
     };
-    tokio::join!(repairing, serve(requests, fetch)).0
+    tokio::join!(repairing, serve_block_requests(requests, fetch)).0
 }

@@ -2,17 +2,18 @@
 //! another member, else by re-executing its blocks.
 
 use super::{
-    Maintenance, RepairReport, SnapshotPeer, StoreOptions, locate, repair, repair_by_replay,
-    repair_from_peer, scrub, survey,
+    MaintenanceStore, RepairSourcePeer, StateRepairReport, StoreOptions, locate_state_damage,
+    read_log_summary, repair_state, repair_state_by_reexecution, repair_state_from_peer,
+    scrub_state,
 };
-use crate::{ServicesConfig, error::NodeError, worker::on_worker};
+use crate::{NodeServicesConfig, error::NodeError, worker::run_blocking_task};
 use blockraft_primitives::node_number;
 use blockraft_storage::{StorageError, transfer};
 use std::{collections::BTreeSet, path::Path, thread, time::Duration};
 use tokio::runtime::Handle;
 
 /// The interval between attempts to open a directory whose lock the stopping node still holds.
-const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const LOCK_RETRIES_MAX: usize = 200;
 
 /// Checks the whole state on disk and rebuilds the damaged shards. If none is damaged, the fault
@@ -20,25 +21,28 @@ const LOCK_RETRIES_MAX: usize = 200;
 ///
 /// # Errors
 /// Neither this directory nor any other member has the data to rebuild the state.
-pub async fn heal(config: ServicesConfig) -> Result<RepairReport, NodeError> {
+pub async fn auto_repair_state(config: NodeServicesConfig) -> Result<StateRepairReport, NodeError> {
     let runtime = Handle::current();
-    on_worker(move || heal_blocking(&config, &runtime)).await
+    run_blocking_task(move || auto_repair_blocking(&config, &runtime)).await
 }
 
-fn heal_blocking(config: &ServicesConfig, runtime: &Handle) -> Result<RepairReport, NodeError> {
-    let mut maintenance = open(&config.datadir)?;
-    let mut report = scrub(&maintenance, |_| {})?;
-    locate(&mut maintenance, &mut report)?;
+fn auto_repair_blocking(
+    config: &NodeServicesConfig,
+    runtime: &Handle,
+) -> Result<StateRepairReport, NodeError> {
+    let mut maintenance = open_for_repair(&config.datadir)?;
+    let mut report = scrub_state(&maintenance, |_| {})?;
+    locate_state_damage(&mut maintenance, &mut report)?;
     for damage in &report.damage {
         tracing::error!(%damage, "the state on disk is damaged; attempting an automatic repair");
     }
-    let mut problems = match repair(&mut maintenance, &report, None, |_| {}) {
+    let mut problems = match repair_state(&mut maintenance, &report, None, |_| {}) {
         Ok(repaired) => return Ok(repaired),
         Err(error) => vec![error.to_string()],
     };
     let local_id = node_number(maintenance.identity().node_id);
     // Try the members' addresses from the log as well as those from the configuration.
-    let members = survey(&maintenance)?.members.into_iter();
+    let members = read_log_summary(&maintenance)?.members.into_iter();
     let members = members.map(|(id, member)| (node_number(id), member.raft_addr));
     let configured = config.raft.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
     let peers: BTreeSet<(u64, String)> = members.chain(configured).collect();
@@ -48,10 +52,10 @@ fn heal_blocking(config: &ServicesConfig, runtime: &Handle) -> Result<RepairRepo
             address,
             "downloading the state from a peer to repair this member"
         );
-        let peer = SnapshotPeer { id, address };
+        let peer = RepairSourcePeer { id, address };
         let security = config.raft.security.clone();
-        let mut log = log_progress("pulling the state");
-        match repair_from_peer(
+        let mut log = progress_logger("pulling the state");
+        match repair_state_from_peer(
             &mut maintenance,
             &report,
             &peer,
@@ -67,9 +71,9 @@ fn heal_blocking(config: &ServicesConfig, runtime: &Handle) -> Result<RepairRepo
     tracing::info!(
         "no other member can supply the state; rebuilding it by re-executing the stored blocks"
     );
-    let mut log = log_progress("re-executing the stored blocks");
-    repair_by_replay(&mut maintenance, &report, &mut log, |_| {}).map_err(|error| {
-        NodeError::NoSource(format!(
+    let mut log = progress_logger("re-executing the stored blocks");
+    repair_state_by_reexecution(&mut maintenance, &report, &mut log, |_| {}).map_err(|error| {
+        NodeError::NoRebuildSource(format!(
             "{}; re-executing the stored blocks also failed: {error}",
             problems.join("; ")
         ))
@@ -77,7 +81,7 @@ fn heal_blocking(config: &ServicesConfig, runtime: &Handle) -> Result<RepairRepo
 }
 
 /// Returns a callback that logs every tenth of the work.
-fn log_progress(work: &'static str) -> impl FnMut(transfer::Progress) + Send {
+fn progress_logger(work: &'static str) -> impl FnMut(transfer::StateTransferProgress) + Send {
     let mut tenth = 0;
     move |progress| {
         let percent = progress.percent();
@@ -87,8 +91,8 @@ fn log_progress(work: &'static str) -> impl FnMut(transfer::Progress) + Send {
     }
 }
 
-fn open(datadir: &Path) -> Result<Maintenance, NodeError> {
-    Ok(retry_while_locked(|| Maintenance::open(datadir, StoreOptions::default()))?)
+fn open_for_repair(datadir: &Path) -> Result<MaintenanceStore, NodeError> {
+    Ok(retry_while_locked(|| MaintenanceStore::open(datadir, StoreOptions::default()))?)
 }
 
 /// Opens a directory once the node that has just stopped has released its lock.
@@ -97,7 +101,7 @@ pub(super) fn retry_while_locked<T>(
 ) -> Result<T, StorageError> {
     for _ in 0..LOCK_RETRIES_MAX {
         match open() {
-            Err(StorageError::Locked { .. }) => thread::sleep(LOCK_RETRY_PAUSE),
+            Err(StorageError::DataDirLocked { .. }) => thread::sleep(LOCK_RETRY_INTERVAL),
             opened => return opened,
         }
     }

@@ -1,8 +1,10 @@
 //! Resets a data directory whose chain is being abandoned.
 
 use super::heal::retry_while_locked;
-use crate::{NodeError, membership::split_brain::advance_usage, worker::on_worker};
-use blockraft_membership::UsageMark;
+use crate::{
+    NodeError, membership::split_brain::advance_mark_if_unused, worker::run_blocking_task,
+};
+use blockraft_membership::ClientActivityCounters;
 use blockraft_storage::Store;
 use std::path::Path;
 
@@ -11,12 +13,12 @@ use std::path::Path;
 /// unchanged.
 pub async fn reset_to_genesis(
     datadir: &Path,
-    unused_at: Option<UsageMark>,
+    unused_at: Option<ClientActivityCounters>,
 ) -> Result<(), NodeError> {
     let datadir = datadir.to_owned();
-    on_worker(move || {
+    run_blocking_task(move || {
         let store = retry_while_locked(|| Store::open(&datadir))?;
-        if unused_at.is_some_and(|mark| advance_usage(mark, &store).is_none()) {
+        if unused_at.is_some_and(|mark| advance_mark_if_unused(mark, &store).is_none()) {
             return Ok(());
         }
         let reason = match unused_at {

@@ -4,19 +4,19 @@ use crate::{
     NodeError,
     chain::trie,
     membership::{
-        bootstrap::give_new_id,
-        split_brain::{advance_usage, usage_mark},
+        bootstrap::assign_new_raft_id,
+        split_brain::{advance_mark_if_unused, current_usage_mark},
     },
 };
 use alloy_consensus::Transaction as _;
-use blockraft_membership::UsageMark;
+use blockraft_membership::ClientActivityCounters;
 use blockraft_primitives::{ClusterGenesis, NodeId};
-use blockraft_raft::{Member, go_alone, members_at};
+use blockraft_raft::{MemberAddresses, applied_members, force_single_member_cluster};
 use blockraft_storage::{
-    Identity, MarkerFile, Staging, StorageError, Store, has_chain,
+    MarkerFile, NodeIdentity, StagingDataDir, StorageError, Store, datadir_has_chain,
     transfer::{
-        Progress,
-        backup::{BackupReader, check_rules},
+        StateTransferProgress,
+        backup::{BackupReader, ensure_same_chain_rules},
     },
 };
 use serde::{Deserialize, Serialize};
@@ -25,25 +25,26 @@ use std::{collections::BTreeMap, ops::RangeInclusive, path::Path};
 /// The number of newest blocks that are searched for a chain id, if a backup has no genesis.
 const CHAIN_ID_BLOCK_COUNT_MAX: usize = 10_000;
 
-/// A record of the backup that a chain was restored from. It is stored in [`MarkerFile::Restored`],
-/// because Raft replaces the backup's membership as soon as it runs.
+/// A record of the backup that a chain was restored from. It is stored in
+/// [`MarkerFile::RestoredBackup`], because Raft replaces the backup's membership as soon as it
+/// runs.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Restored {
+pub(crate) struct RestoredChainMarker {
     /// The Raft id of the restored member.
     node_id: NodeId,
     /// The members of the cluster that the backup was taken in.
-    pub(crate) members: BTreeMap<NodeId, Member>,
-    pub(crate) usage: UsageMark,
+    pub(crate) members: BTreeMap<NodeId, MemberAddresses>,
+    pub(crate) usage: ClientActivityCounters,
 }
 
 /// The result of restoring a data directory from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RestoreReport {
+pub struct BackupRestoreReport {
     /// The restored blocks, which begin with the genesis block if none is missing.
     pub blocks: RangeInclusive<u64>,
     /// Whether an earlier call had already put the backup in place.
-    pub was_complete: bool,
+    pub was_already_restored: bool,
 }
 
 /// The record of a restore that has begun to replace the directory's content. It outlives the
@@ -52,36 +53,40 @@ pub struct RestoreReport {
 #[serde(rename_all = "camelCase")]
 struct RestoreIntent {
     node_id: NodeId,
-    member: Member,
+    member: MemberAddresses,
     /// The end of the log, which moves when a node runs on the directory.
     last_log_index: Option<u64>,
 }
 
-impl Restored {
+impl RestoredChainMarker {
     /// Returns the marker if the chain was restored from a backup and no client has used it since.
     /// Deletes an outdated marker.
     pub(crate) fn load(datadir: &Path, store: &Store) -> Result<Option<Self>, StorageError> {
-        let current = Self::of(store)?;
+        let current = Self::from_store(store)?;
         if !current.members.is_empty() && !current.members.contains_key(&current.node_id) {
             // Raft has not run yet. Earlier releases wrote no marker.
             return Ok(Some(current));
         }
-        let Some(stored) = MarkerFile::Restored.read::<Self>(datadir) else { return Ok(None) };
-        match advance_usage(stored.usage, store).filter(|_| stored.node_id == current.node_id) {
+        let Some(stored) = MarkerFile::RestoredBackup.read::<Self>(datadir) else {
+            return Ok(None);
+        };
+        match advance_mark_if_unused(stored.usage, store)
+            .filter(|_| stored.node_id == current.node_id)
+        {
             Some(usage) => Ok(Some(Self { usage, ..stored })),
-            None => MarkerFile::Restored.remove(datadir).map(|()| None),
+            None => MarkerFile::RestoredBackup.remove(datadir).map(|()| None),
         }
     }
 
-    fn of(store: &Store) -> Result<Self, StorageError> {
+    fn from_store(store: &Store) -> Result<Self, StorageError> {
         let node_id = store.identity().node_id;
-        let members = members_at(&store.applied())?;
-        Ok(Self { node_id, members, usage: usage_mark(store) })
+        let members = applied_members(&store.applied_position())?;
+        Ok(Self { node_id, members, usage: current_usage_mark(store) })
     }
 }
 
 impl RestoreIntent {
-    fn of(store: &Store, member: Member) -> Result<Self, StorageError> {
+    fn from_store(store: &Store, member: MemberAddresses) -> Result<Self, StorageError> {
         let last_log_index = store.raft_log().bounds()?.last;
         Ok(Self { node_id: store.identity().node_id, member, last_log_index })
     }
@@ -93,68 +98,74 @@ impl RestoreIntent {
 /// # Errors
 /// The directory holds a chain already, or the backup is damaged or does not match `genesis`.
 /// Nothing has changed then, and no new directory is left behind.
-pub fn restore(
+pub fn restore_from_backup(
     datadir: &Path,
     genesis: &ClusterGenesis,
-    identity: &Identity,
+    identity: &NodeIdentity,
     backup: BackupReader,
-    member: Member,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<RestoreReport, NodeError> {
+    member: MemberAddresses,
+    progress: &mut dyn FnMut(StateTransferProgress),
+) -> Result<BackupRestoreReport, NodeError> {
     let has_rules = backup
         .genesis()
-        .map(|backup_genesis| check_rules(backup_genesis, genesis))
+        .map(|backup_genesis| ensure_same_chain_rules(backup_genesis, genesis))
         .transpose()?
         .is_some();
-    if has_chain(datadir) {
+    if datadir_has_chain(datadir) {
         // A directory that was initialised for this restore and never used may be replaced.
-        blockraft_storage::init(datadir, genesis, identity)?;
+        blockraft_storage::init_datadir(datadir, genesis, identity)?;
         let store = Store::open(datadir)?;
-        let intent = RestoreIntent::of(&store, member.clone())?;
-        if MarkerFile::Intent.read(datadir) == Some(intent) {
+        let intent = RestoreIntent::from_store(&store, member.clone())?;
+        if MarkerFile::CommandIntent.read(datadir) == Some(intent) {
             // Backups with one head may differ in the pool or the settings.
             let verified = backup.verify(Some(genesis), progress)?;
             if verified.head.1 != store.head().hash()
-                || verified.applied != store.applied().position
+                || verified.applied_position != store.applied_position().position
             {
-                return Err(NodeError::InUse(datadir.to_owned()));
+                return Err(NodeError::DirectoryHasChain(datadir.to_owned()));
             }
             blockraft_storage::sync_dir(datadir)?;
-            let blocks = store.first_block()?..=store.head_number();
-            return Ok(RestoreReport { blocks, was_complete: true });
+            let blocks = store.first_available_block()?..=store.head_number();
+            return Ok(BackupRestoreReport { blocks, was_already_restored: true });
         }
         if store.head().number > 0 || store.raft_log().bounds()?.last.is_some() {
-            return Err(NodeError::InUse(datadir.to_owned()));
+            return Err(NodeError::DirectoryHasChain(datadir.to_owned()));
         }
     }
-    let staging = Staging::begin(datadir, genesis, identity)?;
+    let staging = StagingDataDir::create(datadir, genesis, identity)?;
     let blocks = {
         let mut store = Store::open(staging.path())?;
-        give_new_id(&mut store)?;
-        let staged = store.stage_from(backup, progress)?;
+        assign_new_raft_id(&mut store)?;
+        let staged = store.stage_backup(backup, progress)?;
         if !has_rules {
-            check_chain_id(staged.store())?;
+            verify_chain_id(staged.store())?;
         }
-        trie::build_table(staged.store())?;
-        let applied = staged.store().applied();
-        store.install(staged)?;
-        go_alone(&store.raft_log(), &applied, store.identity().node_id, member.clone())?;
-        MarkerFile::Restored.write(datadir, &Restored::of(&store)?)?;
-        MarkerFile::Intent.write(datadir, &RestoreIntent::of(&store, member)?)?;
-        store.first_block()?..=store.head_number()
+        trie::build_trie_table(staged.store())?;
+        let applied = staged.store().applied_position();
+        store.install_generation(staged)?;
+        force_single_member_cluster(
+            &store.raft_log(),
+            &applied,
+            store.identity().node_id,
+            member.clone(),
+        )?;
+        MarkerFile::RestoredBackup.write(datadir, &RestoredChainMarker::from_store(&store)?)?;
+        MarkerFile::CommandIntent.write(datadir, &RestoreIntent::from_store(&store, member)?)?;
+        store.first_available_block()?..=store.head_number()
     };
-    staging.adopt()?;
-    Ok(RestoreReport { blocks, was_complete: false })
+    staging.install()?;
+    Ok(BackupRestoreReport { blocks, was_already_restored: false })
 }
 
 /// Compares the chain id of the genesis with that of the newest transaction: a backup of an earlier
 /// release has no other record of it. A development chain may have changed its id.
-fn check_chain_id(store: &Store) -> Result<(), StorageError> {
+fn verify_chain_id(store: &Store) -> Result<(), StorageError> {
     let genesis = store.genesis();
     if genesis.options.development {
         return Ok(());
     }
-    for number in (store.first_block()?..=store.head_number()).rev().take(CHAIN_ID_BLOCK_COUNT_MAX)
+    for number in
+        (store.first_available_block()?..=store.head_number()).rev().take(CHAIN_ID_BLOCK_COUNT_MAX)
     {
         let Some(block) = store.block(number)? else { continue };
         let Some(got) = block.transactions.iter().find_map(|tx| tx.chain_id()) else { continue };
@@ -162,7 +173,7 @@ fn check_chain_id(store: &Store) -> Result<(), StorageError> {
             break;
         }
         let differences = format!("config.chainId: {got}, not {}", genesis.spec.chain_id);
-        return Err(StorageError::AnotherBackupRules { differences });
+        return Err(StorageError::BackupRulesMismatch { differences });
     }
     Ok(())
 }

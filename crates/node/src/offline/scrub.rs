@@ -1,21 +1,21 @@
 //! Scrubs the state of a stopped data directory: rehashes every subtree from the flat state and
 //! compares the root with the header's.
 
-use super::{Damage, Maintenance};
+use super::{DamageReport, MaintenanceStore};
 use crate::error::NodeError;
 use alloy_primitives::B256;
-use blockraft_storage::{Prefetcher, ScanCounts};
-use blockraft_trie::{RootStream, SubtrieRoot, assemble_root};
+use blockraft_storage::{PagePrefetcher, StateRecordCounts};
+use blockraft_trie::{StreamingRootBuilder, SubtrieRoot, assemble_state_root};
 use parking_lot::Mutex;
 use rayon::prelude::*;
 use serde::Serialize;
 
 /// The number of state partitions, one for each first byte of a hashed address.
-const PARTITIONS: usize = 256;
+const PARTITION_COUNT: usize = 256;
 
 /// The progress of an offline state scrub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct StateScrubProgress {
     /// The number of finished partitions, out of 256.
     pub partitions: usize,
     /// The number of accounts hashed so far.
@@ -27,7 +27,7 @@ pub struct Progress {
 /// The result of an offline state scrub.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ScrubReport {
+pub struct StateScrubReport {
     /// The number of the block whose state was read.
     pub block: u64,
     /// The state root computed from the flat state.
@@ -39,10 +39,10 @@ pub struct ScrubReport {
     /// The number of storage slots that were hashed.
     pub slots: usize,
     /// All damage that was found; empty if the state is intact.
-    pub damage: Vec<Damage>,
+    pub damage: Vec<DamageReport>,
 }
 
-impl ScrubReport {
+impl StateScrubReport {
     /// Returns whether the flat state hashes to the header's root.
     pub fn root_matches(&self) -> bool {
         self.state_root == self.expected_state_root
@@ -59,12 +59,12 @@ impl ScrubReport {
 ///
 /// # Errors
 /// Damage on disk is not an error: it is listed in the report.
-pub fn scrub(
-    maintenance: &Maintenance,
-    progress: impl Fn(Progress) + Sync,
-) -> Result<ScrubReport, NodeError> {
-    let done = Mutex::new(Progress::default());
-    let prefetcher = Prefetcher::bulk();
+pub fn scrub_state(
+    maintenance: &MaintenanceStore,
+    progress: impl Fn(StateScrubProgress) + Sync,
+) -> Result<StateScrubReport, NodeError> {
+    let done = Mutex::new(StateScrubProgress::default());
+    let prefetcher = PagePrefetcher::for_bulk_scan();
     let scan = |prefix: u8| {
         let scanned = scan_partition(maintenance, prefix, &prefetcher);
         let mut done = done.lock();
@@ -76,28 +76,28 @@ pub fn scrub(
     };
     let shards = (0..maintenance.shard_count()).into_par_iter();
     // One large contract occupies one thread in each of the two scans, so they run side by side.
-    let (partitions, rest): (Vec<Partition>, Vec<_>) = rayon::join(
+    let (partitions, rest): (Vec<PartitionScanResult>, Vec<_>) = rayon::join(
         || (0..=u8::MAX).into_par_iter().map(scan).collect(),
-        || shards.map(|shard| maintenance.scan_rest(shard)).collect(),
+        || shards.map(|shard| maintenance.scan_codes_and_history(shard)).collect(),
     );
-    assert_eq!(partitions.len(), PARTITIONS, "every first byte is a partition");
+    assert_eq!(partitions.len(), PARTITION_COUNT, "every first byte is a partition");
 
-    let mut damage = maintenance.check();
-    let mut counts = vec![ScanCounts::default(); maintenance.shard_count()];
-    let mut roots = Vec::with_capacity(PARTITIONS);
+    let mut damage = maintenance.quick_damage_check();
+    let mut counts = vec![StateRecordCounts::default(); maintenance.shard_count()];
+    let mut roots = Vec::with_capacity(PARTITION_COUNT);
     for (prefix, partition) in (0..=u8::MAX).zip(partitions) {
-        counts[maintenance.shard_of(prefix)] += partition.counts;
+        counts[maintenance.shard_of_partition(prefix)] += partition.counts;
         damage.extend(partition.damage);
         roots.push(partition.root);
     }
     for (shard, (rest, sum)) in rest.into_iter().zip(&counts).enumerate() {
         damage.extend(rest);
-        damage.extend(maintenance.check_counts(shard, *sum));
+        damage.extend(maintenance.check_record_counts(shard, *sum));
     }
     let head = maintenance.head();
-    let report = ScrubReport {
+    let report = StateScrubReport {
         block: head.number,
-        state_root: assemble_root(&roots)?,
+        state_root: assemble_state_root(&roots)?,
         expected_state_root: head.state_root,
         accounts: counts.iter().map(|sum| sum.accounts).sum(),
         slots: counts.iter().map(|sum| sum.slots).sum(),
@@ -106,15 +106,19 @@ pub fn scrub(
     Ok(report)
 }
 
-struct Partition {
+struct PartitionScanResult {
     root: SubtrieRoot,
-    counts: ScanCounts,
-    damage: Vec<Damage>,
+    counts: StateRecordCounts,
+    damage: Vec<DamageReport>,
 }
 
-fn scan_partition(maintenance: &Maintenance, prefix: u8, prefetcher: &Prefetcher) -> Partition {
+fn scan_partition(
+    maintenance: &MaintenanceStore,
+    prefix: u8,
+    prefetcher: &PagePrefetcher,
+) -> PartitionScanResult {
     let mut damage = Vec::new();
-    let mut stream = RootStream::new(prefix);
+    let mut stream = StreamingRootBuilder::new(prefix);
     // An account's slots may come in several calls: it is added when the next account begins.
     let mut current_account = None;
     let mut added = Ok(());
@@ -137,9 +141,11 @@ fn scan_partition(maintenance: &Maintenance, prefix: u8, prefetcher: &Prefetcher
     let add_last =
         |()| current_account.map_or(Ok(()), |(last, account)| stream.add_account(last, &account));
     if let Err(error) = added.and_then(add_last) {
-        let shard = maintenance.shard_of(prefix);
-        damage
-            .push(Damage { partition: Some(prefix), ..Damage::of_shard(shard, error.to_string()) });
+        let shard = maintenance.shard_of_partition(prefix);
+        damage.push(DamageReport {
+            partition: Some(prefix),
+            ..DamageReport::in_shard(shard, error.to_string())
+        });
     }
-    Partition { root: stream.finish(), counts, damage }
+    PartitionScanResult { root: stream.finish(), counts, damage }
 }

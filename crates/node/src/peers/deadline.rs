@@ -1,12 +1,14 @@
-//! Carries the [`Deadline`] of a client's request to the leader, and enforces it there.
+//! Carries the [`RequestDeadline`] of a client's request to the leader, and enforces it there.
 //!
 //! The sender first reads the leader's clock, and then wraps its request with the deadline on that
 //! clock. A leader of an earlier release refuses the first message, and gets the plain request.
 
-use super::{Kind, Malformed, PeerError, PeerRequest, Peers};
-use blockraft_api::{ClockSample, Deadline, ProcessTime};
+use super::{
+    MalformedMessageError, PeerClient, PeerMessageKind, PeerRequestError, TypedPeerRequest,
+};
+use blockraft_api::{ProcessClockTime, RemoteClockReading, RequestDeadline};
 use blockraft_primitives::NodeId;
-use blockraft_raft::{Output, Plane, ProposeError, RaftNode};
+use blockraft_raft::{ApplyResponse, ProposeError, RaftNode, TrafficPlane};
 use bytes::{Buf, Bytes};
 use std::{
     collections::BTreeMap,
@@ -19,70 +21,75 @@ use std::{
 use tokio::sync::watch;
 
 /// How long a leader may take to report its clock.
-const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LEADER_CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A message of [`Kind::Deadline`], as its receiver sees it.
+/// A message of [`PeerMessageKind::Deadline`], as its receiver sees it.
 #[derive(Debug)]
 pub(crate) enum DeadlineMessage {
-    /// A request for the receiver's clock; the response is [`clock_response`].
+    /// A request for the receiver's clock; the response is [`encode_clock_response`].
     ReadClock,
     /// A request of another kind, which is to be served with this deadline.
-    Request { deadline: Deadline, kind: Kind, payload: Bytes },
+    Request { deadline: RequestDeadline, kind: PeerMessageKind, payload: Bytes },
 }
 
 impl DeadlineMessage {
-    pub(crate) fn decode(mut payload: Bytes) -> Result<Self, Malformed> {
+    pub(crate) fn decode(mut payload: Bytes) -> Result<Self, MalformedMessageError> {
         if payload.is_empty() {
             return Ok(Self::ReadClock);
         }
-        let deadline = Deadline::at(ProcessTime(payload.try_get_u64().map_err(Malformed::new)?));
-        match Kind::try_from(payload.try_get_u8().map_err(Malformed::new)?)? {
-            Kind::Deadline => Err(Malformed::new("a request has two deadlines")),
+        let deadline = RequestDeadline::expiring_at(ProcessClockTime(
+            payload.try_get_u64().map_err(MalformedMessageError::new)?,
+        ));
+        match PeerMessageKind::try_from(payload.try_get_u8().map_err(MalformedMessageError::new)?)?
+        {
+            PeerMessageKind::Deadline => {
+                Err(MalformedMessageError::new("a request has two deadlines"))
+            }
             kind => Ok(Self::Request { deadline, kind, payload }),
         }
     }
 }
 
 /// Returns the response to [`DeadlineMessage::ReadClock`].
-pub(crate) fn clock_response() -> Bytes {
-    Bytes::copy_from_slice(&ProcessTime::now().0.to_be_bytes())
+pub(crate) fn encode_clock_response() -> Bytes {
+    Bytes::copy_from_slice(&ProcessClockTime::now().0.to_be_bytes())
 }
 
 /// A request for the leader's clock, to which a deadline is then converted.
-struct ReadClock;
+struct ReadClockRequest;
 
-impl PeerRequest for ReadClock {
-    const KIND: Kind = Kind::Deadline;
-    type Response = ProcessTime;
+impl TypedPeerRequest for ReadClockRequest {
+    const KIND: PeerMessageKind = PeerMessageKind::Deadline;
+    type Response = ProcessClockTime;
 
     fn timeout(&self) -> Duration {
-        CLOCK_TIMEOUT
+        LEADER_CLOCK_TIMEOUT
     }
 
     fn encode(&self) -> Bytes {
         Bytes::new()
     }
 
-    fn decode_response(mut bytes: Bytes) -> Result<ProcessTime, Malformed> {
-        bytes.try_get_u64().map(ProcessTime).map_err(Malformed::new)
+    fn decode_response(mut bytes: Bytes) -> Result<ProcessClockTime, MalformedMessageError> {
+        bytes.try_get_u64().map(ProcessClockTime).map_err(MalformedMessageError::new)
     }
 }
 
 /// A request with a deadline on the receiver's clock.
-struct WithDeadline<'a, R> {
-    deadline: ProcessTime,
+struct RequestWithDeadline<'a, R> {
+    deadline: ProcessClockTime,
     request: &'a R,
 }
 
-impl<R: PeerRequest> PeerRequest for WithDeadline<'_, R> {
-    const KIND: Kind = Kind::Deadline;
+impl<R: TypedPeerRequest> TypedPeerRequest for RequestWithDeadline<'_, R> {
+    const KIND: PeerMessageKind = PeerMessageKind::Deadline;
     type Response = R::Response;
 
     fn timeout(&self) -> Duration {
         self.request.timeout()
     }
 
-    fn plane(&self) -> Plane {
+    fn plane(&self) -> TrafficPlane {
         self.request.plane()
     }
 
@@ -91,28 +98,28 @@ impl<R: PeerRequest> PeerRequest for WithDeadline<'_, R> {
         [deadline.as_slice(), &[R::KIND as u8], &self.request.encode()].concat().into()
     }
 
-    fn decode_response(bytes: Bytes) -> Result<R::Response, Malformed> {
+    fn decode_response(bytes: Bytes) -> Result<R::Response, MalformedMessageError> {
         R::decode_response(bytes)
     }
 }
 
-impl Peers {
+impl PeerClient {
     /// Sends a request to the leader, with its deadline if it has one.
-    pub(crate) async fn ask_before<R: PeerRequest>(
+    pub(crate) async fn request_with_deadline<R: TypedPeerRequest>(
         &self,
         leader: NodeId,
         request: &R,
-        deadline: Option<&Deadline>,
-    ) -> Result<R::Response, PeerError> {
-        let Some(deadline) = deadline else { return self.ask(leader, request).await };
-        match self.ask(leader, &ReadClock).await {
+        deadline: Option<&RequestDeadline>,
+    ) -> Result<R::Response, PeerRequestError> {
+        let Some(deadline) = deadline else { return self.request(leader, request).await };
+        match self.request(leader, &ReadClockRequest).await {
             Ok(remote) => {
-                let sample = ClockSample { remote, local: ProcessTime::now() };
-                let deadline = sample.to_remote(deadline.time());
-                self.ask(leader, &WithDeadline { deadline, request }).await
+                let sample = RemoteClockReading { remote, local: ProcessClockTime::now() };
+                let deadline = sample.to_remote_time(deadline.expires_at());
+                self.request(leader, &RequestWithDeadline { deadline, request }).await
             }
-            Err(PeerError::Refused(_)) => self.ask(leader, request).await,
-            Err(PeerError::NoResponse(error)) => Err(PeerError::NotSent(error)),
+            Err(PeerRequestError::Refused(_)) => self.request(leader, request).await,
+            Err(PeerRequestError::NoResponse(error)) => Err(PeerRequestError::NotSent(error)),
             Err(error) => Err(error),
         }
     }
@@ -125,34 +132,34 @@ impl Peers {
 /// entries, so that a client which has waited for the deadline reads the final outcome.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PendingWrites {
-    deadlines: watch::Sender<BTreeMap<u64, Deadline>>,
+    deadlines: watch::Sender<BTreeMap<u64, RequestDeadline>>,
     next_id: Arc<AtomicU64>,
 }
 
 /// A guard for one write in [`PendingWrites`]. Dropping it removes the write.
 #[derive(Debug)]
-pub(crate) struct PendingWrite {
+pub(crate) struct PendingWriteGuard {
     writes: PendingWrites,
     id: u64,
-    pub(crate) deadline: Deadline,
+    pub(crate) deadline: RequestDeadline,
 }
 
 impl PendingWrites {
     /// Adds a write. The caller checks the deadline afterwards, so that no barrier misses a write
     /// that passes the check.
-    pub(crate) fn register(&self, deadline: Deadline) -> PendingWrite {
+    pub(crate) fn register(&self, deadline: RequestDeadline) -> PendingWriteGuard {
         let id = self.next_id.fetch_add(1, Relaxed);
         self.deadlines.send_modify(|deadlines| drop(deadlines.insert(id, deadline.clone())));
-        PendingWrite { writes: self.clone(), id, deadline }
+        PendingWriteGuard { writes: self.clone(), id, deadline }
     }
 
     /// Returns whether any write is past its deadline.
     pub(crate) fn has_overdue(&self) -> bool {
-        self.deadlines.borrow().values().any(Deadline::is_expired)
+        self.deadlines.borrow().values().any(RequestDeadline::is_expired)
     }
 
     /// Completes when no write is past its deadline.
-    pub(crate) async fn settle(&self) {
+    pub(crate) async fn wait_for_overdue(&self) {
         let mut changes = self.deadlines.subscribe();
         while self.has_overdue() && changes.changed().await.is_ok() {}
     }
@@ -164,23 +171,23 @@ impl PendingWrites {
         &self,
         raft: &RaftNode,
         entry: Bytes,
-    ) -> Result<Output, ProposeError> {
-        let Some(deadline) = Deadline::current() else { return raft.propose(entry).await };
+    ) -> Result<ApplyResponse, ProposeError> {
+        let Some(deadline) = RequestDeadline::current() else { return raft.propose(entry).await };
         let write = self.register(deadline);
         if write.deadline.is_expired() {
             return Err(ProposeError::NotLeader { leader: None });
         }
-        let proposal = raft.propose_ff(entry).await?;
+        let proposal = raft.submit_proposal(entry).await?;
         #[expect(clippy::disallowed_methods, reason = "the write outlives a caller that gives up")]
         let outcome = tokio::spawn(async move {
             let _write = write;
             proposal.await
         });
-        outcome.await.unwrap_or(Err(ProposeError::Unknown))
+        outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown))
     }
 }
 
-impl Drop for PendingWrite {
+impl Drop for PendingWriteGuard {
     fn drop(&mut self) {
         self.writes.deadlines.send_modify(|deadlines| drop(deadlines.remove(&self.id)));
     }
@@ -189,28 +196,33 @@ impl Drop for PendingWrite {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peers::wire::golden;
-    use blockraft_scheduler::Request;
+    use crate::peers::wire::assert_golden_bytes;
+    use blockraft_scheduler::PeerRequest;
     use futures::FutureExt;
 
     #[test]
     fn deadline_wire_format_is_stable() {
-        let bytes = WithDeadline { deadline: ProcessTime(7), request: &Request::Barrier }.encode();
-        golden(Kind::Deadline, "request", &bytes);
+        let bytes =
+            RequestWithDeadline { deadline: ProcessClockTime(7), request: &PeerRequest::ReadIndex }
+                .encode();
+        assert_golden_bytes(PeerMessageKind::Deadline, "request", &bytes);
         let Ok(DeadlineMessage::Request { deadline, kind, payload }) =
             DeadlineMessage::decode(bytes)
         else {
             panic!("the request does not decode");
         };
         assert!(deadline.is_expired());
-        assert_eq!((kind, payload), (Kind::Protocol, PeerRequest::encode(&Request::Barrier)));
+        assert_eq!(
+            (kind, payload),
+            (PeerMessageKind::Protocol, TypedPeerRequest::encode(&PeerRequest::ReadIndex))
+        );
     }
 
     #[test]
     fn barrier_waits_for_overdue_writes() {
         let writes = PendingWrites::default();
-        let overdue = writes.register(Deadline::at(ProcessTime(0)));
-        let mut settled = writes.settle().boxed();
+        let overdue = writes.register(RequestDeadline::expiring_at(ProcessClockTime(0)));
+        let mut settled = writes.wait_for_overdue().boxed();
         assert!((&mut settled).now_or_never().is_none());
         drop(overdue);
         assert!(settled.now_or_never().is_some());

@@ -1,25 +1,25 @@
 //! Requests to whichever member leads, and the read barrier.
 
-use super::{PeerError, PeerRequest, Peers};
-use blockraft_api::Deadline;
-use blockraft_raft::{BarrierError, RaftNode};
-use blockraft_scheduler::{Request, Response};
-use blockraft_txpool::Refusal;
+use super::{PeerClient, PeerRequestError, TypedPeerRequest};
+use blockraft_api::RequestDeadline;
+use blockraft_raft::{RaftNode, ReadBarrierError};
+use blockraft_scheduler::{PeerRequest, PeerResponse};
+use blockraft_txpool::TxBatchRefusal;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// Delay before a request is retried, unless another leader is known earlier.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+const LEADER_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How long a request that cannot be repeated still waits for a leader that was replaced. The
 /// request itself may have caused the change.
-const DEPOSED_WAIT: Duration = Duration::from_secs(2);
+const DEPOSED_LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a follower waits for the next append to commit its last entry, before it queries the
 /// leader.
-const COMMIT_WAIT: Duration = Duration::from_millis(1);
+const READ_BARRIER_FALLBACK_DELAY: Duration = Duration::from_millis(1);
 
 /// A request that only the leader can serve.
-pub(crate) trait LeaderRequest: PeerRequest {
+pub(crate) trait LeaderRequest: TypedPeerRequest {
     /// Whether the request may be sent again when its outcome is unknown.
     const IS_IDEMPOTENT: bool;
 
@@ -29,7 +29,7 @@ pub(crate) trait LeaderRequest: PeerRequest {
 
 /// The reason why a request to the leader failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum LeaderError {
+pub(crate) enum LeaderRequestError {
     /// No leader was found in time. A request that is not idempotent had no effect.
     #[error("no leader is known")]
     NoLeader,
@@ -38,34 +38,37 @@ pub(crate) enum LeaderError {
     Deposed,
     /// The leader refused the request, or its response was lost.
     #[error(transparent)]
-    Peer(PeerError),
+    Peer(PeerRequestError),
     /// This member did not apply the committed entries in time.
     #[error("this node has not applied all that is committed")]
-    Behind,
+    ApplyTimeout,
 }
 
-impl Peers {
+impl PeerClient {
     /// Sends a request to the leader, or calls `serve_locally` if this node leads. Retries until
     /// `deadline` while no leader accepts it, and also after an unknown outcome if the request is
-    /// idempotent. Any other request carries its client's [`Deadline`].
-    pub(crate) async fn at_leader<R: LeaderRequest, F: Future<Output = R::Response> + Send>(
+    /// idempotent. Any other request carries its client's [`RequestDeadline`].
+    pub(crate) async fn request_from_leader<
+        R: LeaderRequest,
+        F: Future<Output = R::Response> + Send,
+    >(
         &self,
         request: &R,
         serve_locally: impl Fn() -> F + Send + Sync,
         deadline: Instant,
-    ) -> Result<R::Response, LeaderError> {
+    ) -> Result<R::Response, LeaderRequestError> {
         let mut status = self.raft.status();
-        let client_deadline = Deadline::current().filter(|_| !R::IS_IDEMPOTENT);
+        let client_deadline = RequestDeadline::current().filter(|_| !R::IS_IDEMPOTENT);
         loop {
             let leader = status.borrow().leader;
             if let Some(leader) = leader {
                 let attempt = async {
-                    if leader == self.own_id() {
+                    if leader == self.local_id() {
                         Ok(serve_locally().await)
                     } else {
-                        self.ask_before(leader, request, client_deadline.as_ref())
+                        self.request_with_deadline(leader, request, client_deadline.as_ref())
                             .await
-                            .map_err(LeaderError::Peer)
+                            .map_err(LeaderRequestError::Peer)
                     }
                 };
                 // A leader that is cut off may never respond.
@@ -76,51 +79,51 @@ impl Peers {
                         let _ = timeout_at(deadline, replaced).await;
                     } else {
                         replaced.await;
-                        sleep(DEPOSED_WAIT).await;
+                        sleep(DEPOSED_LEADER_TIMEOUT).await;
                     }
                 };
                 let outcome = tokio::select! {
                     biased;
                     outcome = attempt => outcome,
-                    () = deposed => Err(LeaderError::Deposed),
+                    () = deposed => Err(LeaderRequestError::Deposed),
                 };
                 if !should_retry::<R>(&outcome) {
                     return outcome;
                 }
             }
             if Instant::now() >= deadline
-                || client_deadline.as_ref().is_some_and(Deadline::is_expired)
+                || client_deadline.as_ref().is_some_and(RequestDeadline::is_expired)
             {
-                return Err(LeaderError::NoLeader);
+                return Err(LeaderRequestError::NoLeader);
             }
             tokio::select! {
-                () = sleep(RETRY_PAUSE) => {}
+                () = sleep(LEADER_RETRY_DELAY) => {}
                 true = async { status.wait_for(|s| s.leader != leader).await.is_ok() } => {}
             }
         }
     }
 
     /// Completes when this member has applied every entry that was committed before the call.
-    pub(crate) async fn read_barrier(&self, deadline: Instant) -> Result<(), LeaderError> {
-        let serve_locally = || barrier_here(&self.raft);
-        match self.at_leader(&Request::Barrier, serve_locally, deadline).await? {
-            Response::Reached { index } => self.wait_for_index(index, deadline).await,
-            _ => Err(LeaderError::NoLeader),
+    pub(crate) async fn read_barrier(&self, deadline: Instant) -> Result<(), LeaderRequestError> {
+        let serve_locally = || serve_read_barrier(&self.raft);
+        match self.request_from_leader(&PeerRequest::ReadIndex, serve_locally, deadline).await? {
+            PeerResponse::ReadIndex { index } => self.wait_for_index(index, deadline).await,
+            _ => Err(LeaderRequestError::NoLeader),
         }
     }
 
     /// Returns whether this member follows a leader, and has entries in its log that it has not
     /// applied.
     pub(crate) fn has_unapplied_entries(&self) -> bool {
-        let applied = *self.progress.borrow();
+        let applied = *self.applied_index.borrow();
         self.raft.last_log_index() > Some(applied) && !self.raft.status().borrow().is_leader()
     }
 
     /// Completes when this member has applied the committed entries that are in its log, or at the
     /// deadline. Under load this needs no request to the leader, unlike [`Self::read_barrier`].
-    pub(crate) async fn apply_logged_entries(&self, deadline: Instant) {
+    pub(crate) async fn wait_for_logged_entries(&self, deadline: Instant) {
         let query_leader = async {
-            sleep(COMMIT_WAIT).await;
+            sleep(READ_BARRIER_FALLBACK_DELAY).await;
             self.read_barrier(deadline).await
         };
         tokio::select! {
@@ -135,30 +138,32 @@ impl Peers {
         &self,
         index: u64,
         deadline: Instant,
-    ) -> Result<(), LeaderError> {
-        let mut progress = self.progress.clone();
+    ) -> Result<(), LeaderRequestError> {
+        let mut progress = self.applied_index.clone();
         let reached = async { progress.wait_for(|applied| *applied >= index).await.is_ok() };
         match timeout_at(deadline, reached).await {
             Ok(true) => Ok(()),
-            Ok(false) | Err(_) => Err(LeaderError::Behind),
+            Ok(false) | Err(_) => Err(LeaderRequestError::ApplyTimeout),
         }
     }
 }
 
-/// Serves [`Request::Barrier`] on this node.
-pub(crate) async fn barrier_here(raft: &RaftNode) -> Response {
-    match raft.barrier().await {
-        Ok(index) => Response::Reached { index },
-        Err(BarrierError::NotLeader { leader }) => Response::Refused(Refusal::NotLeader { leader }),
-        Err(_) => Response::Refused(Refusal::NotLeader { leader: None }),
+/// Serves [`Request::ReadIndex`] on this node.
+pub(crate) async fn serve_read_barrier(raft: &RaftNode) -> PeerResponse {
+    match raft.read_barrier().await {
+        Ok(index) => PeerResponse::ReadIndex { index },
+        Err(ReadBarrierError::NotLeader { leader }) => {
+            PeerResponse::Refused(TxBatchRefusal::NotLeader { leader })
+        }
+        Err(_) => PeerResponse::Refused(TxBatchRefusal::NotLeader { leader: None }),
     }
 }
 
-fn should_retry<R: LeaderRequest>(outcome: &Result<R::Response, LeaderError>) -> bool {
+fn should_retry<R: LeaderRequest>(outcome: &Result<R::Response, LeaderRequestError>) -> bool {
     match outcome {
         Ok(response) => R::should_retry(response),
-        Err(LeaderError::Peer(PeerError::NotSent(_))) => true,
-        Err(LeaderError::Peer(PeerError::Refused(_))) => false,
+        Err(LeaderRequestError::Peer(PeerRequestError::NotSent(_))) => true,
+        Err(LeaderRequestError::Peer(PeerRequestError::Refused(_))) => false,
         Err(_) => R::IS_IDEMPOTENT,
     }
 }

@@ -1,23 +1,23 @@
 //! The kinds of messages between members, and their encodings. `testdata/wire/` freezes the bytes
 //! of each.
 
-use blockraft_raft::{HandlerError, Plane};
+use blockraft_raft::{PeerHandlerError, TrafficPlane};
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use std::time::Duration;
 
-/// Declares [`Kind`] and the list of its variants from one table.
+/// Declares [`PeerMessageKind`] and the list of its variants from one table.
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $byte:literal,)*) => {
         /// The byte in a frame that selects the responding service. Numbers are never reused. A
         /// release that lacks a kind refuses its requests.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
-        pub(crate) enum Kind {
+        pub(crate) enum PeerMessageKind {
             $($(#[$doc])* $name = $byte,)*
         }
 
-        impl Kind {
+        impl PeerMessageKind {
             /// All message kinds that this release knows.
             pub(crate) const ALL: &[Self] = &[$(Self::$name,)*];
         }
@@ -55,19 +55,19 @@ kinds! {
     Deadline = 80,
 }
 
-impl TryFrom<u8> for Kind {
-    type Error = Malformed;
+impl TryFrom<u8> for PeerMessageKind {
+    type Error = MalformedMessageError;
 
-    fn try_from(byte: u8) -> Result<Self, Malformed> {
+    fn try_from(byte: u8) -> Result<Self, MalformedMessageError> {
         let known = Self::ALL.iter().copied().find(|kind| *kind as u8 == byte);
-        known.ok_or_else(|| Malformed(format!("unknown message kind {byte}")))
+        known.ok_or_else(|| MalformedMessageError(format!("unknown message kind {byte}")))
     }
 }
 
 /// A request to another member, with its encoding and that of its response.
-pub(crate) trait PeerRequest: Sync {
+pub(crate) trait TypedPeerRequest: Sync {
     /// The message kind, which selects the responding service.
-    const KIND: Kind;
+    const KIND: PeerMessageKind;
     /// The decoded response.
     type Response: Send;
 
@@ -75,31 +75,31 @@ pub(crate) trait PeerRequest: Sync {
     fn timeout(&self) -> Duration;
 
     /// Returns the plane, that is the connection, that carries the request.
-    fn plane(&self) -> Plane {
-        Plane::Data
+    fn plane(&self) -> TrafficPlane {
+        TrafficPlane::Data
     }
 
     /// Encodes the request for the wire.
     fn encode(&self) -> Bytes;
 
     /// Decodes the response.
-    fn decode_response(bytes: Bytes) -> Result<Self::Response, Malformed>;
+    fn decode_response(bytes: Bytes) -> Result<Self::Response, MalformedMessageError>;
 }
 
 /// The error for bytes that do not decode as the expected message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Malformed(String);
+pub(crate) struct MalformedMessageError(String);
 
-impl Malformed {
+impl MalformedMessageError {
     /// Wraps a decoder's error.
     pub(crate) fn new(error: impl ToString) -> Self {
         Self(error.to_string())
     }
 }
 
-impl From<Malformed> for HandlerError {
-    fn from(error: Malformed) -> Self {
+impl From<MalformedMessageError> for PeerHandlerError {
+    fn from(error: MalformedMessageError) -> Self {
         Self(error.0)
     }
 }
@@ -110,8 +110,8 @@ pub(crate) fn to_json(message: &impl Serialize) -> Bytes {
 }
 
 /// Decodes a message that [`to_json`] encoded.
-pub(crate) fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
-    serde_json::from_slice(bytes).map_err(Malformed::new)
+pub(crate) fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MalformedMessageError> {
+    serde_json::from_slice(bytes).map_err(MalformedMessageError::new)
 }
 
 /// Encodes a message as postcard.
@@ -120,14 +120,14 @@ pub(crate) fn to_postcard(message: &impl Serialize) -> Bytes {
 }
 
 /// Decodes a message that [`to_postcard`] encoded. Trailing bytes are ignored.
-pub(crate) fn from_postcard<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
-    postcard::from_bytes(bytes).map_err(Malformed::new)
+pub(crate) fn from_postcard<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MalformedMessageError> {
+    postcard::from_bytes(bytes).map_err(MalformedMessageError::new)
 }
 
 /// Compares bytes with `testdata/wire/peer_<kind>_<name>.hex`. `UPDATE_EXPECT=1` writes the file.
 #[cfg(test)]
 #[track_caller]
-pub(crate) fn golden(kind: Kind, name: &str, bytes: &[u8]) {
+pub(crate) fn assert_golden_bytes(kind: PeerMessageKind, name: &str, bytes: &[u8]) {
     let file = format!("peer_{kind:?}_{name}.hex").to_lowercase();
     let path = tests::golden_folder().join(file);
     let lines: Vec<_> = bytes.chunks(50).map(alloy_primitives::hex::encode).collect();
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn released_message_kinds_keep_their_ids() {
-        use Kind::*;
+        use PeerMessageKind::*;
         let released = [
             (0, Protocol),
             (2, Membership),
@@ -162,16 +162,19 @@ mod tests {
             (64, Development),
         ];
         for (byte, kind) in released {
-            assert_eq!(Kind::try_from(byte), Ok(kind));
+            assert_eq!(PeerMessageKind::try_from(byte), Ok(kind));
         }
-        assert_eq!(Kind::try_from(255), Err(Malformed::new("unknown message kind 255")));
+        assert_eq!(
+            PeerMessageKind::try_from(255),
+            Err(MalformedMessageError::new("unknown message kind 255"))
+        );
     }
 
     #[test]
     fn every_message_kind_has_a_golden_file() {
         let files = std::fs::read_dir(golden_folder()).unwrap();
         let files: Vec<_> = files.map(|f| f.unwrap().file_name().into_string().unwrap()).collect();
-        for kind in Kind::ALL {
+        for kind in PeerMessageKind::ALL {
             let prefix = format!("peer_{kind:?}_").to_lowercase();
             assert!(files.iter().any(|file| file.starts_with(&prefix)), "no file {prefix}*");
         }

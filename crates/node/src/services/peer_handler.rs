@@ -1,29 +1,29 @@
 //! Dispatches the requests of other members to the services that respond to them.
 
 use crate::{
-    admin::reporter::Reporter,
-    blocks::{executor::ExecutorHandle, producer::ProducerHandle},
-    chain::{BlockBuilder, Chain},
+    admin::reporter::ClusterReporter,
+    blocks::{executor::WorkUnitExecutorHandle, producer::BlockProducerHandle},
+    chain::{BlockBuilder, ReplicatedChain},
     compat::previous,
     development::{DevelopmentService, fork, replay},
     follow::FollowService,
-    health::fitness::Fitness,
+    health::fitness::LeaderFitness,
     maintenance::blocks,
-    membership::{changes, introduction::Introducer},
+    membership::{changes, introduction::NodeIntroducer},
     observe::shared_work::SharedWorkTotals,
     peers::{
-        Kind, Malformed, barrier_here,
-        deadline::{DeadlineMessage, clock_response},
-        propose_here,
+        MalformedMessageError, PeerMessageKind,
+        deadline::{DeadlineMessage, encode_clock_response},
+        serve_proposal, serve_read_barrier,
     },
     settings::SettingsService,
-    sharing::senders::recover_all,
+    sharing::senders::recover_senders,
 };
-use blockraft_api::{ClusterStatus, Deadline};
-use blockraft_primitives::{AdmitBatch, NodeId, node_number};
-use blockraft_raft::{Handler, HandlerError, Plane, RaftNode};
-use blockraft_scheduler::{Request, Response};
-use blockraft_txpool::Refusal;
+use blockraft_api::{ClusterStatus, RequestDeadline};
+use blockraft_primitives::{AdmissionBatch, NodeId, node_number};
+use blockraft_raft::{PeerHandlerError, PeerRequestHandler, RaftNode, TrafficPlane};
+use blockraft_scheduler::{PeerRequest, PeerResponse};
+use blockraft_txpool::TxBatchRefusal;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use std::{
@@ -38,41 +38,41 @@ pub type ForwardedCallHandler =
     Box<dyn for<'a> Fn(&'a str) -> BoxFuture<'a, Option<String>> + Send + Sync>;
 
 /// The transport's handler for all non-Raft requests.
-pub(super) struct PeerHandler(pub(super) Arc<PeerServices>);
+pub(super) struct PeerRequestRouter(pub(super) Arc<PeerServices>);
 
-impl fmt::Debug for PeerHandler {
+impl fmt::Debug for PeerRequestRouter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerHandler").finish_non_exhaustive()
+        f.debug_struct("PeerRequestRouter").finish_non_exhaustive()
     }
 }
 
 /// The services that respond to other members.
 pub(super) struct PeerServices {
-    pub(super) chain: Arc<Chain>,
+    pub(super) chain: Arc<ReplicatedChain>,
     pub(super) builder: Arc<BlockBuilder>,
     pub(super) cluster: watch::Receiver<ClusterStatus>,
     pub(super) raft: RaftNode,
-    pub(super) producer: ProducerHandle,
-    pub(super) executor: ExecutorHandle,
+    pub(super) producer: BlockProducerHandle,
+    pub(super) executor: WorkUnitExecutorHandle,
     pub(super) settings: SettingsService,
     pub(super) development: DevelopmentService,
     pub(super) follow: Arc<FollowService>,
-    pub(super) introducer: Arc<Introducer>,
-    pub(super) fitness: Arc<Fitness>,
-    pub(super) reporter: Arc<Reporter>,
+    pub(super) introducer: Arc<NodeIntroducer>,
+    pub(super) fitness: Arc<LeaderFitness>,
+    pub(super) reporter: Arc<ClusterReporter>,
     /// The handler of forwarded JSON-RPC calls; set once the RPC server runs.
-    pub(super) calls: Arc<OnceLock<ForwardedCallHandler>>,
+    pub(super) forwarded_call_handler: Arc<OnceLock<ForwardedCallHandler>>,
 }
 
-impl Handler for PeerHandler {
+impl PeerRequestHandler for PeerRequestRouter {
     fn handle(
         &self,
         peer: NodeId,
-        _plane: Plane,
+        _plane: TrafficPlane,
         kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
-        match Kind::try_from(kind) {
+    ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
+        match PeerMessageKind::try_from(kind) {
             Ok(kind) => self.0.clone().dispatch(peer, kind, payload),
             Err(unknown) => futures::future::ready(Err(unknown.into())).boxed(),
         }
@@ -85,75 +85,94 @@ impl PeerServices {
     fn dispatch(
         self: Arc<Self>,
         peer: NodeId,
-        kind: Kind,
+        kind: PeerMessageKind,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
+    ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
         match kind {
-            Kind::Protocol => async move { self.protocol(peer, payload).await }.boxed(),
-            Kind::Blocks => async move {
-                let read = move || blocks::respond(&self.chain.store, &payload);
-                spawn_blocking(read).await.map_err(refused)?
+            PeerMessageKind::Protocol => {
+                async move { self.serve_protocol_request(peer, payload).await }.boxed()
+            }
+            PeerMessageKind::Blocks => async move {
+                let read = move || blocks::respond_to_block_fetch(&self.chain.store, &payload);
+                spawn_blocking(read).await.map_err(handler_error)?
             }
             .boxed(),
-            Kind::Membership => {
-                async move { changes::respond(&self.raft, &self.chain.store, &payload).await }
+            PeerMessageKind::Membership => async move {
+                changes::respond_to_membership_command(&self.raft, &self.chain.store, &payload)
+                    .await
+            }
+            .boxed(),
+            PeerMessageKind::Introduction => {
+                async move { self.introducer.respond(&payload) }.boxed()
+            }
+            PeerMessageKind::Settings => {
+                async move { self.settings.respond(&payload).await }.boxed()
+            }
+            PeerMessageKind::Fitness => {
+                async move { Ok(self.fitness.respond_to_probe(&payload, &self.cluster_status())) }
                     .boxed()
             }
-            Kind::Introduction => async move { self.introducer.respond(&payload) }.boxed(),
-            Kind::Settings => async move { self.settings.respond(&payload).await }.boxed(),
-            Kind::Fitness => {
-                async move { Ok(self.fitness.respond(&payload, &self.cluster())) }.boxed()
+            PeerMessageKind::Report => async move { self.reporter.respond(&payload).await }.boxed(),
+            PeerMessageKind::Call => {
+                async move { self.serve_forwarded_call(&payload).await }.boxed()
             }
-            Kind::Report => async move { self.reporter.respond(&payload).await }.boxed(),
-            Kind::Call => async move { self.call(&payload).await }.boxed(),
-            Kind::Development => async move { self.development.respond(&payload).await }.boxed(),
-            Kind::BaseValues => {
-                async move { fork::respond_to_values(&self.raft, &payload).await }.boxed()
+            PeerMessageKind::Development => {
+                async move { self.development.respond(&payload).await }.boxed()
             }
-            Kind::Upstream => {
-                async move { fork::respond_to_calls(&self.chain, &payload).await }.boxed()
+            PeerMessageKind::BaseValues => {
+                async move { fork::respond_to_base_values(&self.raft, &payload).await }.boxed()
             }
-            Kind::Follow => async move { self.follow.respond(&payload).await }.boxed(),
-            Kind::Deadline => match DeadlineMessage::decode(payload) {
-                Ok(DeadlineMessage::ReadClock) => async { Ok(clock_response()) }.boxed(),
+            PeerMessageKind::Upstream => {
+                async move { fork::respond_to_relayed_calls(&self.chain, &payload).await }.boxed()
+            }
+            PeerMessageKind::Follow => async move { self.follow.respond(&payload).await }.boxed(),
+            PeerMessageKind::Deadline => match DeadlineMessage::decode(payload) {
+                Ok(DeadlineMessage::ReadClock) => async { Ok(encode_clock_response()) }.boxed(),
                 Ok(DeadlineMessage::Request { deadline, kind, payload }) => {
                     deadline.scope(self.dispatch(peer, kind, payload)).boxed()
                 }
                 Err(malformed) => futures::future::ready(Err(malformed.into())).boxed(),
             },
-            Kind::Replay => {
-                async move { replay::respond(self.builder.clone(), payload).await }.boxed()
+            PeerMessageKind::Replay => {
+                async move { replay::respond_to_stage_request(self.builder.clone(), payload).await }
+                    .boxed()
             }
         }
     }
 
-    async fn protocol(&self, peer: NodeId, payload: Bytes) -> Result<Bytes, HandlerError> {
-        let request = Request::decode(&payload).map_err(|error| {
+    async fn serve_protocol_request(
+        &self,
+        peer: NodeId,
+        payload: Bytes,
+    ) -> Result<Bytes, PeerHandlerError> {
+        let request = PeerRequest::decode(&payload).map_err(|error| {
             tracing::warn!(
                 peer = node_number(peer), %error,
                 "rejected a malformed request from a peer; check that the members run compatible releases"
             );
-            refused(error)
+            handler_error(error)
         })?;
         let response = match request {
-            Request::Submit(batch) => {
-                let response = self.submit(batch).await;
+            PeerRequest::SubmitTransactions(batch) => {
+                let response = self.serve_submission(batch).await;
                 // The follower responds to its client only after it has applied the admission.
                 self.raft.announce_commit(peer);
                 response
             }
-            Request::Propose(entry) => propose_here(&self.raft, entry.into()).await,
-            Request::Work(unit) => self.executor.work(unit).await,
-            Request::Recover(signed) => {
-                SharedWorkTotals::add(&self.chain.shared_work.senders, signed.len());
-                let senders = spawn_blocking(move || recover_all(&signed)).await;
-                Response::Recovered(senders.map_err(refused)?)
+            PeerRequest::ProposeEntry(entry) => serve_proposal(&self.raft, entry.into()).await,
+            PeerRequest::ExecuteWorkUnit(unit) => self.executor.execute(unit).await,
+            PeerRequest::RecoverSenders(signed) => {
+                SharedWorkTotals::add(&self.chain.shared_work.recovered_senders, signed.len());
+                let senders = spawn_blocking(move || recover_senders(&signed)).await;
+                PeerResponse::RecoveredSenders(senders.map_err(handler_error)?)
             }
-            Request::Status => previous::respond_to_status(&self.chain.store, &self.cluster()),
-            Request::Barrier => self.barrier().await,
-            Request::FetchPayload(hash) => {
-                let payload = self.chain.named.lock().get(&hash).cloned();
-                Response::Payload(payload.map(Arc::unwrap_or_clone))
+            PeerRequest::Status => {
+                previous::respond_to_status(&self.chain.store, &self.cluster_status())
+            }
+            PeerRequest::ReadIndex => self.serve_barrier().await,
+            PeerRequest::FetchPayload(hash) => {
+                let payload = self.chain.submitted_payloads.lock().get(&hash).cloned();
+                PeerResponse::Payload(payload.map(Arc::unwrap_or_clone))
             }
         };
         Ok(response.encode().into())
@@ -161,48 +180,49 @@ impl PeerServices {
 
     /// Serves a read barrier, whose index includes the writes that were appended in time and are
     /// committed after their deadline.
-    async fn barrier(&self) -> Response {
+    async fn serve_barrier(&self) -> PeerResponse {
         let had_overdue = self.chain.pending_writes.has_overdue();
-        match barrier_here(&self.raft).await {
-            Response::Reached { index } if had_overdue => {
-                self.chain.pending_writes.settle().await;
+        match serve_read_barrier(&self.raft).await {
+            PeerResponse::ReadIndex { index } if had_overdue => {
+                self.chain.pending_writes.wait_for_overdue().await;
                 let applied = self.chain.store.applied_index().unwrap_or(0);
-                Response::Reached { index: index.max(applied) }
+                PeerResponse::ReadIndex { index: index.max(applied) }
             }
             response => response,
         }
     }
 
-    async fn submit(&self, batch: AdmitBatch) -> Response {
+    async fn serve_submission(&self, batch: AdmissionBatch) -> PeerResponse {
         // The sender has not applied the entry that began following, and no block would include its
         // transactions.
         if self.follow.is_following() {
-            return Response::Refused(Refusal::NotLeader { leader: None });
+            return PeerResponse::Refused(TxBatchRefusal::NotLeader { leader: None });
         }
-        let submitted = self.producer.submit_before(batch.transactions, Deadline::current());
+        let submitted =
+            self.producer.submit_with_deadline(batch.transactions, RequestDeadline::current());
         let Some(verdicts) = submitted.await else {
-            return Response::Refused(Refusal::NotLeader { leader: None });
+            return PeerResponse::Refused(TxBatchRefusal::NotLeader { leader: None });
         };
         match verdicts.await {
-            Ok(Ok(verdicts)) => Response::Verdicts(verdicts),
-            Ok(Err(refusal)) => Response::Refused(refusal),
+            Ok(Ok(verdicts)) => PeerResponse::AdmissionVerdicts(verdicts),
+            Ok(Err(refusal)) => PeerResponse::Refused(refusal),
             // The producer dropped the batch when this node lost the lead.
-            Err(_) => Response::Refused(Refusal::OutcomeUnknown),
+            Err(_) => PeerResponse::Refused(TxBatchRefusal::OutcomeUnknown),
         }
     }
 
-    fn cluster(&self) -> ClusterStatus {
+    fn cluster_status(&self) -> ClusterStatus {
         self.cluster.borrow().clone()
     }
 
-    async fn call(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
-        let not_served = || refused("no call for another member");
-        let request = std::str::from_utf8(request).map_err(Malformed::new)?;
-        let calls = self.calls.get().ok_or_else(not_served)?;
+    async fn serve_forwarded_call(&self, request: &[u8]) -> Result<Bytes, PeerHandlerError> {
+        let not_served = || handler_error("no call for another member");
+        let request = std::str::from_utf8(request).map_err(MalformedMessageError::new)?;
+        let calls = self.forwarded_call_handler.get().ok_or_else(not_served)?;
         calls(request).await.map(Bytes::from).ok_or_else(not_served)
     }
 }
 
-fn refused(reason: impl ToString) -> HandlerError {
-    HandlerError(reason.to_string())
+fn handler_error(reason: impl ToString) -> PeerHandlerError {
+    PeerHandlerError(reason.to_string())
 }

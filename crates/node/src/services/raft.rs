@@ -1,65 +1,70 @@
 //! Starts a member's consensus layer: the peer transport and Raft on top of it.
 
 use crate::{
-    ServicesConfig,
+    NodeServicesConfig,
     chain::{
-        Chain, application::ChainApplication, donor::DonorService, gap::Gap, persister::Persistence,
+        ReplicatedChain, application::ChainRaftApplication, donor::StateTransferDonorService,
+        gap::SkippedEntryTracker, persister::PersistenceService,
     },
     error::NodeError,
     health::monitor::PeerMonitor,
-    membership::gate::ProgramGate,
-    peers::Peers,
+    membership::gate::PeerReleaseGate,
+    peers::PeerClient,
 };
-use blockraft_primitives::limits::LOG_BYTES_MAX;
-use blockraft_raft::{Handler, RaftConfig, RaftNode, Spawner, Transport, TransportConfig};
+use blockraft_primitives::limits::RAFT_LOG_BYTES_MAX;
+use blockraft_raft::{
+    PeerRequestHandler, PeerTransport, PeerTransportConfig, RaftConfig, RaftNode, TaskSpawner,
+};
 use std::{net::SocketAddr, sync::Arc};
 use tokio::{net::TcpListener, sync::watch};
 
-pub(super) use crate::offline::Restored;
+pub(super) use crate::offline::RestoredChainMarker;
 
 /// A started Raft node and its transport, which do not serve other members yet.
-pub(super) struct Consensus {
-    pub(super) peers: Peers,
-    pub(super) restored: Option<Restored>,
-    pub(super) application: Arc<ChainApplication>,
+pub(super) struct RaftService {
+    pub(super) peers: PeerClient,
+    pub(super) restored: Option<RestoredChainMarker>,
+    pub(super) application: Arc<ChainRaftApplication>,
     listener: TcpListener,
-    address: SocketAddr,
+    listen_addr: SocketAddr,
 }
 
-impl Consensus {
+impl RaftService {
     /// Starts Raft over the chain. Other members reach it once [`Self::serve`] was called.
     pub(super) async fn start(
-        config: &ServicesConfig,
-        chain: &Arc<Chain>,
-        persistence: &Arc<Persistence>,
-        spawner: &Spawner,
+        config: &NodeServicesConfig,
+        chain: &Arc<ReplicatedChain>,
+        persistence: &Arc<PersistenceService>,
+        spawner: &TaskSpawner,
     ) -> Result<Self, NodeError> {
         let identity = *chain.store.identity();
-        let stored = chain.store.applied();
+        let stored = chain.store.applied_position();
         // Blocks of an import, or settings that were written to a stopped directory.
-        let has_unlogged_state = chain.store.is_unlogged()
+        let has_unlogged_state = chain.store.has_state_not_in_log()
             || (stored.position.is_none() && chain.store.head() != chain.store.genesis().header);
-        let restored = Restored::load(&config.datadir, &chain.store)?;
-        let (applied, progress) =
-            watch::channel(chain.store.applied().position.map_or(0, |position| position.index));
-        let application = Arc::new(ChainApplication {
+        let restored = RestoredChainMarker::load(&config.datadir, &chain.store)?;
+        let (applied, applied_index) = watch::channel(
+            chain.store.applied_position().position.map_or(0, |position| position.index),
+        );
+        let application = Arc::new(ChainRaftApplication {
             chain: chain.clone(),
             persistence: persistence.clone(),
-            donor: DonorService::new(chain.store.clone()),
-            gap: Gap::new(&chain.store)?,
-            progress: applied,
+            donor: StateTransferDonorService::new(chain.store.clone()),
+            skipped_entries: SkippedEntryTracker::new(&chain.store)?,
+            applied_index_sender: applied,
         });
-        let transport = Transport::new(identity, transport_config(config), spawner.clone());
+        let transport = PeerTransport::new(identity, transport_config(config), spawner.clone());
         for (number, member) in &config.raft.members {
-            transport.hint_address(*number, &member.raft_addr);
+            transport.set_fallback_address(*number, &member.raft_addr);
         }
-        let address = config.raft.listen;
-        let listener = Transport::bind(&address.to_string()).await;
-        let listener = listener.map_err(|source| NodeError::Listen { address, source })?;
+        let listen_addr = config.raft.listen_addr;
+        let listener = PeerTransport::bind(&listen_addr.to_string()).await;
+        let listener = listener
+            .map_err(|source| NodeError::PeerListenFailed { address: listen_addr, source })?;
         let raft = RaftNode::start(
             RaftConfig {
                 has_unlogged_state,
-                ..raft_config(config, chain.store.disk_space()?.total)
+                ..raft_config(config, chain.store.disk_space()?.total_bytes)
             },
             Arc::new(chain.store.raft_log()),
             application.clone(),
@@ -68,11 +73,11 @@ impl Consensus {
         )
         .await?;
         Ok(Self {
-            peers: Peers { transport, raft, progress },
+            peers: PeerClient { transport, raft, applied_index },
             restored,
             application,
             listener,
-            address,
+            listen_addr,
         })
     }
 
@@ -80,29 +85,31 @@ impl Consensus {
     pub(super) fn serve(
         self,
         monitor: Arc<PeerMonitor>,
-        data_handler: Arc<dyn Handler>,
+        data_handler: Arc<dyn PeerRequestHandler>,
     ) -> Result<(), NodeError> {
-        let Self { peers, listener, address, .. } = self;
-        let gate = ProgramGate { monitor, inner: peers.raft.handler(data_handler) };
+        let Self { peers, listener, listen_addr, .. } = self;
+        let gate = PeerReleaseGate { monitor, inner: peers.raft.request_handler(data_handler) };
         let served = peers.transport.serve(listener, Arc::new(gate));
-        served.map(drop).map_err(|source| NodeError::Listen { address, source })
+        served
+            .map(drop)
+            .map_err(|source| NodeError::PeerListenFailed { address: listen_addr, source })
     }
 }
 
-fn transport_config(config: &ServicesConfig) -> TransportConfig {
-    TransportConfig { security: config.raft.security.clone(), ..TransportConfig::default() }
+fn transport_config(config: &NodeServicesConfig) -> PeerTransportConfig {
+    PeerTransportConfig { security: config.raft.security.clone(), ..PeerTransportConfig::default() }
 }
 
-fn raft_config(config: &ServicesConfig, disk_bytes: u64) -> RaftConfig {
+fn raft_config(config: &NodeServicesConfig, disk_bytes: u64) -> RaftConfig {
     RaftConfig {
-        heartbeat_ms: config.raft.heartbeat_ms,
-        election_min_ms: config.raft.election_ms,
-        election_max_ms: 2 * config.raft.election_ms,
+        heartbeat_interval_ms: config.raft.heartbeat_ms,
+        election_timeout_min_ms: config.raft.election_timeout_ms,
+        election_timeout_max_ms: 2 * config.raft.election_timeout_ms,
         snapshot_entry_interval: config.raft.snapshot_entry_interval,
-        log_entries_kept: config.raft.log_entries_kept,
-        log_bytes_max: LOG_BYTES_MAX.min(disk_bytes / 20),
-        log_held_bytes_max: disk_bytes / 10,
-        flushes_in_place: config.raft.flushes_in_place,
+        log_entries_retained: config.raft.retained_log_entries,
+        log_bytes_max: RAFT_LOG_BYTES_MAX.min(disk_bytes / 20),
+        forced_purge_log_bytes: disk_bytes / 10,
+        flushes_inline: config.raft.flushes_in_place,
         ..RaftConfig::default()
     }
 }

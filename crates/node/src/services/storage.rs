@@ -2,56 +2,58 @@
 
 use super::chain_mode;
 use crate::{
-    ServicesConfig,
-    chain::{self, BlockBuilder, BlockOptions, ChainMode, persister::Persistence, trie},
-    development::fork::BaseMaintenance,
+    NodeServicesConfig,
+    chain::{
+        self, BlockBuilder, BlockBuilderOptions, ChainMode, persister::PersistenceService, trie,
+    },
+    development::fork::ForkBaseTask,
     error::NodeError,
-    membership::bootstrap::{check_members, settle_id},
+    membership::bootstrap::{check_configured_members, renew_raft_id_if_needed},
 };
 use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number};
-use blockraft_raft::Spawner;
-use blockraft_replica::{LocalOptions, Origin};
+use blockraft_raft::TaskSpawner;
+use blockraft_replica::{BlockProposer, LocalBlockOptions};
 use blockraft_storage::{StorageError, Store, StoreOptions};
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
 /// How long startup waits for the directory lock. A killed process holds it until the kernel has
 /// cleaned it up, which may be after its replacement starts.
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
+const DATADIR_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to lock the data directory.
-const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
+const DATADIR_LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-const OPENING_ENDED: NodeError = NodeError::TaskEnded("database opening task");
+const OPEN_TASK_ENDED_ERROR: NodeError = NodeError::TaskEnded("database opening task");
 
 /// Opens store and chain on a worker thread: rebuilding the trie takes a while.
-pub(super) async fn open(
-    config: &ServicesConfig,
-    spawner: &Spawner,
-) -> Result<(Store, Arc<BlockBuilder>, Option<BaseMaintenance>), NodeError> {
+pub(super) async fn open_storage(
+    config: &NodeServicesConfig,
+    spawner: &TaskSpawner,
+) -> Result<(Store, Arc<BlockBuilder>, Option<ForkBaseTask>), NodeError> {
     let mut options =
         StoreOptions { is_durable: !config.storage.is_temporary, ..StoreOptions::default() };
     options.history_blocks = config.storage.history_blocks.unwrap_or(options.history_blocks);
-    options.blocks_kept = config.storage.blocks_kept.unwrap_or(options.blocks_kept);
-    let mut store = open_store(&config.datadir, options, LOCK_PATIENCE, spawner).await?;
+    options.retained_blocks = config.storage.retained_blocks.unwrap_or(options.retained_blocks);
+    let mut store = open_store(&config.datadir, options, DATADIR_LOCK_TIMEOUT, spawner).await?;
     let config = config.clone();
     let opening = spawner.tasks.spawn_blocking(move || {
-        if store.is_retired() {
+        if store.is_retired_generation() {
             return Err(NodeError::RetiredDirectory);
         }
         let got = node_number(store.identity().node_id);
         if let Some(expected) = config.node_id.filter(|expected| *expected != got) {
             return Err(NodeError::WrongNodeId { got, expected });
         }
-        settle_id(&mut store, &config.datadir)?;
-        check_members(&config.raft.members.iter().cloned().collect(), &store)?;
+        renew_raft_id_if_needed(&mut store, &config.datadir)?;
+        check_configured_members(&config.raft.members.iter().cloned().collect(), &store)?;
         let is_driven = chain_mode(&config, &store) == ChainMode::ConsensusClient;
         if is_driven && options.history_blocks < ENGINE_REORG_BLOCK_COUNT_MAX {
             let got = options.history_blocks;
             let expected = ENGINE_REORG_BLOCK_COUNT_MAX;
-            return Err(NodeError::ShortHistory { got, expected });
+            return Err(NodeError::HistoryTooShort { got, expected });
         }
-        check_source(&config, &store)?;
-        crate::follow::settle_inherited_take_over(&config, &store)?;
+        check_block_source(&config, &store)?;
+        crate::follow::resolve_inherited_take_over(&config, &store)?;
         if config.blocks.root_sharing {
             tracing::warn!(
                 "--root-sharing has no effect: the leader always computes the state root; remove the flag"
@@ -62,50 +64,50 @@ pub(super) async fn open(
                 "--trie-checkpoint has no effect: the state trie is always kept on disk; remove the flag"
             );
         }
-        let block_options = BlockOptions {
-            local: LocalOptions {
+        let block_options = BlockBuilderOptions {
+            local: LocalBlockOptions {
                 block_time_ms: config.blocks.block_time_ms,
                 fee_recipient: config.blocks.fee_recipient,
             },
             threads: config.blocks.threads,
         };
         if config.rpc.has_test_key && chain_mode(&config, &store) != ChainMode::Development {
-            return Err(NodeError::NoTestMethods);
+            return Err(NodeError::TestKeyWithoutTestMethods);
         }
         let (base, maintenance) =
-            match config.development.as_ref().and_then(|development| development.base.clone()) {
+            match config.development.as_ref().and_then(|development| development.fork_base.clone()) {
                 Some(temporary) => (Some(temporary), None),
-                None => BaseMaintenance::open(&store, config.fork.clone())?.unzip(),
+                None => ForkBaseTask::open(&store, config.fork.clone())?.unzip(),
             };
         if let Some(base) = &base {
-            store.set_base(Arc::new(base.clone()));
+            store.set_fork_base(Arc::new(base.clone()));
         }
         let (chain, builder) =
-            chain::open(store.clone(), block_options, trie_memory_bytes(&config))?;
-        chain.set_fork(base);
+            chain::open_chain(store.clone(), block_options, trie_memory_bytes(&config))?;
+        chain.set_fork_backend(base);
         if is_driven {
-            chain.restore_named()?;
+            chain.restore_submitted_payloads()?;
         }
         Ok((store, builder, maintenance))
     });
-    opening.await.map_err(|_| OPENING_ENDED)?
+    opening.await.map_err(|_| OPEN_TASK_ENDED_ERROR)?
 }
 
 /// Refuses two sources of blocks, and warns if a chain whose blocks came from a consensus client is
 /// about to be continued with locally built blocks.
-fn check_source(config: &ServicesConfig, store: &Store) -> Result<(), NodeError> {
+fn check_block_source(config: &NodeServicesConfig, store: &Store) -> Result<(), NodeError> {
     let mode = chain_mode(config, store);
     let head = store.head();
     let genesis = store.genesis();
     let has_upstream =
         !config.follow.upstreams.is_empty() || !store.settings().record().source.is_unrecorded();
     if has_upstream && (mode == ChainMode::ConsensusClient || genesis.options.fork.is_some()) {
-        return Err(NodeError::TwoSources);
+        return Err(NodeError::ConflictingBlockSources);
     }
     // A development chain may also have such blocks from a saved state.
     let was_driven = head.number > genesis.header.number
-        && !Origin::is_marked(&head)
-        && store.development().index == 0;
+        && !BlockProposer::is_cluster_block(&head)
+        && store.development_state().log_index == 0;
     if was_driven && !has_upstream && mode.builds_blocks() {
         tracing::warn!(
             head = head.number,
@@ -117,8 +119,8 @@ fn check_source(config: &ServicesConfig, store: &Store) -> Result<(), NodeError>
 }
 
 /// Returns the memory limit of the state trie.
-fn trie_memory_bytes(config: &ServicesConfig) -> usize {
-    config.storage.trie_memory_bytes.unwrap_or_else(trie::default_memory_bytes)
+fn trie_memory_bytes(config: &NodeServicesConfig) -> usize {
+    config.storage.trie_memory_bytes.unwrap_or_else(trie::default_trie_memory_bytes)
 }
 
 /// Opens the store, once no other process uses the directory any more.
@@ -126,15 +128,16 @@ async fn open_store(
     datadir: &Path,
     options: StoreOptions,
     lock_timeout: Duration,
-    spawner: &Spawner,
+    spawner: &TaskSpawner,
 ) -> Result<Store, NodeError> {
     let deadline = Instant::now() + lock_timeout;
     loop {
         let datadir = datadir.to_owned();
-        let opening = spawner.tasks.spawn_blocking(move || Store::open_with(&datadir, options));
-        match opening.await.map_err(|_| OPENING_ENDED)? {
-            Err(StorageError::Locked { .. }) if Instant::now() < deadline => {
-                tokio::time::sleep(LOCK_RETRY_PAUSE).await;
+        let opening =
+            spawner.tasks.spawn_blocking(move || Store::open_with_options(&datadir, options));
+        match opening.await.map_err(|_| OPEN_TASK_ENDED_ERROR)? {
+            Err(StorageError::DataDirLocked { .. }) if Instant::now() < deadline => {
+                tokio::time::sleep(DATADIR_LOCK_RETRY_DELAY).await;
             }
             opened => return Ok(opened?),
         }
@@ -143,17 +146,17 @@ async fn open_store(
 
 /// The handle of the thread that writes applied blocks to disk.
 #[derive(Debug)]
-pub(super) struct Persister {
-    pub(super) persistence: Arc<Persistence>,
+pub(super) struct PersisterHandle {
+    pub(super) persistence: Arc<PersistenceService>,
     thread: std::thread::JoinHandle<()>,
-    failed: oneshot::Receiver<NodeError>,
+    failure_receiver: oneshot::Receiver<NodeError>,
 }
 
-impl Persister {
-    pub(super) fn start(config: &ServicesConfig, store: &Store) -> Result<Self, NodeError> {
+impl PersisterHandle {
+    pub(super) fn start(config: &NodeServicesConfig, store: &Store) -> Result<Self, NodeError> {
         let trie_memory_bytes = trie_memory_bytes(config);
-        let persistence = Arc::new(Persistence::default());
-        let (failure, failed) = oneshot::channel();
+        let persistence = Arc::new(PersistenceService::default());
+        let (failure, failure_receiver) = oneshot::channel();
         let store = store.clone();
         let running = persistence.clone();
         let thread = std::thread::Builder::new()
@@ -168,13 +171,13 @@ impl Persister {
                     let _ = failure.send(error);
                 }
             })
-            .map_err(NodeError::Thread)?;
-        Ok(Self { persistence, thread, failed })
+            .map_err(NodeError::ThreadSpawn)?;
+        Ok(Self { persistence, thread, failure_receiver })
     }
 
     /// Completes when the thread has ended, with the reason.
-    pub(super) async fn failed(&mut self) -> NodeError {
-        (&mut self.failed).await.unwrap_or(NodeError::TaskEnded("persister thread"))
+    pub(super) async fn wait_for_failure(&mut self) -> NodeError {
+        (&mut self.failure_receiver).await.unwrap_or(NodeError::TaskEnded("persister thread"))
     }
 
     /// Persists the remaining blocks, and waits for the thread to exit.
@@ -188,21 +191,21 @@ impl Persister {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chain::tests::World;
+    use crate::chain::tests::ChainTestHarness;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn startup_waits_for_the_directory_lock_with_a_timeout() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
-        let before = World::new(&path, &[("shanghai", 0)], 0);
-        let spawner = Spawner::default();
+        let before = ChainTestHarness::new(&path, &[("shanghai", 0)], 0);
+        let spawner = TaskSpawner::default();
         let open =
             |lock_timeout| open_store(&path, StoreOptions::default(), lock_timeout, &spawner);
 
         let refused = open(Duration::ZERO).await.unwrap_err().to_string();
         assert!(refused.contains("in use by another process"), "{refused}");
         let release_lock = async {
-            tokio::time::sleep(LOCK_RETRY_PAUSE).await;
+            tokio::time::sleep(DATADIR_LOCK_RETRY_DELAY).await;
             drop(before);
         };
         let (opened, ()) = tokio::join!(open(Duration::from_secs(600)), release_lock);

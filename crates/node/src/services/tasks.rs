@@ -2,49 +2,56 @@
 
 use super::{
     chain_mode,
-    peer_handler::{ForwardedCallHandler, PeerHandler, PeerServices},
-    raft::{Consensus, Restored},
+    peer_handler::{ForwardedCallHandler, PeerRequestRouter, PeerServices},
+    raft::{RaftService, RestoredChainMarker},
 };
 use crate::{
-    ServicesConfig,
+    NodeServicesConfig,
     admin::{
         backup::BackupService,
-        operator::{self, AdminContext},
-        reporter::Reporter,
+        operator::{self, OperatorRequestHandler},
+        reporter::ClusterReporter,
     },
     blocks::{
-        executor::{Executor, ExecutorHandle},
-        gateway::Gateway,
-        producer::{ProducerHandle, ProducerOptions, ProducerTask},
+        executor::{WorkUnitExecutor, WorkUnitExecutorHandle},
+        gateway::TransactionGateway,
+        producer::{BlockProducerHandle, BlockProducerOptions, BlockProducerTask},
         trusted_setup,
     },
-    chain::{BlockBuilder, Chain, ChainMode, persister::Persistence, read_only},
-    development::{DevelopmentService, replay::Replayer},
-    engine::Engine,
+    chain::{BlockBuilder, ChainMode, ReplicatedChain, persister::PersistenceService, read_only},
+    development::{DevelopmentService, replay::BlockReplayService},
+    engine::EngineApiTask,
     error::NodeError,
-    follow::{FollowService, FollowTask, Sources},
-    health::{faults::Faults, fitness::Fitness, monitor::PeerMonitor, status::StatusTask},
+    follow::{FollowService, UpstreamFollowTask, UpstreamSources},
+    health::{
+        faults::ActiveFaults, fitness::LeaderFitness, monitor::PeerMonitor,
+        status::ClusterStatusTask,
+    },
     maintenance::{
-        blocks::BlockKeeper,
-        scrub::{Scrub, Throttle},
+        blocks::BlockMaintenanceTask,
+        scrub::{StateScrubTask, StateScrubThrottle},
     },
     membership::{
-        bootstrap::FoundingTask,
-        cut_off::CutOffTask,
-        introduction::Introducer,
-        reconcile::MembershipTask,
-        split_brain::{SplitWatcher, is_own_chain},
+        bootstrap::BootstrapTask,
+        cut_off::LeaderDiscoveryTask,
+        introduction::NodeIntroducer,
+        reconcile::MembershipReconciler,
+        split_brain::{SplitBrainDetector, is_cluster_built_chain},
     },
-    peers::Peers,
+    peers::PeerClient,
     settings::SettingsService,
-    sharing::{distributor::Distributor, senders::Recovery, watcher::ClusterWatcher},
-    state_sync::{leadership::record_leaderships, outvoted::OutvotedTask, transfer::TransferTask},
+    sharing::{
+        distributor::ExecutionDistributor, senders::SenderRecoveryService, watcher::ClusterWatcher,
+    },
+    state_sync::{
+        leadership::record_leaderships, outvoted::MinorityChainTask, transfer::StateTransferTask,
+    },
 };
-use blockraft_api::{ClusterStatus, Submission};
-use blockraft_execution::Watchdog;
-use blockraft_membership::UsageMark;
+use blockraft_api::{ClusterStatus, TxSubmission};
+use blockraft_execution::TxTimeoutWatchdog;
+use blockraft_membership::ClientActivityCounters;
 use blockraft_primitives::{limits::SUBMISSION_QUEUE_LEN_MAX, node_number};
-use blockraft_raft::{Member, RaftNode, Spawner};
+use blockraft_raft::{MemberAddresses, RaftNode, TaskSpawner};
 use std::{
     collections::BTreeSet,
     future::Future,
@@ -57,54 +64,54 @@ use tokio::{
 };
 
 /// Handles to the running tasks.
-pub(super) struct Tasks {
+pub(super) struct NodeTaskHandles {
     pub(super) mode: ChainMode,
     pub(super) raft: RaftNode,
-    pub(super) peers: Peers,
+    pub(super) peers: PeerClient,
     /// The handler of JSON-RPC calls that other members forward for their clients; set when the RPC
     /// server starts.
-    pub(super) calls: Arc<OnceLock<ForwardedCallHandler>>,
+    pub(super) forwarded_call_handler: Arc<OnceLock<ForwardedCallHandler>>,
     /// The gateway's queue of transactions from clients.
-    pub(super) submissions: mpsc::Sender<Submission>,
+    pub(super) submissions: mpsc::Sender<TxSubmission>,
     pub(super) cluster: watch::Receiver<ClusterStatus>,
-    pub(super) reporter: Arc<Reporter>,
-    pub(super) producer: ProducerHandle,
-    pub(super) scrub_failed: oneshot::Receiver<NodeError>,
-    pub(super) founded_apart: oneshot::Receiver<NodeError>,
+    pub(super) reporter: Arc<ClusterReporter>,
+    pub(super) producer: BlockProducerHandle,
+    pub(super) scrub_failure: oneshot::Receiver<NodeError>,
+    pub(super) divergence_failure: oneshot::Receiver<NodeError>,
     /// The service that executes the commands of test methods; `None` unless this is a development
     /// chain.
     pub(super) development: Option<DevelopmentService>,
-    pub(super) replayer: Arc<Replayer>,
+    pub(super) replayer: Arc<BlockReplayService>,
     pub(super) follow: Arc<FollowService>,
     pub(super) settings: SettingsService,
 }
 
 /// Spawns a member's tasks, and holds the inputs that they share.
-struct Launcher<'a> {
-    config: &'a ServicesConfig,
+struct TaskLauncher<'a> {
+    config: &'a NodeServicesConfig,
     builder: &'a Arc<BlockBuilder>,
-    chain: &'a Arc<Chain>,
-    peers: &'a Peers,
-    spawner: &'a Spawner,
+    chain: &'a Arc<ReplicatedChain>,
+    peers: &'a PeerClient,
+    spawner: &'a TaskSpawner,
     mode: ChainMode,
-    faults: Faults,
+    faults: ActiveFaults,
     monitor: Arc<PeerMonitor>,
 }
 
-impl Tasks {
+impl NodeTaskHandles {
     /// Starts all tasks, and responds to other members from then on.
     pub(super) fn start(
-        config: &ServicesConfig,
+        config: &NodeServicesConfig,
         builder: &Arc<BlockBuilder>,
-        persistence: &Arc<Persistence>,
-        consensus: Consensus,
-        sources: Sources,
-        spawner: &Spawner,
+        persistence: &Arc<PersistenceService>,
+        consensus: RaftService,
+        sources: UpstreamSources,
+        spawner: &TaskSpawner,
     ) -> Result<Self, NodeError> {
         let chain = &builder.chain;
         let peers = consensus.peers.clone();
         let mode = chain_mode(config, &chain.store);
-        let faults = Faults::default();
+        let faults = ActiveFaults::default();
         let has_upstream = sources.has_url();
         let monitor = Arc::new(PeerMonitor::new(
             chain.clone(),
@@ -115,12 +122,12 @@ impl Tasks {
         ));
         spawner.spawn_critical("peer monitor", monitor.clone().run());
         let launcher =
-            Launcher { config, builder, chain, peers: &peers, spawner, mode, faults, monitor };
+            TaskLauncher { config, builder, chain, peers: &peers, spawner, mode, faults, monitor };
 
         let (introducer, split_brain) = launcher.start_membership(consensus.restored.as_ref());
-        let divergence_failure = launcher.start_watch_for_other_chains(split_brain);
+        let divergence_failure = launcher.start_divergence_detection(split_brain);
         let cluster = launcher.start_status();
-        launcher.start_transfers(&consensus, &cluster);
+        launcher.start_state_transfer(&consensus, &cluster);
         let fitness = launcher.start_fitness(persistence);
         let settings = launcher.start_settings();
         let executor = launcher.start_executor();
@@ -128,21 +135,21 @@ impl Tasks {
         let producer = launcher.start_producer(&fitness);
         let submissions = launcher.start_gateway(&producer);
         let follow = launcher.start_following(sources, &settings, &producer, &fitness);
-        let scrub_failed = launcher.start_scrub();
-        launcher.start_block_keeper();
+        let scrub_failure = launcher.start_scrub();
+        launcher.start_block_maintenance();
         chain.read_ahead.start(chain.store.clone(), spawner.clone());
         launcher.start_operator_socket(&settings, &follow, &cluster);
-        let reporter = launcher.reporter(&cluster, &producer, &executor, &submissions);
+        let reporter = launcher.create_reporter(&cluster, &producer, &executor, &submissions);
         let development = DevelopmentService {
             chain: chain.clone(),
             peers: peers.clone(),
-            clock: fitness.clock(),
+            clock: fitness.block_clock(),
         };
 
-        let calls = Arc::<OnceLock<ForwardedCallHandler>>::default();
+        let forwarded_call_handler = Arc::<OnceLock<ForwardedCallHandler>>::default();
         consensus.serve(
             launcher.monitor,
-            Arc::new(PeerHandler(Arc::new(PeerServices {
+            Arc::new(PeerRequestRouter(Arc::new(PeerServices {
                 chain: chain.clone(),
                 builder: builder.clone(),
                 cluster: cluster.clone(),
@@ -155,21 +162,21 @@ impl Tasks {
                 introducer,
                 fitness,
                 reporter: reporter.clone(),
-                calls: calls.clone(),
+                forwarded_call_handler: forwarded_call_handler.clone(),
             }))),
         )?;
         Ok(Self {
             mode,
-            replayer: Arc::new(Replayer::new(builder.clone(), peers.clone(), spawner)),
+            replayer: Arc::new(BlockReplayService::new(builder.clone(), peers.clone(), spawner)),
             raft: peers.raft.clone(),
             peers,
-            calls,
+            forwarded_call_handler,
             submissions,
             cluster,
             reporter,
             producer,
-            scrub_failed,
-            founded_apart: divergence_failure,
+            scrub_failure,
+            divergence_failure,
             follow,
             settings,
             development: (mode == ChainMode::Development).then_some(development),
@@ -177,11 +184,15 @@ impl Tasks {
     }
 }
 
-impl Launcher<'_> {
+impl TaskLauncher<'_> {
     /// Starts the task that pulls the state when the leader's log does not reach back to this
     /// member, and the one that lets such a member prove its position.
-    fn start_transfers(&self, consensus: &Consensus, cluster: &watch::Receiver<ClusterStatus>) {
-        let task = TransferTask {
+    fn start_state_transfer(
+        &self,
+        consensus: &RaftService,
+        cluster: &watch::Receiver<ClusterStatus>,
+    ) {
+        let task = StateTransferTask {
             application: consensus.application.clone(),
             transfer: self.peers.raft.state_transfer(),
             raft: self.peers.raft.status(),
@@ -197,76 +208,85 @@ impl Launcher<'_> {
 
     /// Starts the tasks that bootstrap a cluster, reconcile its membership and find a lost leader.
     /// Also returns the task that looks for a second cluster, which holds clients back from now on.
-    fn start_membership(&self, restored: Option<&Restored>) -> (Arc<Introducer>, SplitWatcher) {
+    fn start_membership(
+        &self,
+        restored: Option<&RestoredChainMarker>,
+    ) -> (Arc<NodeIntroducer>, SplitBrainDetector) {
         let options = &self.config.raft;
-        let Peers { raft, transport, .. } = self.peers;
+        let PeerClient { raft, transport, .. } = self.peers;
         let (split_brain_sender, split_brain_receiver) = watch::channel(None);
         let configured = options.members.iter().cloned().collect();
-        let introducer =
-            Introducer::new(self.monitor.clone(), configured, self.listening(), split_brain_sender);
+        let introducer = NodeIntroducer::new(
+            self.monitor.clone(),
+            configured,
+            self.listen_addresses(),
+            split_brain_sender,
+        );
         let introducer = Arc::new(introducer);
-        let bootstrap = FoundingTask {
+        let bootstrap = BootstrapTask {
             raft: raft.clone(),
             transport: transport.clone(),
             introducer: introducer.clone(),
             faults: self.faults.clone(),
             peers: options.peers.iter().cloned().collect(),
-            is_founder: options.bootstrap,
+            may_bootstrap: options.bootstrap,
             is_standalone: options.is_standalone || self.mode == ChainMode::ReadOnly,
         };
         spawn_guarded(self.spawner, "founding task", bootstrap.run());
-        let reconcile = MembershipTask::new(raft.clone(), transport.clone(), introducer.clone());
+        let reconcile =
+            MembershipReconciler::new(raft.clone(), transport.clone(), introducer.clone());
         spawn_guarded(self.spawner, "membership task", reconcile.run());
-        let leader_discovery = CutOffTask {
+        let leader_discovery = LeaderDiscoveryTask {
             raft: raft.clone(),
             introducer: introducer.clone(),
             faults: self.faults.clone(),
-            silence_max: Duration::from_millis(2 * options.election_ms),
+            leader_silence_max: Duration::from_millis(2 * options.election_timeout_ms),
         };
         spawn_guarded(self.spawner, "leader discovery task", leader_discovery.run());
 
         // A backup can be restored again, but an imported chain or a consensus client's chain may
         // be the only copy.
-        let is_replaceable = is_own_chain(&self.chain.store);
+        let is_replaceable = is_cluster_built_chain(&self.chain.store);
         let unused_at = match restored {
             Some(restored) => Some(restored.usage),
-            None => is_replaceable.then(|| UsageMark {
+            None => is_replaceable.then(|| ClientActivityCounters {
                 height: self.chain.store.genesis().header.number,
-                ..UsageMark::default()
+                ..ClientActivityCounters::default()
             }),
         };
-        let mut split_brain = SplitWatcher {
+        let mut split_brain = SplitBrainDetector {
             raft: raft.status(),
             store: self.chain.store.clone(),
             introducer: introducer.clone(),
-            addresses: self.other_addresses(restored),
+            addresses: self.known_peer_addresses(restored),
             unused_at: unused_at.filter(|_| self.mode.builds_blocks()),
-            heard_of: split_brain_receiver,
+            rival_introduction: split_brain_receiver,
             faults: self.faults.clone(),
         };
-        split_brain.hold_clients();
+        split_brain.block_clients_until_checked();
         (introducer, split_brain)
     }
 
     /// Returns the addresses that this node listens at, if they name one host.
-    fn listening(&self) -> Option<Member> {
-        let raft = self.config.raft.listen;
-        let mut rpc = self.config.rpc.listen;
+    fn listen_addresses(&self) -> Option<MemberAddresses> {
+        let raft = self.config.raft.listen_addr;
+        let mut rpc = self.config.rpc.listen_addr;
         if rpc.ip().is_unspecified() {
             rpc.set_ip(raft.ip());
         }
-        let member = Member { raft_addr: raft.to_string(), rpc_addr: rpc.to_string() };
+        let member = MemberAddresses { raft_addr: raft.to_string(), rpc_addr: rpc.to_string() };
         (!raft.ip().is_unspecified()).then_some(member)
     }
 
     /// Returns the addresses of the other members in `--members`, and in a backup that was restored
     /// at one of its members' addresses. A backup that is restored elsewhere is a copy beside its
     /// cluster.
-    fn other_addresses(&self, restored: Option<&Restored>) -> BTreeSet<String> {
+    fn known_peer_addresses(&self, restored: Option<&RestoredChainMarker>) -> BTreeSet<String> {
         let status = self.peers.raft.status().borrow().clone();
         let local = status.members.iter().find(|member| member.id == status.id);
-        let is_local =
-            |member: &Member| local.is_some_and(|local| local.member.raft_addr == member.raft_addr);
+        let is_local = |member: &MemberAddresses| {
+            local.is_some_and(|local| local.addresses.raft_addr == member.raft_addr)
+        };
         let former = restored
             .map(|restored| &restored.members)
             .filter(|members| members.values().any(is_local));
@@ -281,11 +301,11 @@ impl Launcher<'_> {
     }
 
     /// Starts the task that stops the node when its chain is not its cluster's.
-    fn start_watch_for_other_chains(
+    fn start_divergence_detection(
         &self,
-        split_brain: SplitWatcher,
+        split_brain: SplitBrainDetector,
     ) -> oneshot::Receiver<NodeError> {
-        let outvoted = OutvotedTask {
+        let outvoted = MinorityChainTask {
             chain: self.chain.clone(),
             monitor: self.monitor.clone(),
             faults: self.faults.clone(),
@@ -304,26 +324,29 @@ impl Launcher<'_> {
 
     /// Starts the task that decides on readiness.
     fn start_status(&self) -> watch::Receiver<ClusterStatus> {
-        let (published, cluster) = StatusTask::channel();
-        let status = StatusTask {
+        let (status_sender, cluster) = ClusterStatusTask::channel();
+        let status = ClusterStatusTask {
             chain: self.chain.clone(),
             faults: self.faults.clone(),
             monitor: self.monitor.clone(),
-            published,
+            status_sender,
             follow_lag_max: self.config.follow.lag_max,
-            founds_unasked: self.config.raft.founds_unasked(node_number(self.peers.own_id())),
+            bootstraps_without_peers: self
+                .config
+                .raft
+                .bootstraps_without_peers(node_number(self.peers.local_id())),
         };
         self.spawner.spawn_critical("status task", status.run());
         cluster
     }
 
     /// Starts the task that decides whether this member may lead.
-    fn start_fitness(&self, persistence: &Arc<Persistence>) -> Arc<Fitness> {
+    fn start_fitness(&self, persistence: &Arc<PersistenceService>) -> Arc<LeaderFitness> {
         let monitor = self.monitor.clone();
         let faults = self.faults.clone();
         let fitness =
-            Arc::new(Fitness::new(self.chain.clone(), persistence.clone(), monitor, faults));
-        self.spawner.spawn_critical("fitness task", fitness.clone().watch());
+            Arc::new(LeaderFitness::new(self.chain.clone(), persistence.clone(), monitor, faults));
+        self.spawner.spawn_critical("fitness task", fitness.clone().run());
         fitness
     }
 
@@ -333,25 +356,35 @@ impl Launcher<'_> {
             chain: self.chain.clone(),
             peers: self.peers.clone(),
             monitor: self.monitor.clone(),
-            changing: Arc::default(),
+            change_lock: Arc::default(),
             upstreams: self.config.follow.upstreams.clone(),
-            development: self.mode == ChainMode::Development && self.config.development.is_some(),
+            enables_development: self.mode == ChainMode::Development
+                && self.config.development.is_some(),
         };
-        self.chain.report_settings();
+        self.chain.log_effective_settings();
         if self.mode != ChainMode::ReadOnly {
-            spawn_guarded(self.spawner, "agreement on settings", settings.clone().keep_genesis());
+            spawn_guarded(
+                self.spawner,
+                "agreement on settings",
+                settings.clone().log_genesis_and_version(),
+            );
         }
         settings
     }
 
     /// Starts the task that executes work units for other members.
-    fn start_executor(&self) -> ExecutorHandle {
-        let node_id = self.peers.own_id();
-        let (handle, queue) = ExecutorHandle::channel(node_id);
+    fn start_executor(&self) -> WorkUnitExecutorHandle {
+        let node_id = self.peers.local_id();
+        let (handle, queue) = WorkUnitExecutorHandle::channel(node_id);
         let raft = self.peers.raft.status();
-        let progress = self.peers.progress.clone();
-        let executor =
-            Executor::new(self.builder.clone(), node_id, raft, progress, self.spawner.clone());
+        let progress = self.peers.applied_index.clone();
+        let executor = WorkUnitExecutor::new(
+            self.builder.clone(),
+            node_id,
+            raft,
+            progress,
+            self.spawner.clone(),
+        );
         self.spawner.spawn_critical("executor", executor.run(queue));
         handle
     }
@@ -360,26 +393,30 @@ impl Launcher<'_> {
     fn start_work_sharing(&self) {
         let options = &self.config.blocks;
         let spawner = self.spawner;
-        let threads = self.builder.threads();
+        let threads = self.builder.thread_count();
         let watcher = ClusterWatcher {
-            raft: self.peers.raft.status(),
-            heads: self.chain.heads.subscribe(),
+            raft_status: self.peers.raft.status(),
+            head_changes: self.chain.head_changes.subscribe(),
             store: self.chain.store.clone(),
         };
-        let distributor =
-            Distributor::new(self.peers.clone(), spawner.clone(), threads, options.distribution);
-        spawner.spawn_critical("distributor", distributor.clone().follow(watcher));
-        self.builder.share_out(distributor);
+        let distributor = ExecutionDistributor::new(
+            self.peers.clone(),
+            spawner.clone(),
+            threads,
+            options.distribution,
+        );
+        spawner.spawn_critical("distributor", distributor.clone().watch_cluster(watcher));
+        self.builder.set_distributor(distributor);
     }
 
     /// Starts the task that admits transactions and builds blocks while this node leads.
-    fn start_producer(&self, fitness: &Arc<Fitness>) -> ProducerHandle {
-        let (handle, queue) = ProducerHandle::channel();
-        let producer = ProducerTask::new(
+    fn start_producer(&self, fitness: &Arc<LeaderFitness>) -> BlockProducerHandle {
+        let (handle, queue) = BlockProducerHandle::channel();
+        let producer = BlockProducerTask::new(
             self.builder.clone(),
             self.peers.raft.clone(),
-            self.peers.own_id(),
-            ProducerOptions {
+            self.peers.local_id(),
+            BlockProducerOptions {
                 builds_blocks: self.mode.builds_blocks() || self.mode == ChainMode::Follower,
                 has_upstream: self.monitor.has_upstream,
                 distribution: self.config.blocks.distribution,
@@ -388,36 +425,45 @@ impl Launcher<'_> {
             self.spawner.clone(),
             &queue,
         );
-        self.spawner.spawn_critical("producer", producer.run(queue, self.peers.progress.clone()));
-        self.spawner.spawn_critical("watchdog", tick(self.builder.watchdog.clone()));
+        self.spawner
+            .spawn_critical("producer", producer.run(queue, self.peers.applied_index.clone()));
+        self.spawner.spawn_critical("watchdog", tick_watchdog(self.builder.watchdog.clone()));
         handle
     }
 
     /// Starts the task that takes transactions from clients, or refuses them on a read-only chain.
-    fn start_gateway(&self, producer: &ProducerHandle) -> mpsc::Sender<Submission> {
+    fn start_gateway(&self, producer: &BlockProducerHandle) -> mpsc::Sender<TxSubmission> {
         let (submissions, submitted) = mpsc::channel(SUBMISSION_QUEUE_LEN_MAX);
         if self.mode == ChainMode::ReadOnly {
             tracing::info!("serving an imported chain in read-only mode");
-            self.spawner.spawn_critical("refusal of transactions", read_only::refuse(submitted));
+            self.spawner.spawn_critical(
+                "refusal of transactions",
+                read_only::refuse_all_submissions(submitted),
+            );
             return submissions;
         }
         let options = &self.config.blocks;
         let peers = self.peers;
-        let node_id = peers.own_id();
+        let node_id = peers.local_id();
         let tracker = self.spawner.tasks.clone();
-        let recovery =
-            Recovery::new(node_id, peers.raft.status(), peers.clone(), tracker, options.recover_at);
-        let gateway = Gateway {
+        let recovery = SenderRecoveryService::new(
+            node_id,
+            peers.raft.status(),
+            peers.clone(),
+            tracker,
+            options.sender_recovery_policy,
+        );
+        let gateway = TransactionGateway {
             chain: self.chain.clone(),
             node_id,
-            raft: peers.raft.status(),
+            raft_status: peers.raft.status(),
             producer: producer.clone(),
             peers: peers.clone(),
             faults: self.faults.clone(),
-            submission: options.submission,
-            recovery: Arc::new(recovery),
+            submission_rules: options.submission_rules,
+            sender_recovery: Arc::new(recovery),
         };
-        let preload = trusted_setup::preload(self.chain.clone());
+        let preload = trusted_setup::preload_trusted_setup(self.chain.clone());
         spawn_guarded(self.spawner, "trusted setup loading task", preload);
         self.spawner.spawn_critical("gateway", gateway.run(submitted));
         submissions
@@ -426,15 +472,15 @@ impl Launcher<'_> {
     /// Starts the task that takes blocks from another chain while the cluster follows one.
     fn start_following(
         &self,
-        sources: Sources,
+        sources: UpstreamSources,
         settings: &SettingsService,
-        producer: &ProducerHandle,
-        fitness: &Arc<Fitness>,
+        producer: &BlockProducerHandle,
+        fitness: &Arc<LeaderFitness>,
     ) -> Arc<FollowService> {
         let service = Arc::new(FollowService::new(settings.clone(), producer.clone(), sources));
-        let task = FollowTask {
+        let task = UpstreamFollowTask {
             service: service.clone(),
-            engine: Engine::new(self.builder.clone(), self.peers, self.spawner),
+            engine: EngineApiTask::new(self.builder.clone(), self.peers, self.spawner),
             fitness: fitness.clone(),
             spawner: self.spawner.clone(),
         };
@@ -444,24 +490,24 @@ impl Launcher<'_> {
 
     /// Starts the task that checks the state on disk.
     fn start_scrub(&self) -> oneshot::Receiver<NodeError> {
-        let (failed, scrub_failed) = oneshot::channel();
-        let scrub = Scrub {
+        let (fatal_error_sender, scrub_failed) = oneshot::channel();
+        let scrub = StateScrubTask {
             chain: self.chain.clone(),
             raft: self.peers.raft.clone(),
             spawner: self.spawner.clone(),
-            throttle: Throttle::default(),
+            throttle: StateScrubThrottle::default(),
             faults: self.faults.clone(),
-            failed,
+            fatal_error_sender,
         };
         self.spawner.spawn_critical("scrub", scrub.run());
         scrub_failed
     }
 
     /// Starts the task that seals, scrubs and repairs the stored blocks.
-    fn start_block_keeper(&self) {
+    fn start_block_maintenance(&self) {
         let store = self.chain.store.clone();
         let peers = self.peers.clone();
-        let maintenance = BlockKeeper { store, peers, spawner: self.spawner.clone() };
+        let maintenance = BlockMaintenanceTask { store, peers, spawner: self.spawner.clone() };
         self.spawner.spawn_critical("block maintenance", maintenance.run());
     }
 
@@ -472,29 +518,29 @@ impl Launcher<'_> {
         follow: &Arc<FollowService>,
         cluster: &watch::Receiver<ClusterStatus>,
     ) {
-        let context = AdminContext {
+        let context = OperatorRequestHandler {
             peers: self.peers.clone(),
             backups: BackupService {
                 store: self.chain.store.clone(),
                 mode: self.mode,
                 faults: self.faults.clone(),
-                cluster: cluster.clone(),
+                cluster_status: cluster.clone(),
             },
             settings: settings.clone(),
             follow: follow.clone(),
         };
-        let operators = operator::serve(self.config.datadir.clone(), context);
+        let operators = operator::serve_operator_socket(self.config.datadir.clone(), context);
         spawn_guarded(self.spawner, "operators' socket", operators);
     }
 
-    fn reporter(
+    fn create_reporter(
         &self,
         cluster: &watch::Receiver<ClusterStatus>,
-        producer: &ProducerHandle,
-        executor: &ExecutorHandle,
-        submissions: &mpsc::Sender<Submission>,
-    ) -> Arc<Reporter> {
-        Arc::new(Reporter {
+        producer: &BlockProducerHandle,
+        executor: &WorkUnitExecutorHandle,
+        submissions: &mpsc::Sender<TxSubmission>,
+    ) -> Arc<ClusterReporter> {
+        Arc::new(ClusterReporter {
             chain: self.chain.clone(),
             peers: self.peers.clone(),
             cluster: cluster.clone(),
@@ -502,23 +548,23 @@ impl Launcher<'_> {
             executor: executor.clone(),
             submissions: submissions.downgrade(),
             client_version: self.config.rpc.client_version.clone(),
-            last: Default::default(),
-            process: Default::default(),
+            report_cache: Default::default(),
+            process_usage_cache: Default::default(),
         })
     }
 }
 
 /// Ticks the watchdog every second. Seconds that a paused process missed do not count: its
 /// transactions were paused, too.
-async fn tick(watchdog: Watchdog) {
-    let mut seconds = seconds();
+async fn tick_watchdog(watchdog: TxTimeoutWatchdog) {
+    let mut seconds = one_second_interval();
     loop {
         seconds.tick().await;
         watchdog.tick();
     }
 }
 
-fn seconds() -> Interval {
+fn one_second_interval() -> Interval {
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     seconds
@@ -526,12 +572,12 @@ fn seconds() -> Interval {
 
 /// Spawns a task that may finish before the node stops. A panic in it stops the node.
 fn spawn_guarded(
-    spawner: &Spawner,
+    spawner: &TaskSpawner,
     name: &'static str,
     task: impl Future<Output = ()> + Send + 'static,
 ) {
-    let guard = spawner.guard(name);
-    let stop = spawner.stop.clone();
+    let guard = spawner.panic_guard(name);
+    let stop = spawner.shutdown.clone();
     spawner.tasks.spawn(async move {
         let _guard = guard;
         stop.run_until_cancelled(task).await
@@ -544,14 +590,14 @@ mod tests {
 
     #[tokio::test]
     async fn supervised_task_is_reported_on_panic_but_not_on_normal_exit() {
-        let spawner = Spawner::default();
+        let spawner = TaskSpawner::default();
         spawn_guarded(&spawner, "ending", async {});
         spawn_guarded(&spawner, "panicking", async { panic!("a test asked for it") });
-        assert_eq!(spawner.ended().await, "panicking");
+        assert_eq!(spawner.wait_for_critical_exit().await, "panicking");
     }
 
     #[tokio::test]
     async fn missed_timer_ticks_do_not_fire_in_a_burst() {
-        assert_eq!(seconds().missed_tick_behavior(), MissedTickBehavior::Delay);
+        assert_eq!(one_second_interval().missed_tick_behavior(), MissedTickBehavior::Delay);
     }
 }

@@ -43,7 +43,7 @@ pub struct ClusterSettings {
     /// Scheduled changes whose first block has not been reached.
     pub waiting: Vec<SettingsChange>,
     /// The capabilities of each member's release, ordered by id.
-    pub members: Vec<MemberRelease>,
+    pub members: Vec<MemberReleaseReport>,
     /// System contracts that Amsterdam requires and the chain lacks, if that hardfork is scheduled.
     pub missing_contracts: Vec<Address>,
 }
@@ -51,11 +51,11 @@ pub struct ClusterSettings {
 /// The compatibility of a member's release with the cluster and its scheduled hardforks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct MemberRelease {
+pub struct MemberReleaseReport {
     /// The member's node id.
     pub id: NodeId,
     /// Whether the member's release is within the upgrade window.
-    pub release: Release,
+    pub release: ReleaseCompatibility,
     /// Scheduled hardforks that the member's release does not support.
     pub missing_forks: Vec<String>,
 }
@@ -63,7 +63,7 @@ pub struct MemberRelease {
 /// A member's release in relation to the upgrade window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Release {
+pub enum ReleaseCompatibility {
     /// The member's release is within the upgrade window.
     Current,
     /// The member's release is too old, so it is refused.

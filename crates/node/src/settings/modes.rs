@@ -3,48 +3,52 @@
 
 use crate::chain::ChainMode;
 use blockraft_primitives::SettingsChange;
-use blockraft_replica::Origin;
+use blockraft_replica::BlockProposer;
 use blockraft_storage::Store;
 
 /// The party that produces a chain's next blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BlockMaker {
+pub(super) enum BlockProducerKind {
     /// This cluster builds the blocks.
-    Own,
+    LocalCluster,
     /// A consensus client supplies the blocks through the Engine API.
     ConsensusClient,
     /// The PoA signers of a followed or imported chain.
-    Signers,
+    PoaSigners,
     /// A followed BlockRaFT cluster, whose settings replace the local ones.
-    Cluster,
+    FollowedCluster,
     /// A followed BlockRaFT cluster that does not serve its settings, such as one of 0.2.0. The
     /// operator must repeat them.
-    ClusterWithoutSettings,
+    FollowedClusterWithoutSettings,
     /// Any other followed or imported network.
-    Network,
+    ExternalNetwork,
 }
 
-impl BlockMaker {
+impl BlockProducerKind {
     /// Returns the block producer for a node that started in `mode`. A followed cluster is assumed
     /// to serve its settings.
-    pub(super) fn of(store: &Store, mode: ChainMode) -> Self {
+    pub(super) fn detect(store: &Store, mode: ChainMode) -> Self {
         let settings = store.settings();
         let head = store.head();
-        let is_following = settings.expects_foreign_blocks(mode == ChainMode::Follower);
+        let is_following = settings.expects_upstream_blocks(mode == ChainMode::Follower);
         let is_blockraft_chain =
-            Origin::is_marked(&head) && settings.spec().foreign_engine(&head).is_none();
+            BlockProposer::is_cluster_block(&head) && settings.spec().poa_engine(&head).is_none();
         match mode {
             ChainMode::ConsensusClient => Self::ConsensusClient,
-            _ if !is_following && mode != ChainMode::ReadOnly => Self::Own,
-            _ if is_blockraft_chain => Self::Cluster,
-            _ if settings.spec().signers().is_some() => Self::Signers,
-            _ => Self::Network,
+            _ if !is_following && mode != ChainMode::ReadOnly => Self::LocalCluster,
+            _ if is_blockraft_chain => Self::FollowedCluster,
+            _ if settings.spec().poa_schedule().is_some() => Self::PoaSigners,
+            _ => Self::ExternalNetwork,
         }
     }
 
     /// Returns the reason why a change is refused, if it is. `is_halted` says that following has
     /// stopped before an invalid block.
-    pub(super) fn refusal(self, change: &SettingsChange, is_halted: bool) -> Option<&'static str> {
+    pub(super) fn refusal_reason(
+        self,
+        change: &SettingsChange,
+        is_halted: bool,
+    ) -> Option<&'static str> {
         // No field is skipped with `..`, so that a new setting must be classified here.
         let SettingsChange {
             from_block,
@@ -79,34 +83,41 @@ impl BlockMaker {
         const FOREIGN: &str = "this cluster follows another chain or has imported it, and the change would make that chain's blocks \
              invalid: run `blockraft take-over` first";
         match self {
-            Self::Own => None,
+            Self::LocalCluster => None,
             Self::ConsensusClient if changes_execution => Some(
                 "a consensus client's payloads have Ethereum's rules: only `--fork`, `--hardfork` and `--blobs` change them",
             ),
             Self::ConsensusClient => sets_attributes.then_some(
                 "the consensus client chooses this chain's block times and fee recipient: configure them there",
             ),
-            Self::Cluster => (sets_building || sets_rules).then_some(ADOPTED),
-            Self::ClusterWithoutSettings if *install_contracts && from_block.is_none() && !is_halted => Some(
+            Self::FollowedCluster => (sets_building || sets_rules).then_some(ADOPTED),
+            Self::FollowedClusterWithoutSettings if *install_contracts && from_block.is_none() && !is_halted => Some(
                 "contracts must be installed in the same block as on the followed chain: name it with `--from-block`",
             ),
-            Self::ClusterWithoutSettings => hardfork.is_some().then_some(FOREIGN),
-            Self::Signers => is_upgrade.then_some(FOREIGN),
-            Self::Network => (is_upgrade || (frees_gas && !is_halted)).then_some(FOREIGN),
+            Self::FollowedClusterWithoutSettings => hardfork.is_some().then_some(FOREIGN),
+            Self::PoaSigners => is_upgrade.then_some(FOREIGN),
+            Self::ExternalNetwork => (is_upgrade || (frees_gas && !is_halted)).then_some(FOREIGN),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{BlockMaker::*, *};
+    use super::{BlockProducerKind::*, *};
     use alloy_primitives::Address;
     use blockraft_primitives::AllowlistChange;
     use serde_json::json;
 
     #[test]
     fn chain_setting_changes_are_accepted_or_rejected_depending_on_who_produces_blocks() {
-        let producers = [Own, ConsensusClient, Signers, Network, Cluster, ClusterWithoutSettings];
+        let producers = [
+            LocalCluster,
+            ConsensusClient,
+            PoaSigners,
+            ExternalNetwork,
+            FollowedCluster,
+            FollowedClusterWithoutSettings,
+        ];
         let blobs = json!({ "target": 1, "max": 2, "baseFeeUpdateFraction": 3 });
         // One character for each kind of producer: `+` is accepted, `-` is refused, `h` is accepted
         // only while following is halted.
@@ -129,7 +140,7 @@ mod tests {
         ] {
             let change: SettingsChange = serde_json::from_value(change).unwrap();
             let got = producers.map(|producer| {
-                match [false, true].map(|is_halted| producer.refusal(&change, is_halted)) {
+                match [false, true].map(|is_halted| producer.refusal_reason(&change, is_halted)) {
                     [None, None] => '+',
                     [_, None] => 'h',
                     _ => '-',

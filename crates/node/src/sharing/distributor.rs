@@ -2,21 +2,21 @@
 //! run this node's own shares.
 
 use crate::{
-    clock::{Stopwatch, measure_run},
-    observe::dispatch::{Dispatch, PlannedMap},
-    peers::Peers,
+    clock::{Stopwatch, measure_run_time},
+    observe::dispatch::{BlockExecutionRecord, PlannedPartitionMap},
+    peers::PeerClient,
     sharing::{
-        job_runner::{JobRunner, ShareResult},
+        job_runner::{ExecutionJobRunner, RemoteShareResult},
         watcher::ClusterWatcher,
     },
 };
-use blockraft_api::{Disagreement, DisagreementAnswer, LocalReason};
-use blockraft_execution::{ExecutionError, Outcome, decode_outcomes};
+use blockraft_api::{BuilderExecutionReason, DisagreeingMemberResult, ExecutionDisagreement};
+use blockraft_execution::{ExecutionError, SpeculativeTxOutcome, decode_tx_outcomes};
 use blockraft_primitives::{NodeId, Receipt, Transaction};
-use blockraft_raft::Spawner;
+use blockraft_raft::TaskSpawner;
 use blockraft_scheduler::{
-    BlockFeedback, BlockWork, Distribution, Evidence, JobEvent, JobId, JobTracker, LocalPlan,
-    PartitionMap, RunTime, Write,
+    BlockToExecute, DistributionPolicy, ExecutionFeedback, ExecutionJobId, ExecutionTime, JobEvent,
+    JobTracker, LocalExecutionPlan, MismatchEvidence, ObservedWrite, PartitionMap,
 };
 use parking_lot::Mutex;
 use rayon::{
@@ -26,204 +26,229 @@ use rayon::{
 use std::sync::Arc;
 
 /// Approximate number of transactions per block whose gas used is sampled for the cost model.
-const GAS_SAMPLE: usize = 256;
+const GAS_SAMPLE_TX_COUNT: usize = 256;
 
 /// The speculative outcomes of a block's transactions, computed before the block is built.
 #[derive(Debug, Default)]
-pub(crate) struct RemoteOutcomes {
+pub(crate) struct SpeculativeTxOutcomes {
     /// Other members' results that arrived after this node's last share.
-    encoded: Vec<ShareResult>,
+    encoded: Vec<RemoteShareResult>,
     /// All other outcomes, by index in the block.
-    decoded: Vec<(usize, Outcome)>,
-    samples: CostSamples,
+    decoded: Vec<(usize, SpeculativeTxOutcome)>,
+    samples: ExecutionCostSamples,
 }
 
 /// A share of a block's transactions that this node has executed, with its outcomes.
 #[derive(Debug)]
-struct OwnShare {
+struct ExecutedLocalShare {
     indices: Vec<usize>,
-    outcomes: Vec<(usize, Outcome)>,
-    time: RunTime,
+    outcomes: Vec<(usize, SpeculativeTxOutcome)>,
+    time: ExecutionTime,
 }
 
 /// The outcomes that one worker thread has computed or decoded for a distributed block.
 #[derive(Debug, Default)]
-struct ThreadWork {
-    own: Vec<OwnShare>,
+struct WorkerThreadOutput {
+    local_shares: Vec<ExecutedLocalShare>,
     /// The outcomes of other members' shares, by share.
-    decoded: Vec<(u32, Vec<(usize, Outcome)>)>,
+    remote_shares: Vec<(u32, Vec<(usize, SpeculativeTxOutcome)>)>,
 }
 
 /// Execution times measured for the planner's cost model.
 #[derive(Debug, Default)]
-pub(crate) struct CostSamples {
+pub(crate) struct ExecutionCostSamples {
     /// This node's shares, and how long each took one thread.
-    own: Vec<(Vec<usize>, RunTime)>,
+    local_shares: Vec<(Vec<usize>, ExecutionTime)>,
 }
 
-impl CostSamples {
+impl ExecutionCostSamples {
     /// Returns the planner's feedback on an executed block. `local_time` is its duration, which is
     /// used if it was not distributed.
     pub(crate) fn into_feedback(
         self,
-        dispatch: &Dispatch,
+        dispatch: &BlockExecutionRecord,
         receipts: &[Receipt],
-        writes: Vec<Write>,
-        local_time: RunTime,
-    ) -> BlockFeedback {
-        let Dispatch { included, parts, kept, .. } = dispatch;
-        let local_shares =
-            if self.own.is_empty() { vec![(included.clone(), local_time)] } else { self.own };
-        let step = (receipts.len() / GAS_SAMPLE).max(1);
-        let gas_used = included.iter().copied().zip(gas_used_of(receipts)).step_by(step).collect();
-        let ran = parts.iter().flat_map(|(_, indices)| indices);
-        let outcomes = ran
-            .filter(|index| included.binary_search(index).is_ok())
-            .map(|index| (*index, kept.binary_search(index).is_ok()))
+        writes: Vec<ObservedWrite>,
+        local_time: ExecutionTime,
+    ) -> ExecutionFeedback {
+        let BlockExecutionRecord { included_candidates, shares, used_outcomes, .. } = dispatch;
+        let local_shares = if self.local_shares.is_empty() {
+            vec![(included_candidates.clone(), local_time)]
+        } else {
+            self.local_shares
+        };
+        let step = (receipts.len() / GAS_SAMPLE_TX_COUNT).max(1);
+        let gas_used = included_candidates
+            .iter()
+            .copied()
+            .zip(gas_used_per_transaction(receipts))
+            .step_by(step)
             .collect();
-        BlockFeedback { gas_used, writes, own: local_shares, outcomes }
+        let ran = shares.iter().flat_map(|(_, indices)| indices);
+        let outcomes = ran
+            .filter(|index| included_candidates.binary_search(index).is_ok())
+            .map(|index| (*index, used_outcomes.binary_search(index).is_ok()))
+            .collect();
+        ExecutionFeedback { gas_used, writes, local_runs: local_shares, outcomes }
     }
 }
 
 /// Returns the gas that each transaction of a block used.
-pub fn gas_used_of(receipts: &[Receipt]) -> impl Iterator<Item = u64> {
+pub fn gas_used_per_transaction(receipts: &[Receipt]) -> impl Iterator<Item = u64> {
     let before = std::iter::once(0).chain(receipts.iter().map(|r| r.cumulative_gas_used));
     receipts.iter().zip(before).map(|(receipt, before)| receipt.cumulative_gas_used - before)
 }
 
-impl RemoteOutcomes {
+impl SpeculativeTxOutcomes {
     /// Decodes the outcomes, by index in the block, on the rayon pool of the caller.
-    pub(crate) fn decode(self) -> (Vec<(usize, Outcome)>, CostSamples) {
+    pub(crate) fn decode(self) -> (Vec<(usize, SpeculativeTxOutcome)>, ExecutionCostSamples) {
         let Self { encoded, mut decoded, samples } = self;
-        decoded.par_extend(encoded.into_par_iter().flat_map_iter(decode_share));
+        decoded.par_extend(encoded.into_par_iter().flat_map_iter(decode_share_result));
         (decoded, samples)
     }
 }
 
 /// Distributes the execution of blocks across members.
 #[derive(Clone, Debug)]
-pub(crate) struct Distributor {
-    runner: Arc<JobRunner>,
-    deferred: Arc<Mutex<Option<UnlearnedBlock>>>,
+pub(crate) struct ExecutionDistributor {
+    runner: Arc<ExecutionJobRunner>,
+    deferred_feedback: Arc<Mutex<Option<DeferredPlannerFeedback>>>,
 }
 
 /// An executed block that the planner has not learned from yet.
 #[derive(Debug)]
-struct UnlearnedBlock {
+struct DeferredPlannerFeedback {
     transactions: Vec<Transaction>,
-    feedback: BlockFeedback,
+    feedback: ExecutionFeedback,
 }
 
-impl Distributor {
+impl ExecutionDistributor {
     /// Creates the distributor of a node that runs blocks on `threads` threads. Must be called
     /// within the tokio runtime that is to send its requests.
     pub(crate) fn new(
-        peers: Peers,
-        spawner: Spawner,
+        peers: PeerClient,
+        spawner: TaskSpawner,
         threads: usize,
-        distribution: Distribution,
+        distribution: DistributionPolicy,
     ) -> Self {
         let identity = peers.transport.identity();
         let tracker = JobTracker::new(identity.node_id, identity.cluster_id, threads, distribution);
-        Self { runner: JobRunner::new(peers, spawner, tracker), deferred: Arc::default() }
+        Self {
+            runner: ExecutionJobRunner::new(peers, spawner, tracker),
+            deferred_feedback: Arc::default(),
+        }
     }
 
-    /// Creates a distributor that has every member take part; see [`JobTracker::for_measuring`].
-    pub(crate) fn for_measuring(peers: Peers, spawner: Spawner, threads: usize) -> Self {
+    /// Creates a distributor that has every member take part; see [`JobTracker::for_benchmark`].
+    pub(crate) fn for_benchmark(peers: PeerClient, spawner: TaskSpawner, threads: usize) -> Self {
         let identity = peers.transport.identity();
-        let tracker = JobTracker::for_measuring(identity.node_id, identity.cluster_id, threads);
-        Self { runner: JobRunner::new(peers, spawner, tracker), deferred: Arc::default() }
+        let tracker = JobTracker::for_benchmark(identity.node_id, identity.cluster_id, threads);
+        Self {
+            runner: ExecutionJobRunner::new(peers, spawner, tracker),
+            deferred_feedback: Arc::default(),
+        }
     }
 
     /// Tracks changes of membership, leadership and the head until the node stops.
-    pub(crate) async fn follow(self, watcher: ClusterWatcher) {
-        self.runner.follow(watcher).await;
+    pub(crate) async fn watch_cluster(self, watcher: ClusterWatcher) {
+        self.runner.watch_cluster(watcher).await;
     }
 
-    /// Sets the remote voters directly, instead of through [`Self::follow`]. That suffices for
-    /// payloads, which need no leader.
-    pub(crate) fn set_members(&self, others: Vec<NodeId>) {
-        self.runner.event(JobEvent::Role { leading: None, others });
+    /// Sets the remote voters directly, instead of through [`Self::watch_cluster`]. That suffices
+    /// for payloads, which need no leader.
+    pub(crate) fn set_remote_voters(&self, peers: Vec<NodeId>) {
+        self.runner.handle_event(JobEvent::RoleChanged { leader_term: None, peers });
     }
 
     /// Runs a block's transactions on this node and other members, if distributing them is
     /// predicted to be faster; else returns no outcomes. Also returns which member ran what.
     /// `run_local` executes the transactions at the given indices, and is called on each of the
     /// `workers`. Late members do not delay the return beyond a limit.
-    pub(crate) fn run(
+    pub(crate) fn distribute_block(
         &self,
-        work: impl FnOnce() -> BlockWork,
+        work: impl FnOnce() -> BlockToExecute,
         workers: &ThreadPool,
-        run_local: impl Fn(&[usize]) -> Result<Vec<(usize, Outcome)>, ExecutionError> + Sync,
-    ) -> (RemoteOutcomes, Dispatch) {
-        let builder = self.runner.node_id;
-        if let Some(reason) = self.runner.with_tracker(|tracker| tracker.decline()) {
-            return (RemoteOutcomes::default(), Dispatch::local(builder, reason.into()));
+        run_local: impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>
+        + Sync,
+    ) -> (SpeculativeTxOutcomes, BlockExecutionRecord) {
+        let builder_id = self.runner.node_id;
+        if let Some(reason) = self.runner.with_tracker(|tracker| tracker.decline_distribution()) {
+            return (
+                SpeculativeTxOutcomes::default(),
+                BlockExecutionRecord::local(builder_id, reason.into()),
+            );
         }
-        self.learn_deferred();
+        self.apply_deferred_feedback();
         let planning = Stopwatch::start();
         let work = work();
-        let mut dispatch = Dispatch { builder, ..Dispatch::default() };
-        let job = self.runner.begin(|tracker, now| {
+        let mut dispatch = BlockExecutionRecord { builder_id, ..BlockExecutionRecord::default() };
+        let job = self.runner.start_job(|tracker, now| {
             let is_binding = tracker.is_by_partition(&work);
-            let commands = tracker.begin(now, work);
-            dispatch.map = tracker.map().map(|map| PlannedMap { map: map.clone(), is_binding });
-            dispatch.groups = tracker.groups().to_vec();
+            let commands = tracker.start_block(now, work);
+            dispatch.partition_map = tracker
+                .partition_map()
+                .map(|map| PlannedPartitionMap { map: map.clone(), is_binding });
+            dispatch.groups = tracker.tx_groups().to_vec();
             commands
         });
         planning.record_stage("plan");
         dispatch.local_reason = job.err().map(Into::into);
-        let Ok(job) = job else { return (RemoteOutcomes::default(), dispatch) };
+        let Ok(job) = job else { return (SpeculativeTxOutcomes::default(), dispatch) };
 
-        let mut outcomes = RemoteOutcomes::default();
+        let mut outcomes = SpeculativeTxOutcomes::default();
         let mut decoded = Vec::new();
-        while self.wait(job) {
-            for work in workers.broadcast(|_| self.run_shares(job, &run_local)) {
-                decoded.extend(work.decoded);
-                for share in work.own {
+        while self.wait_for_local_share(job) {
+            for work in workers.broadcast(|_| self.run_local_shares(job, &run_local)) {
+                decoded.extend(work.remote_shares);
+                for share in work.local_shares {
                     outcomes.decoded.extend(share.outcomes);
-                    outcomes.samples.own.push((share.indices, share.time));
+                    outcomes.samples.local_shares.push((share.indices, share.time));
                 }
             }
         }
         outcomes.encoded = self.runner.take_results(job);
-        let executors = self.runner.finish(job);
+        let executors = self.runner.finish_job(job);
         // A result may have been disputed since it was decoded.
         let undisputed = decoded.into_iter().filter(|(share, _)| executors.contains_key(share));
         outcomes.decoded.extend(undisputed.flat_map(|(_, outcomes)| outcomes));
-        dispatch.parts = executors.into_values().collect();
+        dispatch.shares = executors.into_values().collect();
         (outcomes, dispatch)
     }
 
     /// Returns the reason to report for a block that is too small to be offered to other members.
-    pub(crate) fn small_block_reason(&self) -> LocalReason {
-        self.runner.with_tracker(|tracker| tracker.decline()).map_or(LocalReason::Light, Into::into)
+    pub(crate) fn small_block_reason(&self) -> BuilderExecutionReason {
+        self.runner
+            .with_tracker(|tracker| tracker.decline_distribution())
+            .map_or(BuilderExecutionReason::Light, Into::into)
     }
 
     /// Waits for another local share, and returns `false` once the job is closed. It runs on the
     /// thread that builds the block, not on a worker.
-    fn wait(&self, job: JobId) -> bool {
+    fn wait_for_local_share(&self, job: ExecutionJobId) -> bool {
         let waiting = Stopwatch::start();
-        let has_local_share = self.runner.wait(job);
+        let has_local_share = self.runner.wait_for_local_share(job);
         waiting.record_stage("gather");
         has_local_share
     }
 
     /// Runs this node's shares on one thread, until none is left. Results that arrive meanwhile are
     /// decoded first, so that the other members do not wait for that later.
-    fn run_shares(
+    fn run_local_shares(
         &self,
-        job: JobId,
-        run: &impl Fn(&[usize]) -> Result<Vec<(usize, Outcome)>, ExecutionError>,
-    ) -> ThreadWork {
-        let mut work = ThreadWork::default();
-        while let Some((share, indices)) = self.runner.next_own(job) {
-            let (outcomes, time) = measure_run(|| run(&indices));
+        job: ExecutionJobId,
+        run: &impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>,
+    ) -> WorkerThreadOutput {
+        let mut work = WorkerThreadOutput::default();
+        while let Some((share, indices)) = self.runner.next_local_share(job) {
+            let (outcomes, time) = measure_run_time(|| run(&indices));
             let arrived = self.runner.take_results(job).into_iter();
-            work.decoded.extend(arrived.map(|result| (result.share, decode_share(result))));
-            self.runner.report_own_share(job, share, time.wall_ns);
+            work.remote_shares
+                .extend(arrived.map(|result| (result.share, decode_share_result(result))));
+            self.runner.report_local_share_done(job, share, time.wall_ns);
             match outcomes {
-                Ok(outcomes) => work.own.push(OwnShare { indices, outcomes, time }),
+                Ok(outcomes) => {
+                    work.local_shares.push(ExecutedLocalShare { indices, outcomes, time })
+                }
                 // Building the block will fail in the same way and report it.
                 Err(error) => tracing::warn!(
                     %error,
@@ -235,47 +260,53 @@ impl Distributor {
     }
 
     /// Plans the execution of a block that is not distributed.
-    pub(crate) fn plan_local(&self, transactions: &[Transaction]) -> LocalPlan {
-        self.learn_deferred();
+    pub(crate) fn plan_local_execution(&self, transactions: &[Transaction]) -> LocalExecutionPlan {
+        self.apply_deferred_feedback();
         self.runner.with_tracker(|tracker| tracker.plan_local(transactions))
     }
 
     /// Updates the planner with an executed block.
-    pub(crate) fn learn(&self, transactions: &[Transaction], feedback: &BlockFeedback) {
-        self.runner.with_tracker(|tracker| tracker.learn(transactions, feedback));
+    pub(crate) fn update_planner(
+        &self,
+        transactions: &[Transaction],
+        feedback: &ExecutionFeedback,
+    ) {
+        self.runner.with_tracker(|tracker| tracker.learn_from_block(transactions, feedback));
     }
 
-    /// Saves an executed block's feedback for [`Self::learn_deferred`], which runs before the next
-    /// block is planned at the latest.
-    pub(crate) fn defer_learning(&self, transactions: &[Transaction], feedback: BlockFeedback) {
-        *self.deferred.lock() =
-            Some(UnlearnedBlock { transactions: transactions.to_vec(), feedback });
+    /// Saves an executed block's feedback for [`Self::apply_deferred_feedback`], which runs before
+    /// the next block is planned at the latest.
+    pub(crate) fn defer_feedback(&self, transactions: &[Transaction], feedback: ExecutionFeedback) {
+        *self.deferred_feedback.lock() =
+            Some(DeferredPlannerFeedback { transactions: transactions.to_vec(), feedback });
     }
 
     /// Updates the planner with the deferred block, if there is one.
-    pub(crate) fn learn_deferred(&self) {
+    pub(crate) fn apply_deferred_feedback(&self) {
         // The lock is held throughout, so that the next plan waits for the update.
-        let mut deferred = self.deferred.lock();
-        if let Some(UnlearnedBlock { transactions, feedback }) = deferred.take() {
-            self.learn(&transactions, &feedback);
+        let mut deferred = self.deferred_feedback.lock();
+        if let Some(DeferredPlannerFeedback { transactions, feedback }) = deferred.take() {
+            self.update_planner(&transactions, &feedback);
         }
     }
 
     /// Publishes the counters of work units and distribution decisions.
     pub(crate) fn publish_metrics(&self) {
-        self.runner.with_tracker(|tracker| publish_metrics(tracker));
+        self.runner.with_tracker(|tracker| publish_tracker_metrics(tracker));
     }
 
     /// Returns the disagreements between members, oldest first.
-    pub(crate) fn evidence(&self) -> Vec<Disagreement> {
-        self.runner.with_tracker(|tracker| tracker.evidence().map(disagreement).collect())
+    pub(crate) fn disagreements(&self) -> Vec<ExecutionDisagreement> {
+        self.runner.with_tracker(|tracker| {
+            tracker.mismatch_evidence().map(disagreement_from_evidence).collect()
+        })
     }
 }
 
-fn publish_metrics(tracker: &JobTracker) {
+fn publish_tracker_metrics(tracker: &JobTracker) {
     let counters = tracker.counters();
     for (name, label, counts) in [
-        ("blockraft_execution_units_total", "event", &counters.units),
+        ("blockraft_execution_units_total", "event", &counters.work_units),
         ("blockraft_execution_units_refused_total", "reason", &counters.refusals),
         ("blockraft_execution_decisions_total", "decision", &counters.decisions),
     ] {
@@ -283,36 +314,36 @@ fn publish_metrics(tracker: &JobTracker) {
             metrics::counter!(name, label => *value).absolute(*count);
         }
     }
-    let epoch = tracker.map().map_or(0, PartitionMap::epoch);
+    let epoch = tracker.partition_map().map_or(0, PartitionMap::epoch);
     metrics::gauge!("blockraft_execution_partition_map_epoch").set(epoch as f64);
 }
 
 /// Decodes a member's result into outcomes, by index in the block.
-fn decode_share(result: ShareResult) -> Vec<(usize, Outcome)> {
-    let outcomes = decode_outcomes(&result.bytes).unwrap_or_else(|error| {
+fn decode_share_result(result: RemoteShareResult) -> Vec<(usize, SpeculativeTxOutcome)> {
+    let outcomes = decode_tx_outcomes(&result.encoded_outcomes).unwrap_or_else(|error| {
         tracing::warn!(
             %error,
             "a member returned malformed execution results; the leader will execute those transactions itself"
         );
         Vec::new()
     });
-    let in_block =
-        |(index, outcome): (usize, Outcome)| Some((*result.indices.get(index)?, outcome));
+    let in_block = |(index, outcome): (usize, SpeculativeTxOutcome)| {
+        Some((*result.indices.get(index)?, outcome))
+    };
     outcomes.into_iter().filter_map(in_block).collect()
 }
 
-fn disagreement(evidence: &Evidence) -> Disagreement {
-    let Evidence { fence, transactions, answers } = evidence;
-    let to_result = |(node, outcomes): &(NodeId, alloy_primitives::Bytes)| DisagreementAnswer {
-        node: *node,
-        outcomes: outcomes.clone(),
+fn disagreement_from_evidence(evidence: &MismatchEvidence) -> ExecutionDisagreement {
+    let MismatchEvidence { fence, tx_hashes, results } = evidence;
+    let to_result = |(node, outcomes): &(NodeId, alloy_primitives::Bytes)| {
+        DisagreeingMemberResult { node: *node, outcomes: outcomes.clone() }
     };
-    Disagreement {
+    ExecutionDisagreement {
         leader: fence.leader,
         term: fence.term,
         block_number: fence.height,
         parent_hash: fence.parent,
-        transactions: transactions.clone(),
-        answers: answers.iter().map(to_result).collect(),
+        transactions: tx_hashes.clone(),
+        answers: results.iter().map(to_result).collect(),
     }
 }

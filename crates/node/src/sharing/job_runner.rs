@@ -1,12 +1,12 @@
 //! The shell around a [`JobTracker`]: it sends work units to members, passes their responses to the
 //! tracker, and holds results until the thread that builds the block takes them.
 
-use crate::{clock::Clock, peers::Peers, sharing::watcher::ClusterWatcher};
+use crate::{clock::MonotonicClock, peers::PeerClient, sharing::watcher::ClusterWatcher};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_raft::Spawner;
+use blockraft_raft::TaskSpawner;
 use blockraft_scheduler::{
-    Evidence, JobCommand, JobEvent, JobId, JobTracker, LocalReason, Micros, Request, Response,
-    Unit, UnitId,
+    ExecutionJobId, JobCommand, JobEvent, JobTracker, LocalExecutionReason, MismatchEvidence,
+    MonotonicMicros, PeerRequest, PeerResponse, WorkUnit, WorkUnitId,
 };
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
@@ -18,72 +18,72 @@ use std::{
 use tokio::runtime::Handle;
 
 /// Performs the commands of a [`JobTracker`]. A job is the distributed execution of one block.
-pub(crate) struct JobRunner {
+pub(crate) struct ExecutionJobRunner {
     pub(super) node_id: NodeId,
-    peers: Peers,
-    spawner: Spawner,
+    peers: PeerClient,
+    spawner: TaskSpawner,
     runtime: Handle,
-    clock: Clock,
-    state: Mutex<RunnerState>,
+    clock: MonotonicClock,
+    state: Mutex<JobRunnerState>,
     /// Signals a change of the job.
-    changed: Condvar,
+    job_changed: Condvar,
 }
 
-struct RunnerState {
+struct JobRunnerState {
     tracker: JobTracker,
-    job: Option<RunningJob>,
-    wake: Option<Micros>,
+    job: Option<RunningExecutionJob>,
+    wake_at: Option<MonotonicMicros>,
 }
 
 /// The state of the distributed execution of the block that is being built.
-struct RunningJob {
-    id: JobId,
+struct RunningExecutionJob {
+    id: ExecutionJobId,
     /// The local shares that have not been started, each with its transaction indices.
-    own: VecDeque<(u32, Vec<usize>)>,
+    queued_local_shares: VecDeque<(u32, Vec<usize>)>,
     /// Results of other members that have not been taken yet.
-    results: Vec<ShareResult>,
+    results: Vec<RemoteShareResult>,
     /// The executing member and the transaction indices of each share that has a remote result or
     /// was started locally.
     executors: BTreeMap<u32, (NodeId, Vec<usize>)>,
-    closed: bool,
+    is_closed: bool,
 }
 
 /// Another member's result for its share of a block's transactions.
 #[derive(Debug)]
-pub(crate) struct ShareResult {
+pub(crate) struct RemoteShareResult {
     pub(super) share: u32,
     /// The indices of the share's transactions in the block.
     pub(super) indices: Vec<usize>,
     /// The encoded outcomes.
-    pub(super) bytes: Bytes,
+    pub(super) encoded_outcomes: Bytes,
 }
 
-impl fmt::Debug for JobRunner {
+impl fmt::Debug for ExecutionJobRunner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("JobRunner").field("node_id", &self.node_id).finish_non_exhaustive()
+        f.debug_struct("ExecutionJobRunner").field("node_id", &self.node_id).finish_non_exhaustive()
     }
 }
 
-impl JobRunner {
+impl ExecutionJobRunner {
     /// Creates a runner. Must be called within the tokio runtime that is to send its requests.
-    pub(crate) fn new(peers: Peers, spawner: Spawner, tracker: JobTracker) -> Arc<Self> {
+    pub(crate) fn new(peers: PeerClient, spawner: TaskSpawner, tracker: JobTracker) -> Arc<Self> {
         Arc::new(Self {
-            node_id: peers.own_id(),
+            node_id: peers.local_id(),
             peers,
             spawner,
             runtime: Handle::current(),
-            clock: Clock::start(),
-            state: Mutex::new(RunnerState { tracker, job: None, wake: None }),
-            changed: Condvar::new(),
+            clock: MonotonicClock::start(),
+            state: Mutex::new(JobRunnerState { tracker, job: None, wake_at: None }),
+            job_changed: Condvar::new(),
         })
     }
 
     /// Notifies the tracker of changes of membership, leadership and the head until the node stops.
-    pub(crate) async fn follow(self: Arc<Self>, watcher: ClusterWatcher) {
-        let stop = self.spawner.stop.clone();
-        let notify = |event| self.event(event);
+    pub(crate) async fn watch_cluster(self: Arc<Self>, watcher: ClusterWatcher) {
+        let stop = self.spawner.shutdown.clone();
+        let notify = |event| self.handle_event(event);
         // `None` only says that the node stops.
-        let _ = stop.run_until_cancelled(watcher.follow(self.node_id, notify)).await;
+        let _ = stop.run_until_cancelled(watcher.run(self.node_id, notify)).await;
     }
 
     /// Runs `action` on the job tracker, under its lock.
@@ -93,153 +93,162 @@ impl JobRunner {
 
     /// Starts the job for a block and returns its id, or the reason why the block is not
     /// distributed.
-    pub(crate) fn begin(
+    pub(crate) fn start_job(
         self: &Arc<Self>,
-        plan: impl FnOnce(&mut JobTracker, Micros) -> Vec<JobCommand>,
-    ) -> Result<JobId, LocalReason> {
+        plan: impl FnOnce(&mut JobTracker, MonotonicMicros) -> Vec<JobCommand>,
+    ) -> Result<ExecutionJobId, LocalExecutionReason> {
         let mut state = self.state.lock();
-        let commands = plan(&mut state.tracker, self.clock.micros());
+        let commands = plan(&mut state.tracker, self.clock.elapsed_micros());
         let reason = commands.iter().find_map(|command| match command {
-            JobCommand::RunAlone { reason } => Some(*reason),
+            JobCommand::ExecuteLocally { reason } => Some(*reason),
             _ => None,
         });
-        self.carry_out(&mut state, self.node_id, commands);
+        self.perform_commands(&mut state, self.node_id, commands);
         // A thread that waits for an earlier job must not wait any longer.
-        self.changed.notify_all();
-        state.job.as_ref().map(|job| job.id).ok_or_else(|| reason.unwrap_or(LocalReason::Alone))
+        self.job_changed.notify_all();
+        state
+            .job
+            .as_ref()
+            .map(|job| job.id)
+            .ok_or_else(|| reason.unwrap_or(LocalExecutionReason::NoPeerAvailable))
     }
 
     /// Takes the next share of a job that is queued for local execution, if there is one.
-    pub(crate) fn next_own(&self, job: JobId) -> Option<(u32, Vec<usize>)> {
+    pub(crate) fn next_local_share(&self, job: ExecutionJobId) -> Option<(u32, Vec<usize>)> {
         let mut state = self.state.lock();
-        let running = state.job(job)?;
-        let (share, part) = running.own.pop_front()?;
+        let running = state.job_mut(job)?;
+        let (share, part) = running.queued_local_shares.pop_front()?;
         running.executors.insert(share, (self.node_id, part.clone()));
         Some((share, part))
     }
 
     /// Waits for another share for this node. Returns `false` when the job is closed, because the
     /// results are complete, its deadline has passed, or this node no longer leads.
-    pub(crate) fn wait(self: &Arc<Self>, job: JobId) -> bool {
+    pub(crate) fn wait_for_local_share(self: &Arc<Self>, job: ExecutionJobId) -> bool {
         let mut state = self.state.lock();
         loop {
-            let Some(running) = state.job(job) else { return false };
-            let has_local_share = !running.own.is_empty();
-            if has_local_share || running.closed {
+            let Some(running) = state.job_mut(job) else { return false };
+            let has_local_share = !running.queued_local_shares.is_empty();
+            if has_local_share || running.is_closed {
                 return has_local_share;
             }
-            let now = self.clock.micros();
-            if state.wake.take_if(|wake| *wake <= now).is_some() {
+            let now = self.clock.elapsed_micros();
+            if state.wake_at.take_if(|wake| *wake <= now).is_some() {
                 self.step(&mut state, now, JobEvent::Timer);
                 continue;
             }
             // The loop rechecks the state after any wakeup.
-            match state.wake {
+            match state.wake_at {
                 Some(wake) => {
-                    let _ = self.changed.wait_until(&mut state, self.clock.instant_at(wake));
+                    let _ = self.job_changed.wait_until(&mut state, self.clock.instant_at(wake));
                 }
-                None => self.changed.wait(&mut state),
+                None => self.job_changed.wait(&mut state),
             }
         }
     }
 
     /// Reports that this node has executed a share in `elapsed_ns`.
-    pub(crate) fn report_own_share(self: &Arc<Self>, job: JobId, share: u32, elapsed_ns: u64) {
-        let took_us = elapsed_ns / 1000;
+    pub(crate) fn report_local_share_done(
+        self: &Arc<Self>,
+        job: ExecutionJobId,
+        share: u32,
+        elapsed_ns: u64,
+    ) {
+        let elapsed_us = elapsed_ns / 1000;
         tracing::debug!(
             job = job.0,
             share,
-            took_us,
+            took_us = elapsed_us,
             "finished executing this node's share of the block's transactions"
         );
-        self.event(JobEvent::OwnDone { job, share, took_us });
+        self.handle_event(JobEvent::LocalShareDone { job, share, elapsed_us });
     }
 
     /// Takes the results that other members have returned since the last call.
-    pub(crate) fn take_results(&self, job: JobId) -> Vec<ShareResult> {
+    pub(crate) fn take_results(&self, job: ExecutionJobId) -> Vec<RemoteShareResult> {
         let mut state = self.state.lock();
-        state.job(job).map_or_else(Vec::new, |running| std::mem::take(&mut running.results))
+        state.job_mut(job).map_or_else(Vec::new, |running| std::mem::take(&mut running.results))
     }
 
     /// Removes a closed job. Returns the member and the indices of each share that has an
     /// undisputed result.
-    pub(crate) fn finish(&self, job: JobId) -> BTreeMap<u32, (NodeId, Vec<usize>)> {
+    pub(crate) fn finish_job(&self, job: ExecutionJobId) -> BTreeMap<u32, (NodeId, Vec<usize>)> {
         let closed = self.state.lock().job.take_if(|running| running.id == job);
         closed.map_or_else(BTreeMap::new, |running| running.executors)
     }
 
     /// Passes an event to the tracker, and performs the resulting commands.
-    pub(super) fn event(self: &Arc<Self>, event: JobEvent) {
+    pub(super) fn handle_event(self: &Arc<Self>, event: JobEvent) {
         let mut state = self.state.lock();
-        self.step(&mut state, self.clock.micros(), event);
+        self.step(&mut state, self.clock.elapsed_micros(), event);
         drop(state);
-        self.changed.notify_all();
+        self.job_changed.notify_all();
     }
 
-    fn step(self: &Arc<Self>, state: &mut RunnerState, now: Micros, event: JobEvent) {
+    fn step(self: &Arc<Self>, state: &mut JobRunnerState, now: MonotonicMicros, event: JobEvent) {
         let sender = match &event {
-            JobEvent::Answered(result) => result.executor,
+            JobEvent::ResultReceived(result) => result.executor,
             _ => self.node_id,
         };
         let commands = state.tracker.step(now, event);
-        self.carry_out(state, sender, commands);
+        self.perform_commands(state, sender, commands);
     }
 
     /// Performs the tracker's commands. Any result that they store is attributed to `sender`.
-    fn carry_out(
+    fn perform_commands(
         self: &Arc<Self>,
-        state: &mut RunnerState,
+        state: &mut JobRunnerState,
         sender: NodeId,
         commands: Vec<JobCommand>,
     ) {
         for command in commands {
             match command {
-                JobCommand::RunAlone { .. } => state.job = None,
-                JobCommand::Send { to, unit } => self.send(to, unit),
-                JobCommand::RunOwn { job: id, share, part } => match state.job(id) {
-                    Some(running) => running.own.push_back((share, part)),
+                JobCommand::ExecuteLocally { .. } => state.job = None,
+                JobCommand::SendWorkUnit { to, unit } => self.send_work_unit(to, unit),
+                JobCommand::RunLocalShare { job: id, share, indices } => match state.job_mut(id) {
+                    Some(running) => running.queued_local_shares.push_back((share, indices)),
                     None => {
-                        state.job = Some(RunningJob {
+                        state.job = Some(RunningExecutionJob {
                             id,
-                            own: VecDeque::from([(share, part)]),
+                            queued_local_shares: VecDeque::from([(share, indices)]),
                             results: Vec::new(),
                             executors: BTreeMap::new(),
-                            closed: false,
+                            is_closed: false,
                         });
                     }
                 },
-                JobCommand::Keep { job, share, part, result } => {
-                    if let Some(running) = state.job(job) {
-                        running.executors.insert(share, (sender, part.clone()));
-                        running.results.push(ShareResult {
+                JobCommand::StoreResult { job, share, indices, result } => {
+                    if let Some(running) = state.job_mut(job) {
+                        running.executors.insert(share, (sender, indices.clone()));
+                        running.results.push(RemoteShareResult {
                             share,
-                            indices: part,
-                            bytes: result.into(),
+                            indices,
+                            encoded_outcomes: result.into(),
                         });
                     }
                 }
-                JobCommand::Discard { job, share } => {
-                    if let Some(running) = state.job(job) {
+                JobCommand::DiscardResult { job, share } => {
+                    if let Some(running) = state.job_mut(job) {
                         running.results.retain(|result| result.share != share);
                         running.executors.remove(&share);
                     }
                 }
-                JobCommand::Wake { at } => state.wake = Some(at),
-                JobCommand::Close { job } => {
+                JobCommand::SetTimer { at } => state.wake_at = Some(at),
+                JobCommand::CloseJob { job } => {
                     tracing::debug!(job = job.0, "finished the distributed execution of a block");
-                    state.wake = None;
-                    if let Some(running) = state.job(job) {
-                        running.closed = true;
+                    state.wake_at = None;
+                    if let Some(running) = state.job_mut(job) {
+                        running.is_closed = true;
                     }
                 }
-                JobCommand::Alarm(evidence) => report(&evidence),
+                JobCommand::ReportMismatch(evidence) => log_result_mismatch(&evidence),
             }
         }
     }
 
-    fn send(self: &Arc<Self>, to: NodeId, unit: Unit) {
+    fn send_work_unit(self: &Arc<Self>, to: NodeId, unit: WorkUnit) {
         let id = unit.id;
-        let UnitId { fence, job, share, .. } = id;
+        let WorkUnitId { fence, job, share, .. } = id;
         tracing::debug!(
             to,
             height = fence.height,
@@ -249,11 +258,14 @@ impl JobRunner {
         );
         let this = self.clone();
         let request = async move {
-            let event = this.ask(to, unit).await.unwrap_or(JobEvent::Lost { to, unit: id });
+            let event = this
+                .request_execution(to, unit)
+                .await
+                .unwrap_or(JobEvent::WorkUnitLost { to, unit: id });
             tracing::debug!(to, job = job.0, share, "execution request to a member finished");
-            this.event(event);
+            this.handle_event(event);
         };
-        let stop = self.spawner.stop.clone();
+        let stop = self.spawner.shutdown.clone();
         let request = async move {
             // When the node stops, the response is of no use.
             let _ = stop.run_until_cancelled(request).await;
@@ -261,12 +273,12 @@ impl JobRunner {
         self.spawner.tasks.spawn_on(request, &self.runtime);
     }
 
-    async fn ask(&self, to: NodeId, unit: Unit) -> Option<JobEvent> {
+    async fn request_execution(&self, to: NodeId, unit: WorkUnit) -> Option<JobEvent> {
         // A work unit refers to admitted transactions, so the member must have applied them.
         self.peers.raft.announce_commit(to);
-        match self.peers.ask(to, &Request::Work(unit)).await {
-            Ok(Response::Executed(result)) => Some(JobEvent::Answered(result)),
-            Ok(Response::NotExecuted(refused)) => Some(JobEvent::Refused(refused)),
+        match self.peers.request(to, &PeerRequest::ExecuteWorkUnit(unit)).await {
+            Ok(PeerResponse::WorkUnitExecuted(result)) => Some(JobEvent::ResultReceived(result)),
+            Ok(PeerResponse::WorkUnitRefused(refused)) => Some(JobEvent::WorkUnitRefused(refused)),
             Ok(_) => {
                 tracing::warn!(
                     peer = node_number(to),
@@ -282,20 +294,20 @@ impl JobRunner {
     }
 }
 
-impl RunnerState {
-    fn job(&mut self, id: JobId) -> Option<&mut RunningJob> {
+impl JobRunnerState {
+    fn job_mut(&mut self, id: ExecutionJobId) -> Option<&mut RunningExecutionJob> {
         self.job.as_mut().filter(|running| running.id == id)
     }
 }
 
 /// Reports two members that disagree: the state or the program of one of them is damaged.
-fn report(evidence: &Evidence) {
-    let [(one, first), (other, second)] = &evidence.answers;
+fn log_result_mismatch(evidence: &MismatchEvidence) {
+    let [(one, first), (other, second)] = &evidence.results;
     let [first, second] = [first, second].map(alloy_primitives::keccak256);
     let height = evidence.fence.height;
     let parent = evidence.fence.parent;
     tracing::error!(
-        one, other, height, %parent, transactions = evidence.transactions.len(), %first, %second,
+        one, other, height, %parent, transactions = evidence.tx_hashes.len(), %first, %second,
         "two members returned different results for the same transactions, so one has damaged state or faulty \
          hardware; stop each in turn and check it with `blockraft db scrub`"
     );

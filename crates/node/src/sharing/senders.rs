@@ -2,17 +2,20 @@
 //! another member's help.
 
 use crate::{
-    clock::{Clock, Stopwatch},
-    peers::Peers,
+    clock::{MonotonicClock, Stopwatch},
+    peers::PeerClient,
 };
 use alloy_consensus::TxEnvelope;
 use alloy_primitives::{Address, B256, Bytes};
-use blockraft_ecrecover::{Recoverer, SignedHash};
+use blockraft_ecrecover::{SignatureRecoverer, SignedHash};
 use blockraft_primitives::{ChainSpec, NodeId, Transaction};
 use blockraft_raft::RaftStatus;
-use blockraft_scheduler::{RecoveryBalancer, RecoveryPolicy, signed_hash};
-use blockraft_txpool::{AdmissionRules, PoolError, parse, unsigned_sender, with_sender};
-use blockraft_validation::{ConsensusError, recover};
+use blockraft_scheduler::{SenderRecoveryBalancer, SenderRecoveryPolicy, sender_recovery_input};
+use blockraft_txpool::{
+    AdmissionRules, PoolError, allowed_impersonated_sender, finish_sender_recovery,
+    parse_raw_transaction,
+};
+use blockraft_validation::{ConsensusError, recover_block_senders};
 use parking_lot::Mutex;
 use rayon::prelude::*;
 use std::sync::{Arc, LazyLock};
@@ -21,25 +24,25 @@ use tokio_util::task::TaskTracker;
 
 /// Maximum number of signatures that one thread recovers as a batch. Larger batches are no faster
 /// per signature.
-pub(crate) const CHUNK_LEN_MAX: usize = 64;
+pub(crate) const SENDER_RECOVERY_CHUNK_LEN_MAX: usize = 64;
 
 /// Minimum number of signatures that are worth handing to another thread.
-const CHUNK_LEN_MIN: usize = 16;
+const SENDER_RECOVERY_CHUNK_LEN_MIN: usize = 16;
 
 /// The most transactions that are decoded on the caller's task. A batch that cannot fill two chunks
 /// gains nothing from other threads, and takes about half a millisecond.
-const INLINE_COUNT_MAX: usize = 2 * CHUNK_LEN_MIN - 1;
+const INLINE_DECODE_TX_COUNT_MAX: usize = 2 * SENDER_RECOVERY_CHUNK_LEN_MIN - 1;
 
 /// The maximum total size of transactions whose senders are recovered inline. A transaction with
 /// blobs exceeds it.
-const INLINE_BYTES_MAX: usize = 32 * 1024;
+const INLINE_DECODE_BYTES_MAX: usize = 32 * 1024;
 
 /// The shared sender recoverer for all transactions that may enter the chain.
-static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| {
+static RECOVERER: LazyLock<SignatureRecoverer> = LazyLock::new(|| {
     // The seed is random, because an attacker who knew it could craft signatures that are slow to
     // recover.
-    let recoverer = Recoverer::new(B256::random());
-    if recoverer.has_failed() {
+    let recoverer = SignatureRecoverer::new(B256::random());
+    if recoverer.has_failed_self_test() {
         tracing::warn!(
             "SIMD sender recovery returned wrong results on this processor; falling back to slower scalar recovery"
         );
@@ -48,85 +51,96 @@ static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| {
 });
 
 /// The result of decoding each raw transaction of a batch and recovering its sender, in order.
-pub(crate) type Results = Vec<Result<Transaction, PoolError>>;
+pub(crate) type TransactionDecodeResults = Vec<Result<Transaction, PoolError>>;
 
 /// A decoded transaction with its signing hash and signature, or the reason why it is invalid.
-type DecodedTransaction = Result<(TxEnvelope, SignedHash), PoolError>;
+type ParsedTransactionResult = Result<(TxEnvelope, SignedHash), PoolError>;
 
 /// Decodes transactions and recovers their senders.
 #[derive(Debug)]
-pub(crate) struct Recovery {
+pub(crate) struct SenderRecoveryService {
     node_id: NodeId,
-    raft: watch::Receiver<RaftStatus>,
-    peers: Peers,
-    tracker: TaskTracker,
-    clock: Clock,
-    recoverers: Mutex<RecoveryBalancer>,
+    raft_status: watch::Receiver<RaftStatus>,
+    peers: PeerClient,
+    task_tracker: TaskTracker,
+    clock: MonotonicClock,
+    balancer: Mutex<SenderRecoveryBalancer>,
     /// One permit per CPU core, which limits the batches that are decoded concurrently.
-    permits: Arc<Semaphore>,
+    core_permits: Arc<Semaphore>,
 }
 
 /// A permit to use one core.
-pub(crate) type CorePermit = Option<OwnedSemaphorePermit>;
+pub(crate) type CpuCorePermit = Option<OwnedSemaphorePermit>;
 
-impl Recovery {
+impl SenderRecoveryService {
     pub(crate) fn new(
         node_id: NodeId,
-        raft: watch::Receiver<RaftStatus>,
-        peers: Peers,
-        tracker: TaskTracker,
-        policy: RecoveryPolicy,
+        raft_status: watch::Receiver<RaftStatus>,
+        peers: PeerClient,
+        task_tracker: TaskTracker,
+        policy: SenderRecoveryPolicy,
     ) -> Self {
-        let recoverers = Mutex::new(RecoveryBalancer::new(policy));
-        let permits = Arc::new(Semaphore::new(rayon::current_num_threads()));
+        let balancer = Mutex::new(SenderRecoveryBalancer::new(policy));
+        let core_permits = Arc::new(Semaphore::new(rayon::current_num_threads()));
         LazyLock::force(&RECOVERER);
-        Self { node_id, raft, peers, tracker, clock: Clock::start(), recoverers, permits }
+        Self {
+            node_id,
+            raft_status,
+            peers,
+            task_tracker,
+            clock: MonotonicClock::start(),
+            balancer,
+            core_permits,
+        }
     }
 
     /// Waits until a core is free for another batch.
-    pub(crate) async fn permit(&self) -> CorePermit {
-        self.permits.clone().acquire_owned().await.ok()
+    pub(crate) async fn acquire_core_permit(&self) -> CpuCorePermit {
+        self.core_permits.clone().acquire_owned().await.ok()
     }
 
     /// Decodes and validates raw transactions, and recovers their senders. Also returns the member
     /// that recovered the senders. There are no results if the process is stopping.
-    pub(crate) async fn decode(
+    pub(crate) async fn decode_and_recover(
         &self,
         raw: Vec<Bytes>,
         rules: AdmissionRules,
-        permit: CorePermit,
-    ) -> (Results, NodeId) {
-        let Some(peer) = self.choose(raw.len()) else {
-            if raw.len() <= INLINE_COUNT_MAX
-                && raw.iter().map(|raw| raw.len()).sum::<usize>() <= INLINE_BYTES_MAX
+        permit: CpuCorePermit,
+    ) -> (TransactionDecodeResults, NodeId) {
+        let Some(peer) = self.choose_recovery_peer(raw.len()) else {
+            if raw.len() <= INLINE_DECODE_TX_COUNT_MAX
+                && raw.iter().map(|raw| raw.len()).sum::<usize>() <= INLINE_DECODE_BYTES_MAX
             {
-                return (decode_here(&raw, &rules), self.node_id);
+                return (decode_and_recover_locally(&raw, &rules), self.node_id);
             }
-            return (self.work(move || decode_here(&raw, &rules)).await, self.node_id);
+            return (
+                self.run_blocking(move || decode_and_recover_locally(&raw, &rules)).await,
+                self.node_id,
+            );
         };
         let parse_rules = rules.clone();
-        let parsed = self.work(move || parse_all(&raw, &parse_rules)).await;
+        let parsed = self.run_blocking(move || parse_transactions(&raw, &parse_rules)).await;
         drop(permit);
         let wanted: Vec<SignedHash> = signed_hashes(&parsed).collect();
-        let senders = self.peers.recover(peer, wanted).await;
-        self.recoverers.lock().record_result(self.clock.micros(), peer, senders.is_some());
+        let senders = self.peers.recover_senders(peer, wanted).await;
+        self.balancer.lock().record_result(self.clock.elapsed_micros(), peer, senders.is_some());
         let (location, recovered_by) =
             if senders.is_some() { ("peer", peer) } else { ("here_after_all", self.node_id) };
         metrics::counter!("blockraft_gateway_recovered_total", "where" => location)
             .increment(parsed.len() as u64);
         let finish = move || {
-            let recover_locally = || recover_all(&signed_hashes(&parsed).collect::<Vec<_>>());
+            let recover_locally = || recover_senders(&signed_hashes(&parsed).collect::<Vec<_>>());
             let senders = senders.unwrap_or_else(recover_locally);
             attach_senders(parsed, senders, &rules)
         };
-        (self.work(finish).await, recovered_by)
+        (self.run_blocking(finish).await, recovered_by)
     }
 
-    fn choose(&self, count: usize) -> Option<NodeId> {
-        let status = self.raft.borrow();
-        let others = status.members.iter().filter(|m| m.voter).map(|m| m.id);
-        let chosen = self.recoverers.lock().choose(
-            self.clock.micros(),
+    fn choose_recovery_peer(&self, count: usize) -> Option<NodeId> {
+        let status = self.raft_status.borrow();
+        let others = status.members.iter().filter(|m| m.is_voter).map(|m| m.id);
+        let chosen = self.balancer.lock().choose_peer(
+            self.clock.elapsed_micros(),
             self.node_id,
             status.leader,
             others,
@@ -140,88 +154,94 @@ impl Recovery {
     }
 
     /// Runs `work` outside the async runtime's threads. Returns an empty result during shutdown.
-    async fn work<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Vec<T> + Send + 'static,
     ) -> Vec<T> {
-        self.tracker.spawn_blocking(work).await.unwrap_or_default()
+        self.task_tracker.spawn_blocking(work).await.unwrap_or_default()
     }
 }
 
-fn decode_here(raw: &[Bytes], rules: &AdmissionRules) -> Results {
+fn decode_and_recover_locally(raw: &[Bytes], rules: &AdmissionRules) -> TransactionDecodeResults {
     let stopwatch = Stopwatch::start();
-    let results = on_cores(raw, |raw| {
-        let parsed = parse_all(raw, rules);
-        let senders = RECOVERER.addresses(&signed_hashes(&parsed).collect::<Vec<_>>());
+    let results = map_chunks_in_parallel(raw, |raw| {
+        let parsed = parse_transactions(raw, rules);
+        let senders = RECOVERER.recover_addresses(&signed_hashes(&parsed).collect::<Vec<_>>());
         attach_senders(parsed, senders, rules)
     });
     stopwatch.record_stage("recover");
     results
 }
 
-fn parse_all(raw: &[Bytes], rules: &AdmissionRules) -> Vec<DecodedTransaction> {
+fn parse_transactions(raw: &[Bytes], rules: &AdmissionRules) -> Vec<ParsedTransactionResult> {
     let parse = |raw: &Bytes| {
-        let tx = parse(raw, rules)?;
-        let signed = signed_hash(&tx, rules)?;
+        let tx = parse_raw_transaction(raw, rules)?;
+        let signed = sender_recovery_input(&tx, rules)?;
         Ok((tx, signed))
     };
     raw.iter().map(parse).collect()
 }
 
-fn signed_hashes(parsed: &[DecodedTransaction]) -> impl Iterator<Item = SignedHash> {
+fn signed_hashes(parsed: &[ParsedTransactionResult]) -> impl Iterator<Item = SignedHash> {
     parsed.iter().filter_map(|result| result.as_ref().ok()).map(|(_, signed)| *signed)
 }
 
 /// Pairs the decoded transactions with `senders`, which has one element per successfully decoded
 /// transaction.
 fn attach_senders(
-    parsed: Vec<DecodedTransaction>,
+    parsed: Vec<ParsedTransactionResult>,
     senders: Vec<Option<Address>>,
     rules: &AdmissionRules,
-) -> Results {
+) -> TransactionDecodeResults {
     let mut senders = senders.into_iter();
-    let join = |result: DecodedTransaction| {
+    let join = |result: ParsedTransactionResult| {
         let (tx, _) = result?;
         let recovered = senders.next().flatten();
-        let sender = unsigned_sender(&tx, rules).or(recovered).ok_or(PoolError::Signature)?;
-        with_sender(tx, sender, rules)
+        let sender =
+            allowed_impersonated_sender(&tx, rules).or(recovered).ok_or(PoolError::Signature)?;
+        finish_sender_recovery(tx, sender, rules)
     };
     parsed.into_iter().map(join).collect()
 }
 
 /// Recovers the sender of each signed hash. The result is `None` for an invalid signature.
-pub(crate) fn recover_all(signed: &[SignedHash]) -> Vec<Option<Address>> {
+pub(crate) fn recover_senders(signed: &[SignedHash]) -> Vec<Option<Address>> {
     let stopwatch = Stopwatch::start();
-    let senders = on_cores(signed, |signed| RECOVERER.addresses(signed));
+    let senders = map_chunks_in_parallel(signed, |signed| RECOVERER.recover_addresses(signed));
     stopwatch.record_stage("recover");
     senders
 }
 
 /// Recovers the senders of the transactions of block `number`. Returns a result for each
 /// transaction.
-pub(crate) fn recover_block(
+pub(crate) fn recover_senders_in_parallel(
     spec: &ChainSpec,
     number: u64,
     transactions: &[(usize, &TxEnvelope)],
 ) -> Vec<Result<Transaction, ConsensusError>> {
-    on_cores(transactions, |transactions| recover_on_this_thread(spec, number, transactions))
+    map_chunks_in_parallel(transactions, |transactions| {
+        recover_senders_serially(spec, number, transactions)
+    })
 }
 
-/// Recovers senders as [`recover_block`] does, without other threads.
-pub(crate) fn recover_on_this_thread(
+/// Recovers senders as [`recover_senders_in_parallel`] does, without other threads.
+pub(crate) fn recover_senders_serially(
     spec: &ChainSpec,
     number: u64,
     transactions: &[(usize, &TxEnvelope)],
 ) -> Vec<Result<Transaction, ConsensusError>> {
-    recover(&RECOVERER, spec, number, transactions)
+    recover_block_senders(&RECOVERER, spec, number, transactions)
 }
 
 /// Applies `work` to chunks of the items, on all cores if there are enough items, and returns the
 /// results in order.
-fn on_cores<I: Sync, T: Send>(items: &[I], work: impl Fn(&[I]) -> Vec<T> + Send + Sync) -> Vec<T> {
+fn map_chunks_in_parallel<I: Sync, T: Send>(
+    items: &[I],
+    work: impl Fn(&[I]) -> Vec<T> + Send + Sync,
+) -> Vec<T> {
     let share = items.len().div_ceil(rayon::current_num_threads());
-    let len = share.clamp(CHUNK_LEN_MIN, CHUNK_LEN_MAX);
-    if items.len() <= len.max(INLINE_COUNT_MAX) {
+    let len = share.clamp(SENDER_RECOVERY_CHUNK_LEN_MIN, SENDER_RECOVERY_CHUNK_LEN_MAX);
+    if items.len() <= len.max(INLINE_DECODE_TX_COUNT_MAX) {
         return work(items);
     }
     items.par_chunks(len).flat_map_iter(work).collect()

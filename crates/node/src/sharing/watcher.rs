@@ -12,40 +12,43 @@ use tokio::sync::{
 
 /// Turns changes of leadership, membership and the head into events for the job tracker.
 pub(crate) struct ClusterWatcher {
-    pub(crate) raft: watch::Receiver<RaftStatus>,
-    pub(crate) heads: broadcast::Receiver<HeadChange>,
+    pub(crate) raft_status: watch::Receiver<RaftStatus>,
+    pub(crate) head_changes: broadcast::Receiver<HeadChange>,
     pub(crate) store: Store,
 }
 
 impl ClusterWatcher {
     /// Passes the current role and height to `notify`, and then every change, until the node stops.
-    pub(crate) async fn follow(mut self, node_id: NodeId, notify: impl Fn(JobEvent)) {
+    pub(crate) async fn run(mut self, node_id: NodeId, notify: impl Fn(JobEvent)) {
         let mut role = None;
         let mut height = None;
         let mut predecessor = None;
         loop {
             let (latest, unresponsive) = {
-                let status = self.raft.borrow_and_update();
-                (Some(role_of(&status, node_id)), silent_predecessor(&status))
+                let status = self.raft_status.borrow_and_update();
+                (
+                    Some(leader_term_and_remote_voters(&status, node_id)),
+                    unresponsive_previous_leader(&status),
+                )
             };
             // This precedes the role, which lets the first block be planned.
             if predecessor != unresponsive {
                 predecessor = unresponsive;
-                notify(JobEvent::SilentPredecessor(predecessor));
+                notify(JobEvent::UnresponsivePreviousLeader(predecessor));
             }
             if role != latest {
                 role = latest;
-                let (leading, others) = role.clone().unwrap_or_default();
-                notify(JobEvent::Role { leading, others });
+                let (leader_term, peers) = role.clone().unwrap_or_default();
+                notify(JobEvent::RoleChanged { leader_term, peers });
             }
             let latest = Some(self.store.head().number);
             if height != latest {
                 height = latest;
-                notify(JobEvent::Applied { height: height.unwrap_or_default() });
+                notify(JobEvent::BlockApplied { height: height.unwrap_or_default() });
             }
             let has_ended = tokio::select! {
-                changed = self.raft.changed() => changed.is_err(),
-                change = self.heads.recv() => matches!(change, Err(RecvError::Closed)),
+                changed = self.raft_status.changed() => changed.is_err(),
+                change = self.head_changes.recv() => matches!(change, Err(RecvError::Closed)),
             };
             if has_ended {
                 return;
@@ -56,14 +59,17 @@ impl ClusterWatcher {
 
 /// Returns the term if this node leads, and the remote voters. Learners are left out: they are
 /// still catching up.
-fn role_of(status: &RaftStatus, node_id: NodeId) -> (Option<u64>, Vec<NodeId>) {
-    let others = status.members.iter().filter(|m| m.voter && m.id != node_id).map(|m| m.id);
+fn leader_term_and_remote_voters(
+    status: &RaftStatus,
+    node_id: NodeId,
+) -> (Option<u64>, Vec<NodeId>) {
+    let others = status.members.iter().filter(|m| m.is_voter && m.id != node_id).map(|m| m.id);
     (status.is_leader().then_some(status.term), others.collect())
 }
 
 /// Returns the previous leader, if this node leads and has not had a response from it in this term.
-fn silent_predecessor(status: &RaftStatus) -> Option<NodeId> {
-    let previous = status.leader_change.filter(|_| status.is_leader())?.from?;
+fn unresponsive_previous_leader(status: &RaftStatus) -> Option<NodeId> {
+    let previous = status.last_leader_change.filter(|_| status.is_leader())?.previous_leader?;
     let member = status.members.iter().find(|member| member.id == previous)?;
     member.matched_index.is_none().then_some(previous)
 }

@@ -7,30 +7,34 @@ mod progress_meter;
 
 use crate::{
     chain::{
-        application::{ChainApplication, Replacement},
+        application::{ChainRaftApplication, StateReplacement},
         trie,
     },
     error::NodeError,
     health::{
-        faults::{Fault, Faults},
+        faults::{ActiveFaults, ReadinessFault},
         monitor::PeerMonitor,
-        retirement::obstacle_text,
+        retirement::retirement_blocked_message,
     },
-    peers::pull::{PeerSource, fetch},
+    peers::pull::{PeerStateSource, fetch_transfer_part},
 };
-use attempts::Attempts;
+use attempts::TransferAttemptHistory;
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{LogPosition, NodeId, node_number};
-use blockraft_raft::{PulledState, RaftStatus, Spawner, StateTransfer, TransferStatus, Transport};
+use blockraft_raft::{
+    PeerTransport, PulledState, RaftStateTransferStatus, RaftStatus, StateTransferHandle,
+    TaskSpawner,
+};
 use blockraft_storage::{
     StorageError, Store,
     transfer::{
-        Download, DownloadPlan, Part, Request, Reuse, Source, Staged, Summary, TransferError,
+        LocalDataReuse, SourceChainSummary, StagedGeneration, StateDownload, StateDownloadPlan,
+        StateTransferError, StateTransferPart, StateTransferRequest, StateTransferSource,
     },
 };
 use futures::future::{join, join_all};
 use parking_lot::Mutex;
-use progress_meter::Meter;
+use progress_meter::StateTransferProgressMeter;
 use std::{
     sync::{
         Arc,
@@ -42,94 +46,97 @@ use tokio::{runtime::Handle, sync::watch, time::sleep};
 
 /// Interval between renewals of the holds that stop donors from pruning, and the delay after a
 /// failed attempt.
-const PAUSE: Duration = Duration::from_secs(1);
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks that this member's log has reached the pulled position.
-const LOG_PAUSE: Duration = Duration::from_millis(20);
+const LOG_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between checks for expired holds of other members.
-const EXPIRY_PAUSE: Duration = Duration::from_secs(5);
+const HOLD_EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of blocks by which a donor may lag and still count as up to date.
-const NEAR_BLOCK_COUNT: u64 = 1024;
+const DONOR_LAG_BLOCK_COUNT_MAX: u64 = 1024;
 
 /// The task that pulls the state from another member whenever this member needs a state transfer.
 #[derive(Clone)]
-pub(crate) struct TransferTask {
-    pub(crate) application: Arc<ChainApplication>,
-    pub(crate) transfer: StateTransfer,
+pub(crate) struct StateTransferTask {
+    pub(crate) application: Arc<ChainRaftApplication>,
+    pub(crate) transfer: StateTransferHandle,
     pub(crate) raft: watch::Receiver<RaftStatus>,
-    pub(crate) faults: Faults,
-    pub(crate) transport: Transport,
-    pub(crate) spawner: Spawner,
+    pub(crate) faults: ActiveFaults,
+    pub(crate) transport: PeerTransport,
+    pub(crate) spawner: TaskSpawner,
     pub(crate) monitor: Arc<PeerMonitor>,
 }
 
 /// Data shared by all attempts of one state transfer.
 #[derive(Default)]
-struct Run {
+struct StateTransferSession {
     /// The log position of the state that is being pulled, once it is known.
     position: watch::Sender<Option<LogPosition>>,
     /// Whether the pulled state waits until an operator removes a retired generation.
     awaits_operator: AtomicBool,
-    attempts: Mutex<Attempts>,
-    meter: Mutex<Meter>,
+    attempts: Mutex<TransferAttemptHistory>,
+    meter: Mutex<StateTransferProgressMeter>,
 }
 
-impl TransferTask {
+impl StateTransferTask {
     /// Runs for as long as it is polled, or until pulled state cannot be installed.
     pub(crate) async fn run(self, cluster: watch::Receiver<ClusterStatus>) {
         tokio::select! {
-            error = self.receive(cluster) => tracing::error!(
+            error = self.run_transfers(cluster) => tracing::error!(
                 %error,
                 "cannot install the state downloaded from another member; check the disk and restart this node"
             ),
-            () = self.release() => {}
+            () = self.release_expired_holds() => {}
         }
     }
 
-    async fn receive(&self, mut cluster: watch::Receiver<ClusterStatus>) -> NodeError {
+    async fn run_transfers(&self, mut cluster: watch::Receiver<ClusterStatus>) -> NodeError {
         loop {
             let is_ready = async {
                 cluster.wait_for(|status| status.unready_reasons().is_empty()).await.is_ok()
             };
             tokio::select! {
                 biased;
-                () = self.needed() => {}
+                () = self.wait_until_needed() => {}
                 // The member has caught up from the log, so an interrupted download is obsolete.
-                true = is_ready => self.tidy(|task| task.store().discard_download()).await,
+                true = is_ready => self.run_cleanup(|task| task.store().discard_download()).await,
             }
-            self.needed().await;
+            self.wait_until_needed().await;
             let reason = self.gap_fault().unwrap_or_else(|| {
                 "the leader's Raft log no longer has the entries that this member lacks".to_owned()
             });
             tracing::info!("this member needs a state transfer from another member: {reason}");
-            let session = Arc::new(Run::default());
-            self.report(Some(TransferStatus::Running { percent: 0, seconds_left: None }));
+            let session = Arc::new(StateTransferSession::default());
+            self.report_status(Some(RaftStateTransferStatus::Running {
+                percent: 0,
+                seconds_left: None,
+            }));
             tokio::select! {
-                pulled = self.pull(&session) => if let Err(error) = pulled { return error },
+                pulled = self.pull_until_installed(&session) => if let Err(error) = pulled { return error },
                 () = self.renew_holds(&session) => {}
             }
             self.application.donor.set_suspended(false);
-            self.report(None);
+            self.report_status(None);
         }
     }
 
     /// Completes when this member needs a state transfer; see [`Self::is_needed`].
-    async fn needed(&self) {
+    async fn wait_until_needed(&self) {
         tokio::select! {
-            () = self.transfer.needed() => {}
-            () = self.application.gap.opened() => {}
+            () = self.transfer.wait_until_needed() => {}
+            () = self.application.skipped_entries.wait_until_skipping() => {}
         }
     }
 
     fn is_needed(&self) -> bool {
-        self.transfer.is_needed() || self.application.gap.skipped().is_some()
+        self.transfer.is_needed() || self.application.skipped_entries.skipped_range().is_some()
     }
 
     /// Returns whether this member can continue from the state at a log position.
-    fn is_of_use(&self, position: LogPosition) -> bool {
-        match self.application.gap.skipped() {
+    fn can_resume_from(&self, position: LogPosition) -> bool {
+        match self.application.skipped_entries.skipped_range() {
             Some(skipped) if position.index < skipped.first => false,
             Some(_) if !self.transfer.is_needed() => true,
-            _ => self.transfer.is_of_use(position),
+            _ => self.transfer.is_position_usable(position),
         }
     }
 
@@ -146,18 +153,18 @@ impl TransferTask {
     }
 
     /// Periodically releases the holds that other members no longer need.
-    async fn release(&self) {
+    async fn release_expired_holds(&self) {
         loop {
-            sleep(EXPIRY_PAUSE).await;
-            self.tidy(|task| {
-                task.application.donor.expire()?;
+            sleep(HOLD_EXPIRY_INTERVAL).await;
+            self.run_cleanup(|task| {
+                task.application.donor.expire_session()?;
                 task.store().remove_outdated_snapshots()
             })
             .await;
         }
     }
 
-    async fn tidy(&self, work: fn(&Self) -> Result<(), StorageError>) {
+    async fn run_cleanup(&self, work: fn(&Self) -> Result<(), StorageError>) {
         let task = self.clone();
         if let Ok(Err(error)) = self.spawner.tasks.spawn_blocking(move || work(&task)).await {
             tracing::warn!(%error, "cannot remove the leftover files of a state transfer; check the disk and the permissions of the data directory");
@@ -166,25 +173,28 @@ impl TransferTask {
 
     /// Repeatedly requests that all members retain their history and, once the pulled position is
     /// known, their log. Meanwhile this member does not serve as a donor.
-    async fn renew_holds(&self, session: &Run) {
+    async fn renew_holds(&self, session: &StateTransferSession) {
         let mut position = session.position.subscribe();
         loop {
             // The leader's snapshot offer is obsolete if another leader's log has brought this
             // member up to date.
-            let local = self.store().applied().position;
-            self.application.donor.set_suspended(!local.is_some_and(|local| self.is_of_use(local)));
+            let local = self.store().applied_position().position;
+            self.application
+                .donor
+                .set_suspended(!local.is_some_and(|local| self.can_resume_from(local)));
             // That wait has no bound, so the holds lapse and the other members can prune.
             if session.awaits_operator.load(Ordering::Relaxed) {
-                sleep(PAUSE).await;
+                sleep(TRANSFER_RETRY_INTERVAL).await;
                 continue;
             }
             let held = *position.borrow_and_update();
             let log = async {
                 if let Some(held) = held {
-                    self.transfer.hold(held).await;
+                    self.transfer.renew_log_hold(held).await;
                 }
             };
-            let round = join(join(log, self.summaries()), sleep(PAUSE));
+            let round =
+                join(join(log, self.fetch_donor_summaries()), sleep(TRANSFER_RETRY_INTERVAL));
             tokio::select! {
                 _ = round => {}
                 _ = position.changed() => {}
@@ -194,10 +204,10 @@ impl TransferTask {
 
     /// Returns the chain summary of each donor that responds, with the leader last. The request
     /// also suspends the pruning of their history.
-    async fn summaries(&self) -> Vec<(NodeId, Summary)> {
+    async fn fetch_donor_summaries(&self) -> Vec<(NodeId, SourceChainSummary)> {
         let fetch_summary = |donor| async move {
-            match fetch(&self.transport, donor, Request::Summary).await {
-                Ok(Part::Summary(summary)) => Some((donor, summary)),
+            match fetch_transfer_part(&self.transport, donor, StateTransferRequest::Summary).await {
+                Ok(StateTransferPart::Summary(summary)) => Some((donor, summary)),
                 _ => None,
             }
         };
@@ -206,11 +216,15 @@ impl TransferTask {
 
     /// Retries the state transfer until the state is installed or no longer needed. An error is
     /// fatal.
-    async fn pull(&self, session: &Arc<Run>) -> Result<(), NodeError> {
+    async fn pull_until_installed(
+        &self,
+        session: &Arc<StateTransferSession>,
+    ) -> Result<(), NodeError> {
         while self.is_needed() {
-            let donors = self.summaries().await;
+            let donors = self.fetch_donor_summaries().await;
             let shared = session.clone();
-            let attempt = self.on_worker(move |task| task.attempt(&donors, &shared)).await?;
+            let attempt =
+                self.run_blocking(move |task| task.attempt_transfer(&donors, &shared)).await?;
             let is_full = attempt.as_ref().is_err_and(NodeError::is_disk_full);
             session.attempts.lock().is_disk_full = is_full;
             match attempt {
@@ -228,7 +242,7 @@ impl TransferTask {
                         self.report_full_disk(percent, &error);
                     }
                     tracing::warn!(%error, "the state transfer was interrupted; retrying");
-                    sleep(PAUSE).await;
+                    sleep(TRANSFER_RETRY_INTERVAL).await;
                 }
             }
         }
@@ -237,32 +251,36 @@ impl TransferTask {
 
     /// Installs pulled state with the leader's next snapshot offer, or in place of skipped entries.
     /// Returns `false` if it was dropped.
-    async fn install(&self, state: Replacement) -> Result<bool, NodeError> {
-        let applied = state.staged.store().applied();
+    async fn install(&self, state: StateReplacement) -> Result<bool, NodeError> {
+        let applied = state.staged.store().applied_position();
         while !self.transfer.is_needed() {
-            let Some(skipped) = self.application.gap.skipped() else { return Ok(false) };
+            let Some(skipped) = self.application.skipped_entries.skipped_range() else {
+                return Ok(false);
+            };
             let Some(position) = applied.position.filter(|at| at.index >= skipped.first) else {
                 return Ok(false);
             };
             // The state must not get ahead of this member's log.
             if position.index <= skipped.last {
-                let close = |task: &Self| task.application.close_gap(state, &task.spawner.stop);
-                return self.on_worker(close).await?.map(|()| true);
+                let close = |task: &Self| {
+                    task.application.install_and_apply_skipped(state, &task.spawner.shutdown)
+                };
+                return self.run_blocking(close).await?.map(|()| true);
             }
-            sleep(LOG_PAUSE).await;
+            sleep(LOG_CATCH_UP_POLL_INTERVAL).await;
         }
         let application = self.application.clone();
-        let install = Box::new(move || application.install(state));
-        Ok(self.transfer.deliver(PulledState { applied, install }).await)
+        let install = Box::new(move || application.install_snapshot(state));
+        Ok(self.transfer.deliver_pulled_state(PulledState { applied, install }).await)
     }
 
-    async fn on_worker<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, NodeError> {
         const NAME: &str = "transfer of the state";
         let task = self.clone();
-        let guard = self.spawner.guard(NAME);
+        let guard = self.spawner.panic_guard(NAME);
         let handle = self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
             work(&task)
@@ -271,28 +289,32 @@ impl TransferTask {
     }
 
     /// Pulls and verifies the state, and waits until it may replace this member's. Blocking.
-    fn attempt(
+    fn attempt_transfer(
         &self,
-        donors: &[(NodeId, Summary)],
-        session: &Run,
-    ) -> Result<Replacement, NodeError> {
+        donors: &[(NodeId, SourceChainSummary)],
+        session: &StateTransferSession,
+    ) -> Result<StateReplacement, NodeError> {
         let (donor, staged) = match self.download(donors, session) {
             Ok(pulled) => pulled,
-            Err(error @ NodeError::Transfer(TransferError::Unavailable(_))) => return Err(error),
+            Err(error @ NodeError::StateTransfer(StateTransferError::Unavailable(_))) => {
+                return Err(error);
+            }
             Err(error) if error.is_disk_full() => return Err(error),
             Err(error) => {
-                let is_corrupt = !matches!(error, NodeError::Transfer(TransferError::Diverged(_)));
+                let is_corrupt =
+                    !matches!(error, NodeError::StateTransfer(StateTransferError::Diverged(_)));
                 session.attempts.lock().corrupt_count += u32::from(is_corrupt);
                 self.store().discard_download()?;
                 return Err(error);
             }
         };
-        let confirmed_head = match self.application.gap.skipped() {
+        let confirmed_head = match self.application.skipped_entries.skipped_range() {
             // This member's own log orders the unwind.
             Some(_) => Some(self.store().head().hash()),
-            None => self.wait_for(self.monitor.confirmed_head(donor))?,
+            None => self.block_on(self.monitor.confirmed_head(donor))?,
         };
-        let state = Replacement { staged, confirmed_head, can_unwind: self.monitor.can_unwind() };
+        let state =
+            StateReplacement { staged, confirmed_head, can_unwind: self.monitor.can_unwind() };
         let waited = self.wait_for_retirement(&state, session);
         session.awaits_operator.store(false, Ordering::Relaxed);
         waited.map(|()| state)
@@ -300,21 +322,25 @@ impl TransferTask {
 
     /// Waits while `state` would retire this member's database, and there are too many retired
     /// generations. Blocking.
-    fn wait_for_retirement(&self, state: &Replacement, session: &Run) -> Result<(), NodeError> {
+    fn wait_for_retirement(
+        &self,
+        state: &StateReplacement,
+        session: &StateTransferSession,
+    ) -> Result<(), NodeError> {
         while self.is_needed()
             && self.store().applied_index() < state.staged.store().applied_index()
             && let Some(cause) = state.retirement_cause(self.store())?
-            && let Err(error) = self.store().check_retired_count()
+            && let Err(error) = self.store().ensure_below_retired_limit()
         {
             let cause = format!("the database must be retired, because {}", cause.reason());
-            let text = obstacle_text(&cause, &error.to_string());
+            let text = retirement_blocked_message(&cause, &error.to_string());
             if !session.awaits_operator.swap(true, Ordering::Relaxed) {
                 tracing::error!("{text}");
             }
-            self.faults.set(Fault::Transfer, Some(text));
-            self.wait_for(async { sleep(PAUSE).await })?;
+            self.faults.set(ReadinessFault::StateTransferPending, Some(text));
+            self.block_on(async { sleep(TRANSFER_RETRY_INTERVAL).await })?;
         }
-        self.faults.set(Fault::Transfer, self.gap_fault());
+        self.faults.set(ReadinessFault::StateTransferPending, self.gap_fault());
         Ok(())
     }
 
@@ -322,10 +348,10 @@ impl TransferTask {
     /// its state.
     fn download(
         &self,
-        donors: &[(NodeId, Summary)],
-        session: &Run,
-    ) -> Result<(NodeId, Staged), NodeError> {
-        let (donor, mut download) = self.open(donors, session)?;
+        donors: &[(NodeId, SourceChainSummary)],
+        session: &StateTransferSession,
+    ) -> Result<(NodeId, StagedGeneration), NodeError> {
+        let (donor, mut download) = self.open_download(donors, session)?;
         // Removed on success.
         *session.attempts.lock().failures.entry(donor).or_default() += 1;
         tracing::info!(
@@ -334,21 +360,25 @@ impl TransferTask {
             percent = download.progress().percent(),
             "pulling the state from another member"
         );
-        let mut source = Holding { source: self.source(donor), donor, task: self, run: session };
+        let mut source =
+            PositionCheckingSource { source: self.donor_source(donor), donor, task: self, session };
         let mut report_progress =
-            |progress| self.report(Some(session.meter.lock().measure(progress)));
+            |progress| self.report_status(Some(session.meter.lock().measure(progress)));
         // A member that is waiting for disk space keeps reporting that until it has written a part.
         if !session.attempts.lock().is_disk_full {
             report_progress(download.progress());
         }
-        let position = download.pull(&mut source, &mut report_progress)?;
+        let position = download.pull_from(&mut source, &mut report_progress)?;
         let staged = download.finish(&position)?;
         let block = staged.store().head().number;
         tracing::info!(block, "state downloaded from another member; verifying its state root");
         if !session.attempts.lock().is_disk_full {
-            self.report(Some(TransferStatus::Running { percent: 99, seconds_left: None }));
+            self.report_status(Some(RaftStateTransferStatus::Running {
+                percent: 99,
+                seconds_left: None,
+            }));
         }
-        trie::build_table(staged.store())?;
+        trie::build_trie_table(staged.store())?;
         self.check_disputed_blocks(donor, staged.store(), session)?;
         session.attempts.lock().failures.remove(&donor);
         Ok((donor, staged))
@@ -360,17 +390,17 @@ impl TransferTask {
         &self,
         donor: NodeId,
         pulled: &Store,
-        session: &Run,
+        session: &StateTransferSession,
     ) -> Result<(), NodeError> {
-        for number in self.wait_for(self.monitor.disputed_blocks(pulled))? {
-            let checked = trie::check_past_root(pulled, number);
-            if let Err(NodeError::WrongRoot { .. }) = checked {
-                self.monitor.refute(donor, number);
-                session.attempts.lock().note_wrong_root(donor);
+        for number in self.block_on(self.monitor.disputed_blocks(pulled))? {
+            let checked = trie::verify_historical_state_root(pulled, number);
+            if let Err(NodeError::StateRootMismatch { .. }) = checked {
+                self.monitor.distrust_donor(donor, number);
+                session.attempts.lock().record_wrong_root(donor);
                 self.store().discard_download()?;
                 let problem =
                     format!("block {number} of node {} has a wrong state root", node_number(donor));
-                return Err(TransferError::Unavailable(problem).into());
+                return Err(StateTransferError::Unavailable(problem).into());
             }
             checked?;
         }
@@ -378,99 +408,106 @@ impl TransferTask {
     }
 
     /// Blocks a worker thread on a future. Fails once the node is stopping.
-    fn wait_for<T>(&self, future: impl Future<Output = T>) -> Result<T, TransferError> {
+    fn block_on<T>(&self, future: impl Future<Output = T>) -> Result<T, StateTransferError> {
         Handle::current()
-            .block_on(self.spawner.stop.run_until_cancelled(future))
-            .ok_or_else(stopping)
+            .block_on(self.spawner.shutdown.run_until_cancelled(future))
+            .ok_or_else(node_stopping_error)
     }
 
     /// Chooses a donor, and opens the download that it can continue, or a new one.
-    fn open(
+    fn open_download(
         &self,
-        donors: &[(NodeId, Summary)],
-        session: &Run,
-    ) -> Result<(NodeId, Download), TransferError> {
+        donors: &[(NodeId, SourceChainSummary)],
+        session: &StateTransferSession,
+    ) -> Result<(NodeId, StateDownload), StateTransferError> {
         // The last donor is the leader. A member that has not applied the reset of a fork has
         // another genesis.
         let genesis = donors.last().map(|(_, summary)| summary.genesis);
         let mut current = donors.to_vec();
         current.retain(|(_, summary)| Some(summary.genesis) == genesis);
-        let ranked = session.attempts.lock().rank(&current);
-        let refused = |donor: NodeId| session.attempts.lock().note_refusal(donor);
+        let ranked = session.attempts.lock().rank_donors(&current);
+        let refused = |donor: NodeId| session.attempts.lock().record_refusal(donor);
         if let Some(download) = self.store().resume_download()? {
             for (donor, summary) in &ranked {
-                if self.can_continue(*donor, summary, &download).inspect_err(|_| refused(*donor))? {
+                if self
+                    .can_continue_download(*donor, summary, &download)
+                    .inspect_err(|_| refused(*donor))?
+                {
                     return Ok((*donor, download));
                 }
             }
         }
         // After an offer, the leader's view decides that a download is lost, and what the newest
         // state is.
-        let unavailable = |reason: &str| TransferError::Unavailable(reason.to_owned());
+        let unavailable = |reason: &str| StateTransferError::Unavailable(reason.to_owned());
         let last = donors.last().map(|(id, _)| id);
         if self.transfer.is_needed() && last != self.transfer.donors().last() {
             return Err(unavailable("the leader does not respond"));
         }
-        let summaries: Vec<Summary> = ranked.iter().map(|(_, summary)| *summary).collect();
+        let summaries: Vec<SourceChainSummary> =
+            ranked.iter().map(|(_, summary)| *summary).collect();
         let no_donor = || unavailable("no member serves the state");
-        let base = choose_base(&summaries, self.store().history_blocks()).ok_or_else(no_donor)?;
+        let base = choose_base_block(&summaries, self.store().state_retention_blocks())
+            .ok_or_else(no_donor)?;
         let local = self.store().genesis();
-        if local.options.fork.is_some() && (genesis != Some(local.hash()) || self.doubts_genesis())
+        if local.options.fork.is_some()
+            && (genesis != Some(local.hash()) || self.has_unconfirmed_genesis())
         {
             let (donor, _) = *ranked.iter().find(|(_, it)| it.head >= base).ok_or_else(no_donor)?;
             tracing::info!(
                 "the fork was reset to another block of the upstream chain: downloading the cluster's genesis from \
                  another member"
             );
-            *session.meter.lock() = Meter::default();
-            let download = self.store().begin_download_after_reset(&mut self.source(donor), base);
+            *session.meter.lock() = StateTransferProgressMeter::default();
+            let download =
+                self.store().start_download_after_fork_reset(&mut self.donor_source(donor), base);
             return Ok((donor, download.inspect_err(|_| refused(donor))?));
         }
         let limit = session.attempts.lock().reuse_limit();
         // The best donor lets this member reuse the most, and then has the longest history.
-        let mut best: Option<((Reuse, bool, bool), NodeId, DownloadPlan)> = None;
+        let mut best: Option<((LocalDataReuse, bool, bool), NodeId, StateDownloadPlan)> = None;
         for (donor, summary) in ranked.iter().filter(|(_, summary)| summary.head >= base) {
-            let plan = self.store().plan_download(&mut self.source(*donor), base, limit);
+            let plan = self.store().plan_download(&mut self.donor_source(*donor), base, limit);
             let plan = plan.inspect_err(|_| refused(*donor))?;
-            let has_history = plan.reuse == Reuse::State || summary.oldest_state <= base;
-            let merit = (plan.reuse, !plan.shortens_chain, has_history);
+            let has_history = plan.reuse == LocalDataReuse::State || summary.oldest_state <= base;
+            let merit = (plan.reuse, !plan.loses_oldest_blocks, has_history);
             if best.is_none_or(|(best_merit, ..)| merit > best_merit) {
                 best = Some((merit, *donor, plan));
             }
         }
         let (_, donor, plan) = best.ok_or_else(no_donor)?;
         tracing::info!(keeps = ?plan.reuse, "preparing a new database to receive the state from another member");
-        *session.meter.lock() = Meter::default();
-        Ok((donor, self.store().begin_planned_download(plan, &|| self.proceed())?))
+        *session.meter.lock() = StateTransferProgressMeter::default();
+        Ok((donor, self.store().start_planned_download(plan, &|| self.check_not_stopping())?))
     }
 
     /// Returns whether a donor has the states and the blocks that a download lacks.
-    fn can_continue(
+    fn can_continue_download(
         &self,
         donor: NodeId,
-        summary: &Summary,
-        download: &Download,
-    ) -> Result<bool, TransferError> {
+        summary: &SourceChainSummary,
+        download: &StateDownload,
+    ) -> Result<bool, StateTransferError> {
         let base = download.plan().base;
-        let next = download.next_block()?;
+        let next = download.first_missing_block()?;
         if summary.genesis != download.plan().genesis
-            || summary.oldest_state > download.oldest_needed()?
+            || summary.oldest_state > download.oldest_needed_state_block()?
             || summary.head < base.0
         {
             return Ok(false);
         }
-        let mut source = self.source(donor);
-        Ok(source.block_hash(base.0)?.is_none_or(|hash| hash == base.1)
-            && (next > base.0 || source.block_hash(next)?.is_some()))
+        let mut source = self.donor_source(donor);
+        Ok(source.fetch_block_hash(base.0)?.is_none_or(|hash| hash == base.1)
+            && (next > base.0 || source.fetch_block_hash(next)?.is_some()))
     }
 
     /// Returns an error once the node is stopping.
-    fn proceed(&self) -> Result<(), TransferError> {
-        if self.spawner.stop.is_cancelled() { Err(stopping()) } else { Ok(()) }
+    fn check_not_stopping(&self) -> Result<(), StateTransferError> {
+        if self.spawner.shutdown.is_cancelled() { Err(node_stopping_error()) } else { Ok(()) }
     }
 
-    fn source(&self, donor: NodeId) -> PeerSource {
-        PeerSource::new(self.transport.clone(), donor, self.spawner.stop.clone())
+    fn donor_source(&self, donor: NodeId) -> PeerStateSource {
+        PeerStateSource::new(self.transport.clone(), donor, self.spawner.shutdown.clone())
     }
 
     fn store(&self) -> &Store {
@@ -480,82 +517,85 @@ impl TransferTask {
     /// Returns the message of the fault that prevents readiness and leadership while entries are
     /// being skipped.
     fn gap_fault(&self) -> Option<String> {
-        let reason = if self.doubts_genesis() {
+        let reason = if self.has_unconfirmed_genesis() {
             "the cluster's log may have begun on another genesis: this member pulls the state"
         } else {
             "the chain was unwound below this member's history: it pulls the state"
         };
-        self.application.gap.skipped().map(|_| reason.to_owned())
+        self.application.skipped_entries.skipped_range().map(|_| reason.to_owned())
     }
 
     /// Returns whether this member has nothing but the genesis of a fork's reset, which the cluster
     /// may never have made.
-    fn doubts_genesis(&self) -> bool {
+    fn has_unconfirmed_genesis(&self) -> bool {
         self.store().was_fork_reset() && self.store().applied_index().is_none()
     }
 
-    fn report(&self, status: Option<TransferStatus>) {
-        self.faults.set(Fault::Transfer, self.gap_fault());
-        self.publish(status);
+    fn report_status(&self, status: Option<RaftStateTransferStatus>) {
+        self.faults.set(ReadinessFault::StateTransferPending, self.gap_fault());
+        self.publish_status(status);
     }
 
     fn report_full_disk(&self, percent: u8, error: &NodeError) {
         let fault = format!("this member's disk has no room for the state that it pulls: {error}");
-        self.faults.set(Fault::Transfer, Some(fault));
-        self.publish(Some(TransferStatus::WaitsForSpace { percent }));
+        self.faults.set(ReadinessFault::StateTransferPending, Some(fault));
+        self.publish_status(Some(RaftStateTransferStatus::WaitsForSpace { percent }));
     }
 
-    fn publish(&self, status: Option<TransferStatus>) {
+    fn publish_status(&self, status: Option<RaftStateTransferStatus>) {
         let (percent, seconds_left, is_full) = match status {
-            Some(TransferStatus::Running { percent, seconds_left }) => {
+            Some(RaftStateTransferStatus::Running { percent, seconds_left }) => {
                 (percent, seconds_left, false)
             }
-            Some(TransferStatus::WaitsForSpace { percent }) => (percent, None, true),
+            Some(RaftStateTransferStatus::WaitsForSpace { percent }) => (percent, None, true),
             _ => (100, None, false),
         };
         metrics::gauge!("blockraft_snapshot_waits_for_space").set(f64::from(u8::from(is_full)));
         metrics::gauge!("blockraft_transfer_progress_ratio").set(f64::from(percent) / 100.0);
         metrics::gauge!("blockraft_transfer_left_seconds").set(seconds_left.unwrap_or(0) as f64);
-        self.transfer.report(status);
+        self.transfer.report_progress(status);
     }
 }
 
-fn stopping() -> TransferError {
-    TransferError::Unavailable("the node is stopping".to_owned())
+fn node_stopping_error() -> StateTransferError {
+    StateTransferError::Unavailable("the node is stopping".to_owned())
 }
 
 /// Chooses the block whose state is pulled: the start of this member's history, or of the longest
 /// one among up-to-date donors.
-fn choose_base(donors: &[Summary], history_blocks: u64) -> Option<u64> {
+fn choose_base_block(donors: &[SourceChainSummary], history_blocks: u64) -> Option<u64> {
     let head = donors.iter().map(|donor| donor.head).max()?;
-    let near = donors.iter().filter(|donor| donor.head + NEAR_BLOCK_COUNT >= head);
+    let near = donors.iter().filter(|donor| donor.head + DONOR_LAG_BLOCK_COUNT_MAX >= head);
     Some(near.map(|donor| donor.oldest_state).min()?.max(head.saturating_sub(history_blocks)))
 }
 
 /// A state source that checks the donor's log position when it arrives. A position that this
 /// member's log can continue from is published, so that the members retain their logs; any other is
 /// refused.
-struct Holding<'a> {
-    source: PeerSource,
+struct PositionCheckingSource<'a> {
+    source: PeerStateSource,
     donor: NodeId,
-    task: &'a TransferTask,
-    run: &'a Run,
+    task: &'a StateTransferTask,
+    session: &'a StateTransferSession,
 }
 
-impl Source for Holding<'_> {
-    fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
-        let refuse = |reason: &str| Err(TransferError::Unavailable(reason.to_owned()));
+impl StateTransferSource for PositionCheckingSource<'_> {
+    fn fetch(
+        &mut self,
+        request: &StateTransferRequest,
+    ) -> Result<StateTransferPart, StateTransferError> {
+        let refuse = |reason: &str| Err(StateTransferError::Unavailable(reason.to_owned()));
         if !self.task.is_needed() {
             return refuse("the transfer is no longer needed");
         }
         let part = self.source.fetch(request)?;
-        if let Part::Position(position) = &part {
-            let position = position.applied.position.filter(|at| self.task.is_of_use(*at));
+        if let StateTransferPart::Position(position) = &part {
+            let position = position.applied.position.filter(|at| self.task.can_resume_from(*at));
             if position.is_none() {
-                self.run.attempts.lock().note_refusal(self.donor);
+                self.session.attempts.lock().record_refusal(self.donor);
                 return refuse("the donor is behind the leader's log");
             }
-            self.run.position.send_replace(position);
+            self.session.position.send_replace(position);
         }
         Ok(part)
     }
@@ -568,14 +608,14 @@ mod tests {
     #[test]
     fn state_sync_starts_at_the_oldest_block_that_the_node_wants_and_the_peer_has() {
         let base = |donors: &[(u64, u64)], history| {
-            let summary = |&(oldest_state, head): &(u64, u64)| Summary {
+            let summary = |&(oldest_state, head): &(u64, u64)| SourceChainSummary {
                 genesis: Default::default(),
                 head,
                 oldest_state,
                 first_block: 1,
                 keys: 0,
             };
-            choose_base(&donors.iter().map(summary).collect::<Vec<_>>(), history)
+            choose_base_block(&donors.iter().map(summary).collect::<Vec<_>>(), history)
         };
         assert_eq!(base(&[], 100), None);
         assert_eq!(base(&[(0, 50)], 100), Some(0));

@@ -6,10 +6,10 @@ use alloy_primitives::{Address, B256};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A test method's change to one of the [`Controls`].
+/// A test method's change to one of the [`DevelopmentControls`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Control {
+pub enum DevelopmentControlChange {
     /// Sets whether each transaction triggers a block immediately.
     Automine(bool),
     /// Sets the block time in milliseconds; 0 disables interval mining.
@@ -45,7 +45,7 @@ pub enum Control {
 /// The mining, time and impersonation settings that clients have made on a development chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Controls {
+pub struct DevelopmentControls {
     /// Whether each transaction triggers a block while the block time is zero.
     pub automine: bool,
     /// Overrides the block time, in milliseconds.
@@ -70,16 +70,16 @@ pub struct Controls {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gas_price: Option<u64>,
     /// Header overrides that apply only to the next block.
-    pub next: NextBlock,
+    pub next: NextBlockOverrides,
     /// The blocks that clients have requested and that are still to be mined.
     #[serde(rename = "owed")]
-    pub requested: Option<RequestedBlocks>,
+    pub requested: Option<PendingMiningRequest>,
 }
 
 /// Header overrides that test methods set for the next block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct NextBlock {
+pub struct NextBlockOverrides {
     /// The next block's timestamp, as Unix time in seconds.
     pub timestamp: Option<u64>,
     /// The next block's base fee, in wei per gas.
@@ -96,7 +96,7 @@ pub struct NextBlock {
 /// A client's request to mine blocks, which is not complete yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct RequestedBlocks {
+pub struct PendingMiningRequest {
     /// The number of blocks that remain to be mined.
     pub count: u64,
     /// Seconds between the timestamps of the mined blocks; `None` uses the chain's clock.
@@ -105,7 +105,7 @@ pub struct RequestedBlocks {
     pub is_first: bool,
 }
 
-impl Default for Controls {
+impl Default for DevelopmentControls {
     /// Returns controls without overrides, so that the chain's settings decide how blocks are
     /// built.
     fn default() -> Self {
@@ -120,89 +120,99 @@ impl Default for Controls {
             impersonates_all: false,
             orders_by_tip: false,
             gas_price: None,
-            next: NextBlock::default(),
+            next: NextBlockOverrides::default(),
             requested: None,
         }
     }
 }
 
-/// Why a [`Control`] is invalid.
+/// Why a [`DevelopmentControlChange`] is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ControlError {
+pub enum DevelopmentControlError {
     /// The next block would be older than its parent.
-    #[error("timestamp {timestamp} is lower than previous block's timestamp {last}")]
+    #[error("timestamp {timestamp} is lower than previous block's timestamp {parent_timestamp}")]
     TimestampTooLow {
         /// The requested timestamp.
         timestamp: u64,
         /// The parent's timestamp.
-        last: u64,
+        parent_timestamp: u64,
     },
     /// A base fee cannot be set, because London is not active.
     #[error("blocks have no base fee before London")]
     NoBaseFee,
 }
 
-impl Controls {
+impl DevelopmentControls {
     /// Returns the controls after a change on top of block `head`, or the reason why the change is
     /// invalid.
-    pub fn with(
+    pub fn with_change(
         &self,
-        change: &Control,
+        change: &DevelopmentControlChange,
         head: &Header,
         now_ms: u64,
         rules: ChainRules,
-    ) -> Result<Self, ControlError> {
+    ) -> Result<Self, DevelopmentControlError> {
         let mut updated = self.clone();
         let parent_timestamp = self.next.parent_timestamp.unwrap_or(head.timestamp);
         match *change {
-            Control::Automine(automine) => {
+            DevelopmentControlChange::Automine(automine) => {
                 updated.automine = automine;
                 if automine {
                     updated.block_time_ms = Some(0);
                 }
             }
-            Control::BlockTimeMs(block_time_ms) => updated.block_time_ms = Some(block_time_ms),
-            Control::IncreaseTime(seconds) => updated.advance(seconds),
-            Control::Time(seconds) => {
+            DevelopmentControlChange::BlockTimeMs(block_time_ms) => {
+                updated.block_time_ms = Some(block_time_ms)
+            }
+            DevelopmentControlChange::IncreaseTime(seconds) => updated.advance_clock(seconds),
+            DevelopmentControlChange::Time(seconds) => {
                 updated.set_clock(seconds, now_ms);
                 updated.next.timestamp = None;
                 updated.next.parent_timestamp = rules.allows_past_timestamps.then_some(seconds);
             }
-            Control::NextTimestamp(timestamp) => {
+            DevelopmentControlChange::NextTimestamp(timestamp) => {
                 if timestamp < parent_timestamp {
-                    return Err(ControlError::TimestampTooLow {
+                    return Err(DevelopmentControlError::TimestampTooLow {
                         timestamp,
-                        last: parent_timestamp,
+                        parent_timestamp,
                     });
                 }
                 updated.next.timestamp = Some(timestamp);
                 updated.set_clock(timestamp, now_ms);
             }
-            Control::TimestampInterval(interval) => {
+            DevelopmentControlChange::TimestampInterval(interval) => {
                 updated.timestamp_interval = interval;
                 // Fixed intervals may have moved block times ahead of the clock; later timestamps
                 // would then stall.
-                let is_behind =
-                    self.time_ms(now_ms) < clock_ms(parent_timestamp.saturating_mul(1000));
+                let is_behind = self.chain_time_ms(now_ms)
+                    < clamped_signed_ms(parent_timestamp.saturating_mul(1000));
                 if rules.clock_follows_head && interval.is_none() && is_behind {
                     updated.set_clock(parent_timestamp.saturating_add(1), now_ms);
                 }
             }
-            Control::NextBaseFee(base_fee) => {
+            DevelopmentControlChange::NextBaseFee(base_fee) => {
                 if head.base_fee_per_gas.is_none() {
-                    return Err(ControlError::NoBaseFee);
+                    return Err(DevelopmentControlError::NoBaseFee);
                 }
                 updated.next.base_fee = Some(base_fee);
             }
-            Control::NextPrevRandao(prev_randao) => updated.next.prev_randao = Some(prev_randao),
-            Control::NextBeaconRoot(root) => updated.next.beacon_root = Some(root),
-            Control::FeeRecipient(recipient) => updated.fee_recipient = Some(recipient),
-            Control::GasLimit(gas_limit) => updated.gas_limit = Some(gas_limit),
-            Control::Impersonation(address, true) => drop(updated.impersonated.insert(address)),
-            Control::Impersonation(address, false) => drop(updated.impersonated.remove(&address)),
-            Control::ImpersonateAll(all) => updated.impersonates_all = all,
-            Control::OrderByTip(by_tip) => updated.orders_by_tip = by_tip,
-            Control::GasPrice(price) => updated.gas_price = Some(price),
+            DevelopmentControlChange::NextPrevRandao(prev_randao) => {
+                updated.next.prev_randao = Some(prev_randao)
+            }
+            DevelopmentControlChange::NextBeaconRoot(root) => updated.next.beacon_root = Some(root),
+            DevelopmentControlChange::FeeRecipient(recipient) => {
+                updated.fee_recipient = Some(recipient)
+            }
+            DevelopmentControlChange::GasLimit(gas_limit) => updated.gas_limit = Some(gas_limit),
+            DevelopmentControlChange::Impersonation(address, true) => {
+                drop(updated.impersonated.insert(address))
+            }
+            DevelopmentControlChange::Impersonation(address, false) => {
+                drop(updated.impersonated.remove(&address))
+            }
+            DevelopmentControlChange::ImpersonateAll(all) => updated.impersonates_all = all,
+            DevelopmentControlChange::OrderByTip(by_tip) => updated.orders_by_tip = by_tip,
+            DevelopmentControlChange::GasPrice(price) => updated.gas_price = Some(price),
         }
         Ok(updated)
     }
@@ -211,7 +221,8 @@ impl Controls {
     pub fn with_requested_blocks(&self, blocks: u64, interval: Option<u64>) -> Self {
         let before = self.requested.map_or(0, |requested| requested.count);
         let count = before.saturating_add(blocks);
-        let requested = (count > 0).then_some(RequestedBlocks { count, interval, is_first: true });
+        let requested =
+            (count > 0).then_some(PendingMiningRequest { count, interval, is_first: true });
         Self { requested, ..self.clone() }
     }
 
@@ -222,13 +233,13 @@ impl Controls {
     }
 
     /// Returns whether the next block has no header overrides other than its timestamp.
-    pub fn is_plain(&self) -> bool {
-        self.next == NextBlock::default() && self.gas_limit.is_none()
+    pub fn has_no_header_overrides(&self) -> bool {
+        self.next == NextBlockOverrides::default() && self.gas_limit.is_none()
     }
 
     /// Applies the overrides to the options from the settings, and returns the next block's
     /// options.
-    pub fn over(&self, options: ClusterOptions) -> ClusterOptions {
+    pub fn override_options(&self, options: ClusterOptions) -> ClusterOptions {
         ClusterOptions {
             block_time_ms: self.block_time_ms.unwrap_or(options.block_time_ms),
             empty_block_time_ms: match self.block_time_ms {
@@ -242,18 +253,18 @@ impl Controls {
     }
 
     /// Returns the chain's clock as Unix time in milliseconds, given the leader's clock `now_ms`.
-    pub fn time_ms(&self, now_ms: u64) -> i64 {
-        clock_ms(now_ms).saturating_add(self.time_offset_ms)
+    pub fn chain_time_ms(&self, now_ms: u64) -> i64 {
+        clamped_signed_ms(now_ms).saturating_add(self.time_offset_ms)
     }
 
     /// Returns the next block's timestamp, which is at least `earliest`.
-    pub fn timestamp(&self, now_ms: u64, parent: &Header, earliest: u64) -> u64 {
+    pub fn next_block_timestamp(&self, now_ms: u64, parent: &Header, earliest: u64) -> u64 {
         let later_interval = self
             .requested
             .filter(|requested| !requested.is_first)
             .and_then(|requested| requested.interval);
         let interval = later_interval.or(self.timestamp_interval);
-        let clock = || (self.time_ms(now_ms) / 1000).max(0) as u64;
+        let clock = || (self.chain_time_ms(now_ms) / 1000).max(0) as u64;
         let last_timestamp = self.next.parent_timestamp.unwrap_or(parent.timestamp);
         let earliest = earliest.saturating_add(last_timestamp).saturating_sub(parent.timestamp);
         let by_interval = interval.map(|interval| last_timestamp.saturating_add(interval));
@@ -263,16 +274,16 @@ impl Controls {
 
     /// Returns the controls after one more block has been mined.
     pub fn after_block(&self) -> Self {
-        let mut after = Self { next: NextBlock::default(), ..self.clone() };
+        let mut after = Self { next: NextBlockOverrides::default(), ..self.clone() };
         if let Some(requested) = self.requested {
             if !requested.is_first
                 && let Some(interval) = requested.interval
             {
-                after.advance(interval);
+                after.advance_clock(interval);
             }
             let count = requested.count - 1;
             after.requested =
-                (count > 0).then_some(RequestedBlocks { count, is_first: false, ..requested });
+                (count > 0).then_some(PendingMiningRequest { count, is_first: false, ..requested });
         }
         after
     }
@@ -281,7 +292,7 @@ impl Controls {
     /// `time_ms`.
     pub(super) fn after_revert(&self, snapshot_controls: &Self, time_ms: i64, now_ms: u64) -> Self {
         Self {
-            time_offset_ms: time_ms.saturating_sub(clock_ms(now_ms)),
+            time_offset_ms: time_ms.saturating_sub(clamped_signed_ms(now_ms)),
             fee_recipient: snapshot_controls.fee_recipient,
             next: snapshot_controls.next,
             requested: None,
@@ -290,18 +301,19 @@ impl Controls {
     }
 
     fn set_clock(&mut self, seconds: u64, now_ms: u64) {
-        self.time_offset_ms = clock_ms(seconds.saturating_mul(1000)) - clock_ms(now_ms);
+        self.time_offset_ms =
+            clamped_signed_ms(seconds.saturating_mul(1000)) - clamped_signed_ms(now_ms);
     }
 
-    fn advance(&mut self, seconds: u64) {
-        let ms = clock_ms(seconds.saturating_mul(1000));
+    fn advance_clock(&mut self, seconds: u64) {
+        let ms = clamped_signed_ms(seconds.saturating_mul(1000));
         self.time_offset_ms = self.time_offset_ms.saturating_add(ms);
     }
 }
 
 /// Converts milliseconds to a signed value, clamped far beyond any real date so that a few can be
 /// added without overflow.
-fn clock_ms(ms: u64) -> i64 {
+fn clamped_signed_ms(ms: u64) -> i64 {
     const MAX: u64 = i64::MAX as u64 / 4;
     ms.min(MAX) as i64
 }
@@ -317,82 +329,104 @@ mod tests {
     }
 
     /// Returns the timestamps of the next blocks, all of them built at `NOW_MS`.
-    fn times(mut controls: Controls, mut parent: u64, count: usize) -> Vec<u64> {
+    fn next_timestamps(
+        mut controls: DevelopmentControls,
+        mut parent: u64,
+        count: usize,
+    ) -> Vec<u64> {
         let mut times = Vec::new();
         for _ in 0..count {
-            parent = controls.timestamp(NOW_MS, &head(parent), parent + 1);
+            parent = controls.next_block_timestamp(NOW_MS, &head(parent), parent + 1);
             times.push(parent);
             controls = controls.after_block();
         }
         times
     }
 
-    fn with(controls: &[Control]) -> Controls {
-        with_in(ChainRules::default(), controls)
+    fn controls_after(controls: &[DevelopmentControlChange]) -> DevelopmentControls {
+        controls_under_rules(ChainRules::default(), controls)
     }
 
-    fn with_in(rules: ChainRules, controls: &[Control]) -> Controls {
-        let set =
-            |before: Controls, control| before.with(control, &head(900), NOW_MS, rules).unwrap();
-        controls.iter().fold(Controls::default(), set)
+    fn controls_under_rules(
+        rules: ChainRules,
+        controls: &[DevelopmentControlChange],
+    ) -> DevelopmentControls {
+        let set = |before: DevelopmentControls, control| {
+            before.with_change(control, &head(900), NOW_MS, rules).unwrap()
+        };
+        controls.iter().fold(DevelopmentControls::default(), set)
     }
 
     #[test]
     fn chain_time_moves_backwards_only_where_allowed() {
-        let rows: [(&[Control], _); 3] = [
-            (&[Control::IncreaseTime(60)], [65, 66]),
-            (&[Control::NextTimestamp(20)], [20, 21]),
-            (&[Control::TimestampInterval(Some(40))], [45, 85]),
+        let rows: [(&[DevelopmentControlChange], _); 3] = [
+            (&[DevelopmentControlChange::IncreaseTime(60)], [65, 66]),
+            (&[DevelopmentControlChange::NextTimestamp(20)], [20, 21]),
+            (&[DevelopmentControlChange::TimestampInterval(Some(40))], [45, 85]),
         ];
         for (later, expected) in rows {
-            let controls = [&[Control::Time(5)], later].concat();
+            let controls = [&[DevelopmentControlChange::Time(5)], later].concat();
             let rules = ChainRules {
                 allows_past_timestamps: true,
                 clock_follows_head: true,
                 ..Default::default()
             };
-            let controls = with_in(rules, &controls);
-            assert_eq!(times(controls, 900, 2), expected, "{later:?}");
+            let controls = controls_under_rules(rules, &controls);
+            assert_eq!(next_timestamps(controls, 900, 2), expected, "{later:?}");
         }
     }
 
     #[test]
     fn chain_clock_follows_time_control_commands() {
         let rows = [
-            (with(&[]), vec![1000, 1001, 1002]),
-            (with(&[Control::IncreaseTime(60)]), vec![1060, 1061, 1062]),
-            (with(&[Control::Time(5000)]), vec![5000, 5001, 5002]),
+            (controls_after(&[]), vec![1000, 1001, 1002]),
+            (controls_after(&[DevelopmentControlChange::IncreaseTime(60)]), vec![1060, 1061, 1062]),
+            (controls_after(&[DevelopmentControlChange::Time(5000)]), vec![5000, 5001, 5002]),
             // Never before the last block.
-            (with(&[Control::Time(5)]), vec![901, 902, 903]),
-            (with(&[Control::NextTimestamp(950)]), vec![950, 951, 952]),
+            (controls_after(&[DevelopmentControlChange::Time(5)]), vec![901, 902, 903]),
+            (controls_after(&[DevelopmentControlChange::NextTimestamp(950)]), vec![950, 951, 952]),
             (
-                with(&[Control::NextTimestamp(9000), Control::IncreaseTime(5)]),
+                controls_after(&[
+                    DevelopmentControlChange::NextTimestamp(9000),
+                    DevelopmentControlChange::IncreaseTime(5),
+                ]),
                 vec![9000, 9005, 9006],
             ),
-            (with(&[Control::TimestampInterval(Some(40))]), vec![940, 980, 1020]),
-            (with(&[]).with_requested_blocks(2, Some(12)), vec![1000, 1012, 1013]),
             (
-                with(&[Control::IncreaseTime(12)]).with_requested_blocks(3, Some(12)),
+                controls_after(&[DevelopmentControlChange::TimestampInterval(Some(40))]),
+                vec![940, 980, 1020],
+            ),
+            (controls_after(&[]).with_requested_blocks(2, Some(12)), vec![1000, 1012, 1013]),
+            (
+                controls_after(&[DevelopmentControlChange::IncreaseTime(12)])
+                    .with_requested_blocks(3, Some(12)),
                 vec![1012, 1024, 1036],
             ),
         ];
         for (controls, expected) in rows {
-            assert_eq!(times(controls.clone(), 900, 3), expected, "{controls:?}");
+            assert_eq!(next_timestamps(controls.clone(), 900, 3), expected, "{controls:?}");
         }
-        let late =
-            with(&[]).with(&Control::NextTimestamp(899), &head(900), NOW_MS, ChainRules::default());
+        let late = controls_after(&[]).with_change(
+            &DevelopmentControlChange::NextTimestamp(899),
+            &head(900),
+            NOW_MS,
+            ChainRules::default(),
+        );
         let text = "timestamp 899 is lower than previous block's timestamp 900";
         assert_eq!(late.unwrap_err().to_string(), text);
         // No number is too large.
-        with(&[Control::IncreaseTime(u64::MAX), Control::Time(u64::MAX)])
-            .with_requested_blocks(u64::MAX, None);
+        controls_after(&[
+            DevelopmentControlChange::IncreaseTime(u64::MAX),
+            DevelopmentControlChange::Time(u64::MAX),
+        ])
+        .with_requested_blocks(u64::MAX, None);
     }
 
     #[test]
     fn mining_a_block_decrements_the_number_of_blocks_left_to_mine() {
-        let mut controls = Controls::default().with_requested_blocks(2, None);
+        let mut controls = DevelopmentControls::default().with_requested_blocks(2, None);
         controls = controls.after_block();
         assert_eq!(controls.requested.map(|requested| requested.count), Some(1));
-        assert_eq!(controls.after_block(), Controls::default());
+        assert_eq!(controls.after_block(), DevelopmentControls::default());
     }
 }

@@ -1,7 +1,7 @@
 //! The account changes that test methods have made on top of blocks.
 
 use crate::{
-    AccountChange, DiffIndex, StateDiff, StateError, StateReader,
+    AccountChange, StateDiff, StateDiffIndex, StateReadError, StateReader,
     limits::DEVELOPMENT_EDITED_BLOCK_COUNT_MAX,
 };
 use std::{collections::BTreeMap, sync::Arc};
@@ -15,107 +15,110 @@ const CODE_BYTES_PER_KEY: usize = 64;
 /// edit therefore costs its own size times the logarithm of the total, amortised. Reads do not
 /// depend on how the changes are divided into layers.
 #[derive(Clone, Debug)]
-pub struct StateEdits {
+pub struct DevelopmentStateEdits {
     /// A lookup index over the changes of all layers.
-    pub index: Arc<DiffIndex>,
-    newest: Arc<StateDiff>,
-    /// The cost of merging `newest`.
-    weight: usize,
+    pub diff_index: Arc<StateDiffIndex>,
+    top_layer: Arc<StateDiff>,
+    /// The cost of merging `top_layer`.
+    merge_cost: usize,
     below: Option<Arc<Self>>,
 }
 
-impl StateEdits {
+impl DevelopmentStateEdits {
     pub(super) fn new(diff: StateDiff) -> Self {
-        Self::over(None, diff)
+        Self::stacked_on(None, diff)
     }
 
     /// Returns all the changes as one diff. This costs their total size.
-    pub fn diff(&self) -> Arc<StateDiff> {
-        let mut merged = self.newest.clone();
+    pub fn merged_diff(&self) -> Arc<StateDiff> {
+        let mut merged = self.top_layer.clone();
         let mut layer = self;
         while let Some(below) = &layer.below {
-            merged = Arc::new(below.newest.followed_by(&merged));
+            merged = Arc::new(below.top_layer.followed_by(&merged));
             layer = below;
         }
         merged
     }
 
-    fn over(mut below: Option<Arc<Self>>, mut diff: StateDiff) -> Self {
-        let mut merge_cost = weight_of(&diff);
-        while let Some(lower_layer) = below.take_if(|below| below.weight <= 2 * merge_cost) {
-            diff = lower_layer.newest.followed_by(&diff);
-            merge_cost = weight_of(&diff);
+    fn stacked_on(mut below: Option<Arc<Self>>, mut diff: StateDiff) -> Self {
+        let mut merge_cost = diff_merge_cost(&diff);
+        while let Some(lower_layer) = below.take_if(|below| below.merge_cost <= 2 * merge_cost) {
+            diff = lower_layer.top_layer.followed_by(&diff);
+            merge_cost = diff_merge_cost(&diff);
             below = lower_layer.below.clone();
         }
-        let index = DiffIndex::over(below.as_ref().map(|below| below.index.clone()), &diff);
-        Self { index: Arc::new(index), newest: Arc::new(diff), weight: merge_cost, below }
+        let index =
+            StateDiffIndex::stacked_on(below.as_ref().map(|below| below.diff_index.clone()), &diff);
+        Self { diff_index: Arc::new(index), top_layer: Arc::new(diff), merge_cost, below }
     }
 }
 
-impl PartialEq for StateEdits {
+impl PartialEq for DevelopmentStateEdits {
     fn eq(&self, other: &Self) -> bool {
-        self.diff() == other.diff()
+        self.merged_diff() == other.merged_diff()
     }
 }
 
-fn weight_of(diff: &StateDiff) -> usize {
+fn diff_merge_cost(diff: &StateDiff) -> usize {
     diff.key_count() + diff.codes.iter().map(|code| code.len() / CODE_BYTES_PER_KEY).sum::<usize>()
 }
 
 /// The state edits of recent blocks, keyed by the number of the block that they apply on top of.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct EditedBlocks {
+pub(super) struct StateEditsByBlock {
     /// The edits of all blocks but the highest. They are shared, so that a further edit of the
     /// highest block does not copy them.
-    lower: Arc<BTreeMap<u64, StateEdits>>,
-    highest: Option<(u64, StateEdits)>,
+    earlier_blocks: Arc<BTreeMap<u64, DevelopmentStateEdits>>,
+    latest_block: Option<(u64, DevelopmentStateEdits)>,
 }
 
-impl EditedBlocks {
-    pub(super) fn get(&self, block: u64) -> Option<&StateEdits> {
-        match &self.highest {
+impl StateEditsByBlock {
+    pub(super) fn get(&self, block: u64) -> Option<&DevelopmentStateEdits> {
+        match &self.latest_block {
             Some((number, edits)) if *number == block => Some(edits),
-            _ => self.lower.get(&block),
+            _ => self.earlier_blocks.get(&block),
         }
     }
 
     /// Returns the edits in ascending order of their blocks.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, StateEdits)> {
-        let lower = self.lower.iter().map(|(number, edits)| (*number, edits.clone()));
-        lower.chain(self.highest.clone())
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, DevelopmentStateEdits)> {
+        let lower = self.earlier_blocks.iter().map(|(number, edits)| (*number, edits.clone()));
+        lower.chain(self.latest_block.clone())
     }
 
     /// Returns these edits followed by `diff` on top of `block`.
-    pub(super) fn with(&self, block: u64, diff: &StateDiff) -> Self {
-        let edits = StateEdits::over(self.get(block).cloned().map(Arc::new), diff.clone());
-        match self.highest {
-            Some((number, _)) if number == block => {
-                Self { lower: self.lower.clone(), highest: Some((block, edits)) }
-            }
+    pub(super) fn with_diff(&self, block: u64, diff: &StateDiff) -> Self {
+        let edits =
+            DevelopmentStateEdits::stacked_on(self.get(block).cloned().map(Arc::new), diff.clone());
+        match self.latest_block {
+            Some((number, _)) if number == block => Self {
+                earlier_blocks: self.earlier_blocks.clone(),
+                latest_block: Some((block, edits)),
+            },
             _ => self.iter().chain([(block, edits)]).collect(),
         }
     }
 }
 
-impl FromIterator<(u64, StateEdits)> for EditedBlocks {
+impl FromIterator<(u64, DevelopmentStateEdits)> for StateEditsByBlock {
     /// Keeps the highest blocks, up to the limit. A later item replaces an earlier one of its
     /// block.
-    fn from_iter<I: IntoIterator<Item = (u64, StateEdits)>>(edits: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = (u64, DevelopmentStateEdits)>>(edits: I) -> Self {
         let mut lower = BTreeMap::from_iter(edits);
         while lower.len() > DEVELOPMENT_EDITED_BLOCK_COUNT_MAX {
             lower.pop_first();
         }
-        let highest = lower.pop_last();
-        Self { lower: Arc::new(lower), highest }
+        let latest_block = lower.pop_last();
+        Self { earlier_blocks: Arc::new(lower), latest_block }
     }
 }
 
 /// Removes from a block's diff the clearing of touched empty accounts (EIP-161). anvil keeps them,
 /// so that slots can be set at an address before its code.
-pub fn keep_empty_accounts(
+pub fn undo_empty_account_clearing(
     diff: &mut StateDiff,
     parent: &impl StateReader,
-) -> Result<(), StateError> {
+) -> Result<(), StateReadError> {
     for account in &mut diff.accounts {
         let is_cleared = match account.change {
             AccountChange::Deleted => true,
@@ -165,34 +168,38 @@ mod tests {
     #[test]
     fn stacked_state_overrides_read_the_same_as_merged_ones() {
         for seed in 0..50 {
-            let mut blocks = EditedBlocks::default();
+            let mut blocks = StateEditsByBlock::default();
             let mut merged = StateDiff::default();
             for step in 0..40 {
                 let diff = random_diff(seed, step);
-                blocks = blocks.with(7, &diff);
+                blocks = blocks.with_diff(7, &diff);
                 merged = merged.followed_by(&diff);
                 let edits = blocks.get(7).unwrap();
-                assert_eq!(*edits.diff(), merged, "seed {seed}");
-                let read = |index: &DiffIndex| {
+                assert_eq!(*edits.merged_diff(), merged, "seed {seed}");
+                let read = |index: &StateDiffIndex| {
                     [0, 1, 2, 3].map(Address::with_last_byte).map(|at| {
                         let slots = [0, 1, 2, 3].map(|slot| index.storage(&at, &U256::from(slot)));
                         (index.account(&at), index.has_storage(&at), slots)
                     })
                 };
-                assert_eq!(read(&edits.index), read(&DiffIndex::new(&merged)), "seed {seed}");
+                assert_eq!(
+                    read(&edits.diff_index),
+                    read(&StateDiffIndex::new(&merged)),
+                    "seed {seed}"
+                );
             }
         }
     }
 
     #[test]
     fn cost_of_state_edits_is_proportional_to_their_size() {
-        let mut blocks = EditedBlocks::default();
+        let mut blocks = StateEditsByBlock::default();
         let mut work = 0;
         for step in 0..2_000 {
             let mut diff = random_diff(0, step);
             diff.accounts[0].address = Address::left_padding_from(&step.to_be_bytes());
-            blocks = blocks.with(7, &diff);
-            work += blocks.get(7).unwrap().weight;
+            blocks = blocks.with_diff(7, &diff);
+            work += blocks.get(7).unwrap().merge_cost;
         }
         // Copying all earlier edits each time would take 4 million.
         assert!(work < 40_000, "{work}");

@@ -6,17 +6,17 @@ use alloy_primitives::hex;
 
 const ALICE: Address = Address::repeat_byte(1);
 
-fn balance(wei: u64) -> AccountEdit {
+fn balance_edit(wei: u64) -> AccountEdit {
     AccountEdit { address: ALICE, balance: Some(U256::from(wei)), ..AccountEdit::default() }
 }
 
-fn apply(
-    development: &Development,
+fn apply_edits(
+    development: &DevelopmentChainState,
     log_index: u64,
     head: u64,
     edits: &[AccountEdit],
-) -> Development {
-    let diff = changes_of(&MemoryState::default(), edits).unwrap();
+) -> DevelopmentChainState {
+    let diff = account_edits_to_diff(&MemoryState::default(), edits).unwrap();
     development.with_edits(log_index, head, &diff)
 }
 
@@ -25,13 +25,14 @@ fn leader_with_a_lagging_clock_does_not_advance_chain_time() {
     let recorded_ms = 9_000_000;
     let behind_ms = 1_000;
     let rules = ChainRules::default();
-    let started = Development::default().with_start(1, recorded_ms);
-    let (before, id) = started.remember(2, recorded_ms, (0, B256::ZERO), Vec::new());
+    let started = DevelopmentChainState::default().with_initial_controls_recorded(1, recorded_ms);
+    let (before, id) = started.take_snapshot(2, recorded_ms, (0, B256::ZERO), Vec::new());
     for (now_ms, offset_ms) in [(behind_ms, 0), (recorded_ms + 5, -5)] {
-        let revert = before.entry(DevelopmentCommand::Revert(id), now_ms).now_ms;
-        let reverted = before.after_revert(3, revert, id, before.moment(id).unwrap(), rules);
+        let revert = before.entry_for_command(DevelopmentCommand::Revert(id), now_ms).now_ms;
+        let reverted = before.after_revert(3, revert, id, before.snapshot(id).unwrap(), rules);
         assert_eq!(reverted.controls.time_offset_ms, offset_ms);
-        let reset = before.after_reset(3, before.entry(DevelopmentCommand::Reset, now_ms).now_ms);
+        let reset = before
+            .after_reset(3, before.entry_for_command(DevelopmentCommand::Reset, now_ms).now_ms);
         assert_eq!(reset.controls.time_offset_ms, offset_ms);
     }
 }
@@ -41,7 +42,7 @@ fn dev_state_overrides_change_only_the_specified_account_fields() {
     let mut state = MemoryState::default();
     let slot = |value: u64| (U256::from(1), U256::from(value));
     let edits = [
-        balance(5),
+        balance_edit(5),
         AccountEdit { address: ALICE, earned: U256::from(2), ..AccountEdit::default() },
         AccountEdit { address: ALICE, storage: vec![slot(3)], ..AccountEdit::default() },
         AccountEdit {
@@ -51,65 +52,79 @@ fn dev_state_overrides_change_only_the_specified_account_fields() {
             ..AccountEdit::default()
         },
     ];
-    state.apply(&changes_of(&state, &edits).unwrap());
+    state.apply(&account_edits_to_diff(&state, &edits).unwrap());
     let account = state.accounts[&ALICE];
     assert_eq!((account.nonce, account.balance), (9, U256::from(7)));
     assert_eq!(state.code(account.code_hash).unwrap(), Bytes::from_static(&[0x60]));
     assert_eq!(state.storage(ALICE, U256::from(1)).unwrap(), U256::from(3));
     // An empty account is treated as nonexistent.
     let nothing = [
-        AccountEdit { nonce: Some(0), code: Some(Bytes::new()), ..balance(0) },
+        AccountEdit { nonce: Some(0), code: Some(Bytes::new()), ..balance_edit(0) },
         AccountEdit { address: ALICE, storage: vec![slot(0)], ..AccountEdit::default() },
     ];
     state.storage.clear();
-    state.apply(&changes_of(&state, &nothing).unwrap());
+    state.apply(&account_edits_to_diff(&state, &nothing).unwrap());
     assert!(state.accounts.is_empty());
 }
 
 #[test]
 fn revert_consumes_its_snapshot_and_all_later_snapshots() {
-    let empty = Development::default();
+    let empty = DevelopmentChainState::default();
     let hash = B256::repeat_byte(7);
-    let edited = apply(&empty, 1, 4, &[balance(5)]);
-    let (first, id) = edited.remember(2, 10_000, (4, hash), Vec::new());
-    let (second, later) = first.remember(3, 11_000, (4, hash), Vec::new());
+    let edited = apply_edits(&empty, 1, 4, &[balance_edit(5)]);
+    let (first, id) = edited.take_snapshot(2, 10_000, (4, hash), Vec::new());
+    let (second, later) = first.take_snapshot(3, 11_000, (4, hash), Vec::new());
     assert_eq!((id, later), (0, 1));
-    let advanced = apply(&apply(&second, 4, 4, &[balance(6)]), 5, 7, &[balance(7)]);
-    let snapshot = advanced.moment(id).unwrap().clone();
+    let advanced =
+        apply_edits(&apply_edits(&second, 4, 4, &[balance_edit(6)]), 5, 7, &[balance_edit(7)]);
+    let snapshot = advanced.snapshot(id).unwrap().clone();
     let reverted = advanced.after_revert(6, 60_000, id, &snapshot, ChainRules::default());
-    assert_eq!(reverted.edits_on(4), edited.edits_on(4));
-    assert_eq!(reverted.edits_on(7), None);
-    assert_eq!((reverted.moment(0), reverted.moment(1)), (None, None));
+    assert_eq!(reverted.edits_on_block(4), edited.edits_on_block(4));
+    assert_eq!(reverted.edits_on_block(7), None);
+    assert_eq!((reverted.snapshot(0), reverted.snapshot(1)), (None, None));
     // The chain's clock resumes from the snapshot's time.
-    assert_eq!(reverted.controls.time_ms(60_500), 10_500);
-    assert_eq!(Development::from_bytes(&advanced.to_bytes()), Ok(advanced));
-    assert_eq!(Development::from_bytes(&reverted.to_bytes()), Ok(reverted));
+    assert_eq!(reverted.controls.chain_time_ms(60_500), 10_500);
+    assert_eq!(DevelopmentChainState::from_bytes(&advanced.to_bytes()), Ok(advanced));
+    assert_eq!(DevelopmentChainState::from_bytes(&reverted.to_bytes()), Ok(reverted));
 }
 
 #[test]
 fn reset_restores_the_initial_dev_state() {
-    let at_start = Controls { automine: false, time_offset_ms: -9_000, ..Controls::default() };
-    let later = Controls { impersonates_all: true, time_offset_ms: 7, ..Controls::default() };
-    let unmarked = Development::default().with_controls(1, at_start.clone());
-    assert_eq!(unmarked.after_reset(2, 10_000).controls, Controls::default());
-    let mut marked = unmarked.with_start(2, 10_000).with_controls(3, later.clone());
+    let at_start = DevelopmentControls {
+        automine: false,
+        time_offset_ms: -9_000,
+        ..DevelopmentControls::default()
+    };
+    let later = DevelopmentControls {
+        impersonates_all: true,
+        time_offset_ms: 7,
+        ..DevelopmentControls::default()
+    };
+    let unmarked = DevelopmentChainState::default().with_controls(1, at_start.clone());
+    assert_eq!(unmarked.after_reset(2, 10_000).controls, DevelopmentControls::default());
+    let mut marked =
+        unmarked.with_initial_controls_recorded(2, 10_000).with_controls(3, later.clone());
     let time_offset_ms = 1_000 - 60_000;
     let twice = marked.after_reset(4, 20_000).after_reset(5, 60_000);
-    assert_eq!(twice.controls, Controls { time_offset_ms, ..at_start });
+    assert_eq!(twice.controls, DevelopmentControls { time_offset_ms, ..at_start });
     let preserved = marked.after_chain_reset(4, 60_000);
-    assert_eq!(preserved.controls, Controls { time_offset_ms, ..later });
-    assert_eq!((marked.reset_index, preserved.reset_index, twice.reset_index), (0, 4, 5));
+    assert_eq!(preserved.controls, DevelopmentControls { time_offset_ms, ..later });
+    assert_eq!(
+        (marked.reset_log_index, preserved.reset_log_index, twice.reset_log_index),
+        (0, 4, 5)
+    );
     marked = twice;
-    marked.oldest_block = 5;
-    assert_eq!(Development::from_bytes(&marked.to_bytes()), Ok(marked));
+    marked.oldest_unwindable_block = 5;
+    assert_eq!(DevelopmentChainState::from_bytes(&marked.to_bytes()), Ok(marked));
 }
 
 #[test]
 fn dev_state_encoding_is_stable() {
-    let edited = apply(&Development::default(), 1, 4, &[balance(5)]);
-    let (stored, _) = edited.remember(2, 10_000, (4, B256::ZERO), Vec::new());
-    let edits = hex::encode_prefixed(encode_diff(&edited.edits_on(4).unwrap().diff()));
-    let transactions = hex::encode_prefixed(encode_transactions(&[]));
+    let edited = apply_edits(&DevelopmentChainState::default(), 1, 4, &[balance_edit(5)]);
+    let (stored, _) = edited.take_snapshot(2, 10_000, (4, B256::ZERO), Vec::new());
+    let edits =
+        hex::encode_prefixed(encode_state_diff(&edited.edits_on_block(4).unwrap().merged_diff()));
+    let transactions = hex::encode_prefixed(encode_stored_transactions(&[]));
     let hash = B256::ZERO;
     let controls = r#"{"automine":true,"blockTimeMs":null,"timeOffsetMs":0,"timestampInterval":null,"feeRecipient":null,"gasLimit":null,"impersonated":[],"impersonatesAll":false,"next":{"timestamp":null,"baseFee":null,"prevRandao":null,"beaconRoot":null},"owed":null}"#;
     let snapshot = format!(

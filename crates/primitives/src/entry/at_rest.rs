@@ -6,8 +6,8 @@ use alloy_eips::eip2718::Encodable2718;
 use alloy_rlp::{BufMut, Encodable, Header};
 
 /// Encodes transactions as an RLP list whose only item is the list of transactions.
-pub(super) fn transactions(transactions: &[Transaction]) -> Vec<u8> {
-    let transactions: Vec<_> = transactions.iter().map(TransactionAtRest::new).collect();
+pub(super) fn encode_transaction_list(transactions: &[Transaction]) -> Vec<u8> {
+    let transactions: Vec<_> = transactions.iter().map(StoredTransactionEncoder::new).collect();
     let header = Header { list: true, payload_length: transactions.length() };
     let mut out = Vec::with_capacity(header.length() + header.payload_length);
     header.encode(&mut out);
@@ -16,18 +16,18 @@ pub(super) fn transactions(transactions: &[Transaction]) -> Vec<u8> {
 }
 
 /// Encodes receipts as an RLP list.
-pub(super) fn receipts(receipts: &[Receipt]) -> Vec<u8> {
-    alloy_rlp::encode(receipts.iter().map(ReceiptAtRest::new).collect::<Vec<_>>())
+pub(super) fn encode_receipt_list(receipts: &[Receipt]) -> Vec<u8> {
+    alloy_rlp::encode(receipts.iter().map(StoredReceiptEncoder::new).collect::<Vec<_>>())
 }
 
-/// Encodes a borrowed transaction in the format of [`WireTransaction`](super::WireTransaction),
-/// without copying it.
-struct TransactionAtRest<'a> {
+/// Encodes a borrowed transaction in the format of
+/// [`RlpTransactionWithSender`](super::RlpTransactionWithSender), without copying it.
+struct StoredTransactionEncoder<'a> {
     transaction: &'a Transaction,
     raw_length: usize,
 }
 
-impl<'a> TransactionAtRest<'a> {
+impl<'a> StoredTransactionEncoder<'a> {
     fn new(transaction: &'a Transaction) -> Self {
         Self { transaction, raw_length: transaction.encode_2718_len() }
     }
@@ -43,7 +43,7 @@ impl<'a> TransactionAtRest<'a> {
     }
 }
 
-impl Encodable for TransactionAtRest<'_> {
+impl Encodable for StoredTransactionEncoder<'_> {
     fn encode(&self, out: &mut dyn BufMut) {
         self.header().encode(out);
         self.transaction.signer_ref().encode(out);
@@ -57,14 +57,14 @@ impl Encodable for TransactionAtRest<'_> {
     }
 }
 
-/// Encodes a borrowed receipt in the format of [`WireReceipt`](super::WireReceipt), without copying
+/// Encodes a borrowed receipt in the format of [`RlpReceipt`](super::RlpReceipt), without copying
 /// its logs.
-struct ReceiptAtRest<'a> {
+struct StoredReceiptEncoder<'a> {
     receipt: &'a Receipt,
     payload_length: usize,
 }
 
-impl<'a> ReceiptAtRest<'a> {
+impl<'a> StoredReceiptEncoder<'a> {
     fn new(receipt: &'a Receipt) -> Self {
         let status = match receipt.status {
             Eip658Value::Eip658(_) => 1,
@@ -79,7 +79,7 @@ impl<'a> ReceiptAtRest<'a> {
     }
 }
 
-impl Encodable for ReceiptAtRest<'_> {
+impl Encodable for StoredReceiptEncoder<'_> {
     fn encode(&self, out: &mut dyn BufMut) {
         self.header().encode(out);
         match &self.receipt.status {
@@ -98,9 +98,9 @@ impl Encodable for ReceiptAtRest<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::entry::{WireReceipt, WireTransaction, WireTransactions};
-    use crate::{Receipt, Transaction, decode_receipts, decode_transactions};
-    use crate::{encode_receipts, encode_transactions};
+    use crate::entry::{RlpReceipt, RlpTransactionList, RlpTransactionWithSender};
+    use crate::{Receipt, Transaction, decode_stored_receipts, decode_stored_transactions};
+    use crate::{encode_stored_receipts, encode_stored_transactions};
     use alloy_consensus::{Eip658Value, Signed, TxEnvelope, TxLegacy, transaction::Recovered};
     use alloy_primitives::{Address, B256, Bytes, Log, LogData, Signature};
     use std::sync::Arc;
@@ -121,19 +121,19 @@ mod tests {
     fn stored_transactions_and_receipts_match_the_wire_encoding_and_round_trip() {
         for count in [0, 1, 3, 300] {
             let transactions: Vec<_> = (0..count).map(|at| transaction(at % 70)).collect();
-            let rlp = transactions.iter().map(WireTransaction::from).collect();
-            let bytes = encode_transactions(&transactions);
-            assert_eq!(bytes, alloy_rlp::encode(WireTransactions { transactions: rlp }));
-            assert_eq!(decode_transactions(&mut &*bytes).unwrap(), transactions);
+            let rlp = transactions.iter().map(RlpTransactionWithSender::from).collect();
+            let bytes = encode_stored_transactions(&transactions);
+            assert_eq!(bytes, alloy_rlp::encode(RlpTransactionList { transactions: rlp }));
+            assert_eq!(decode_stored_transactions(&mut &*bytes).unwrap(), transactions);
         }
         let receipts = [
             receipt(Eip658Value::Eip658(false), 0, 0),
             receipt(Eip658Value::Eip658(true), 21_000, 1),
             receipt(Eip658Value::PostState(B256::repeat_byte(4)), u64::MAX, 60),
         ];
-        let rlp: Vec<_> = receipts.iter().map(WireReceipt::from).collect();
-        let bytes = encode_receipts(&receipts);
+        let rlp: Vec<_> = receipts.iter().map(RlpReceipt::from).collect();
+        let bytes = encode_stored_receipts(&receipts);
         assert_eq!(bytes, alloy_rlp::encode(rlp));
-        assert_eq!(decode_receipts(&bytes).unwrap(), receipts);
+        assert_eq!(decode_stored_receipts(&bytes).unwrap(), receipts);
     }
 }

@@ -8,37 +8,40 @@ use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
 use alloy_trie::{HashBuilder, Nibbles, TrieAccount, root::storage_root_unhashed};
 use std::{collections::BTreeMap, fmt, iter};
 
-/// The target packed size of each chunk of [`Allocation::parts`]. A single partition may exceed it.
-const PART_BYTES: usize = 64 << 10;
+/// The target packed size of each chunk of [`Allocation::state_diff_chunks`]. A single partition
+/// may exceed it.
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// The accounts of the genesis block, in packed form. They are unpacked one partition at a time.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Allocation {
+pub struct GenesisAllocation {
     /// Packed accounts keyed by the first byte of their hashed address, in insertion order.
     partitions: BTreeMap<u8, Vec<u8>>,
 }
 
 #[derive(RlpEncodable, RlpDecodable)]
-struct AccountRecord {
+struct PackedGenesisAccount {
     address: Address,
     nonce: u64,
     balance: U256,
     code: Bytes,
-    storage: Vec<SlotRecord>,
+    storage: Vec<PackedStorageSlot>,
 }
 
 #[derive(RlpEncodable, RlpDecodable)]
-struct SlotRecord {
+struct PackedStorageSlot {
     slot: U256,
     value: U256,
 }
 
-impl Allocation {
+impl GenesisAllocation {
     /// Adds an account. If an address occurs twice, the later entry wins, as in geth.
     pub(super) fn insert(&mut self, address: Address, account: GenesisAccount) {
-        let slot =
-            |(slot, value): (B256, B256)| SlotRecord { slot: slot.into(), value: value.into() };
-        let record = AccountRecord {
+        let slot = |(slot, value): (B256, B256)| PackedStorageSlot {
+            slot: slot.into(),
+            value: value.into(),
+        };
+        let record = PackedGenesisAccount {
             address,
             nonce: account.nonce.unwrap_or(0),
             balance: account.balance,
@@ -50,33 +53,39 @@ impl Allocation {
 
     /// Returns the account at this address. The lookup decodes its whole partition.
     pub fn get(&self, address: Address) -> Option<GenesisAccount> {
-        let records = self.records(keccak256(address)[0]);
+        let records = self.decode_partition(keccak256(address)[0]);
         records.filter(|record| record.address == address).last().map(GenesisAccount::from)
     }
 
     /// Returns all accounts, by partition and address.
     pub fn iter(&self) -> impl Iterator<Item = (Address, GenesisAccount)> {
-        self.partitions.keys().flat_map(|partition| self.partition(*partition))
+        self.partitions.keys().flat_map(|partition| self.accounts_in_partition(*partition))
     }
 
     /// Returns the accounts of one partition.
-    pub(super) fn partition(&self, partition: u8) -> BTreeMap<Address, GenesisAccount> {
-        self.records(partition).map(|record| (record.address, record.into())).collect()
+    pub(super) fn accounts_in_partition(&self, partition: u8) -> BTreeMap<Address, GenesisAccount> {
+        self.decode_partition(partition).map(|record| (record.address, record.into())).collect()
     }
 
     /// Returns all accounts as diffs on the empty state. Each diff covers whole partitions and is
     /// small relative to the allocation.
-    pub fn parts(&self) -> impl Iterator<Item = StateDiff> {
+    pub fn state_diff_chunks(&self) -> impl Iterator<Item = StateDiff> {
         let bytes: usize = self.partitions.values().map(Vec::len).sum();
-        let step = (256 / (1 + bytes / PART_BYTES)).max(1);
-        (0..=u8::MAX).step_by(step).map(move |first| self.state((first..=u8::MAX).take(step)))
+        let step = (256 / (1 + bytes / CHUNK_BYTES)).max(1);
+        (0..=u8::MAX)
+            .step_by(step)
+            .map(move |first| self.state_diff_of_partitions((first..=u8::MAX).take(step)))
     }
 
     /// Returns the accounts of these partitions with their codes, as a diff on the empty state.
-    pub(super) fn state(&self, partitions: impl IntoIterator<Item = u8>) -> StateDiff {
+    pub(super) fn state_diff_of_partitions(
+        &self,
+        partitions: impl IntoIterator<Item = u8>,
+    ) -> StateDiff {
         let mut accounts = Vec::new();
         let mut codes = BTreeMap::new();
-        for (address, account) in partitions.into_iter().flat_map(|p| self.partition(p)) {
+        for (address, account) in partitions.into_iter().flat_map(|p| self.accounts_in_partition(p))
+        {
             let fields = account_fields(&account);
             accounts.push(AccountDiff {
                 address,
@@ -94,7 +103,7 @@ impl Allocation {
     pub(super) fn state_root(&self) -> B256 {
         let mut trie = HashBuilder::default();
         for partition in self.partitions.keys() {
-            let accounts = self.partition(*partition);
+            let accounts = self.accounts_in_partition(*partition);
             let mut leaves: Vec<_> =
                 accounts.iter().map(|(address, account)| (keccak256(address), account)).collect();
             leaves.sort_unstable_by_key(|(hash, _)| *hash);
@@ -109,22 +118,25 @@ impl Allocation {
         trie.root()
     }
 
-    fn records(&self, partition: u8) -> impl Iterator<Item = AccountRecord> {
+    fn decode_partition(&self, partition: u8) -> impl Iterator<Item = PackedGenesisAccount> {
         let mut rest = self.partitions.get(&partition).map_or(&[][..], Vec::as_slice);
         iter::from_fn(move || {
-            (!rest.is_empty()).then(|| AccountRecord::decode(&mut rest).expect("`insert` wrote it"))
+            (!rest.is_empty())
+                .then(|| PackedGenesisAccount::decode(&mut rest).expect("`insert` wrote it"))
         })
     }
 }
 
-impl fmt::Debug for Allocation {
+impl fmt::Debug for GenesisAllocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.iter()).finish()
     }
 }
 
-impl From<AccountRecord> for GenesisAccount {
-    fn from(AccountRecord { nonce, balance, code, storage, .. }: AccountRecord) -> Self {
+impl From<PackedGenesisAccount> for GenesisAccount {
+    fn from(
+        PackedGenesisAccount { nonce, balance, code, storage, .. }: PackedGenesisAccount,
+    ) -> Self {
         let slots = storage.iter().map(|slot| (slot.slot.into(), slot.value.into()));
         Self {
             nonce: (nonce != 0).then_some(nonce),
@@ -156,7 +168,7 @@ mod tests {
 
     #[test]
     fn packed_genesis_accounts_match_a_map_model() {
-        let mut packed = Allocation::default();
+        let mut packed = GenesisAllocation::default();
         let mut map = BTreeMap::new();
         for number in 1..3000_u64 {
             let word = keccak256(number.to_be_bytes());
@@ -182,9 +194,10 @@ mod tests {
         assert_eq!(packed.get(Address::repeat_byte(1)), None);
         assert_eq!(packed.state_root(), state_root_ref_unhashed(&map));
 
-        assert!(packed.parts().count() > 1);
-        let mut accounts: Vec<_> = packed.parts().flat_map(|part| part.accounts).collect();
+        assert!(packed.state_diff_chunks().count() > 1);
+        let mut accounts: Vec<_> =
+            packed.state_diff_chunks().flat_map(|part| part.accounts).collect();
         accounts.sort_by_key(|account| account.address);
-        assert_eq!(accounts, packed.state(0..=u8::MAX).accounts);
+        assert_eq!(accounts, packed.state_diff_of_partitions(0..=u8::MAX).accounts);
     }
 }

@@ -1,23 +1,26 @@
 //! Other clients' allowlist keys in a genesis file: ev-reth's is translated, and Subnet-EVM's are
 //! refused.
 
-use super::KeyEffect;
+use super::GenesisDiagnosticSeverity;
 use alloy_genesis::ChainConfig;
 use serde_json::{Map, Value};
 
 /// The key of ev-reth's section in `config`.
-const EVOLVE: &str = "evolve";
+const EVOLVE_SECTION_KEY: &str = "evolve";
 /// The key of ev-reth's deployer allowlist. An empty list allows every account.
-const DEPLOYERS: &str = "deployAllowlist";
+const EVOLVE_DEPLOYERS_KEY: &str = "deployAllowlist";
 /// The key of the first block to which ev-reth applies its deployer allowlist.
-const ACTIVATION: &str = "deployAllowlistActivationHeight";
+const EVOLVE_ACTIVATION_KEY: &str = "deployAllowlistActivationHeight";
 
 /// Moves ev-reth's list to `deployers` in `options`, the content of `config.blockraft`.
 ///
 /// Unlike other translated keys, it does not stay in `config`. That changes the cluster id, so a
 /// release which ignores the key cannot join the cluster with the same file.
-pub(super) fn translate(config: &mut ChainConfig, options: &mut Map<String, Value>) {
-    let is_evolve = |key: &str| key.eq_ignore_ascii_case(EVOLVE);
+pub(super) fn translate_evolve_allowlist(
+    config: &mut ChainConfig,
+    options: &mut Map<String, Value>,
+) {
+    let is_evolve = |key: &str| key.eq_ignore_ascii_case(EVOLVE_SECTION_KEY);
     let ignored = options.get("ignoredKeys").and_then(Value::as_array);
     let is_ignored = ignored.into_iter().flatten().filter_map(Value::as_str).any(is_evolve);
     if is_ignored || options.contains_key("deployers") {
@@ -25,8 +28,9 @@ pub(super) fn translate(config: &mut ChainConfig, options: &mut Map<String, Valu
     }
     let section = config.extra_fields.iter_mut().find(|(key, _)| is_evolve(key));
     let Some(section) = section.and_then(|(_, value)| value.as_object_mut()) else { return };
-    let key =
-        section.iter().find(|(key, list)| key.eq_ignore_ascii_case(DEPLOYERS) && !is_unset(list));
+    let key = section
+        .iter()
+        .find(|(key, list)| key.eq_ignore_ascii_case(EVOLVE_DEPLOYERS_KEY) && !is_unset(list));
     if let Some(list) = key.map(|(key, _)| key.clone()).and_then(|key| section.remove(&key)) {
         options.insert("deployers".to_owned(), list);
     }
@@ -34,7 +38,7 @@ pub(super) fn translate(config: &mut ChainConfig, options: &mut Map<String, Valu
 
 /// Returns the config without allowlists, for the chain specification, which is copied often and
 /// served to every client.
-pub(super) fn without_lists(config: &ChainConfig) -> ChainConfig {
+pub(super) fn config_without_allowlists(config: &ChainConfig) -> ChainConfig {
     let mut config = config.clone();
     if let Some(options) = config.extra_fields.get_mut("blockraft").and_then(Value::as_object_mut) {
         options.retain(|key, _| key != "senders" && key != "deployers");
@@ -43,33 +47,37 @@ pub(super) fn without_lists(config: &ChainConfig) -> ChainConfig {
 }
 
 /// Returns whether a lower-case key of `config` is one of the other clients' allowlist keys that
-/// [`review`] handles.
-pub(super) fn covers(key: &str) -> bool {
-    matches!(key, EVOLVE | "txallowlistconfig" | "contractdeployerallowlistconfig")
+/// [`diagnose_allowlist_key`] handles.
+pub(super) fn is_allowlist_key(key: &str) -> bool {
+    matches!(key, EVOLVE_SECTION_KEY | "txallowlistconfig" | "contractdeployerallowlistconfig")
 }
 
-/// Returns the diagnostic for a key that [`covers`] accepts, or `None` if the key is honoured.
-pub(super) fn review(key: &str, value: &Value) -> Option<(KeyEffect, &'static str)> {
-    if key != EVOLVE {
+/// Returns the diagnostic for a key that [`is_allowlist_key`] accepts, or `None` if the key is
+/// honoured.
+pub(super) fn diagnose_allowlist_key(
+    key: &str,
+    value: &Value,
+) -> Option<(GenesisDiagnosticSeverity, &'static str)> {
+    if key != EVOLVE_SECTION_KEY {
         let advice = "is a precompile of Subnet-EVM, and without it the chain would be open to every account: list the \
             accounts in `config.blockraft.senders` or `config.blockraft.deployers` instead";
-        return Some((KeyEffect::Refused, advice));
+        return Some((GenesisDiagnosticSeverity::Refused, advice));
     }
     let set_fields =
         || value.as_object().into_iter().flatten().filter(|(_, value)| !is_unset(value));
     let has_field = |name: &str| set_fields().any(|(key, _)| key.eq_ignore_ascii_case(name));
     if has_field("baseFeeSink") || has_field("mintAdmin") {
         let advice = "has `baseFeeSink` or `mintAdmin`, which are not supported: base fees are burnt, and no precompile mints";
-        return Some((KeyEffect::Refused, advice));
+        return Some((GenesisDiagnosticSeverity::Refused, advice));
     }
-    let advice = if has_field(DEPLOYERS) {
+    let advice = if has_field(EVOLVE_DEPLOYERS_KEY) {
         "has a `deployAllowlist` without effect: `config.blockraft` overrides it"
-    } else if has_field(ACTIVATION) {
+    } else if has_field(EVOLVE_ACTIVATION_KEY) {
         "has a `deployAllowlistActivationHeight` without effect: the list of deployers applies from the start"
     } else {
         "has no effect here, apart from `deployAllowlist`"
     };
-    set_fields().next().map(|_| (KeyEffect::Ignored, advice))
+    set_fields().next().map(|_| (GenesisDiagnosticSeverity::Ignored, advice))
 }
 
 /// Returns whether a value of ev-reth's section means the same as its absence.

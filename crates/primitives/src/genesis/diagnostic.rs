@@ -4,18 +4,18 @@ use std::fmt;
 
 /// A diagnostic for a genesis key that does not have the effect that its author expects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyFinding {
+pub struct GenesisDiagnostic {
     /// The genesis key, as the file spells it.
     pub key: String,
     /// Whether the genesis file is refused, or the key is only ignored.
-    pub effect: KeyEffect,
+    pub severity: GenesisDiagnosticSeverity,
     /// An explanation of the problem, and the suggested fix.
     pub advice: &'static str,
 }
 
-/// The severity of a [`KeyFinding`].
+/// The severity of a [`GenesisDiagnostic`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyEffect {
+pub enum GenesisDiagnosticSeverity {
     /// The chain would accept different blocks or transactions than the file describes, so creating
     /// a data directory is refused.
     Refused,
@@ -23,7 +23,7 @@ pub enum KeyEffect {
     Ignored,
 }
 
-impl fmt::Display for KeyFinding {
+impl fmt::Display for GenesisDiagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "`{}` {}", self.key.escape_debug(), self.advice)
     }

@@ -1,14 +1,14 @@
 //! Compares two genesis files key by key.
 
 use super::ClusterGenesis;
-use crate::chain_spec::portable_config;
+use crate::chain_spec::json_safe_config;
 use alloy_genesis::Genesis;
 use serde_json::Value;
 use std::fmt;
 
 /// A key whose value differs between two genesis files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference {
+pub struct GenesisDifference {
     /// The key's full path, such as `config.chainId`.
     pub key: String,
     /// The value in the first file, or `None` if it is absent.
@@ -17,7 +17,7 @@ pub struct Difference {
     pub second: Option<String>,
 }
 
-impl fmt::Display for Difference {
+impl fmt::Display for GenesisDifference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let display =
             |value: &Option<String>| value.clone().unwrap_or_else(|| "nothing".to_owned());
@@ -27,10 +27,10 @@ impl fmt::Display for Difference {
 
 impl ClusterGenesis {
     /// Returns the differences from `other`, excluding accounts, in key order.
-    pub fn differences(&self, other: &Self) -> Vec<Difference> {
+    pub fn differences(&self, other: &Self) -> Vec<GenesisDifference> {
         let json = |genesis: &Self| {
             let genesis = Genesis {
-                config: portable_config(&genesis.genesis.config),
+                config: json_safe_config(&genesis.genesis.config),
                 ..genesis.genesis.clone()
             };
             let mut genesis = serde_json::to_value(genesis).expect("plain data");
@@ -40,28 +40,29 @@ impl ClusterGenesis {
             genesis
         };
         let mut differences = Vec::new();
-        compare("", Some(&json(self)), Some(&json(other)), &mut differences);
+        collect_differences("", Some(&json(self)), Some(&json(other)), &mut differences);
         let options = |genesis: &Self| serde_json::to_value(&genesis.options).expect("plain data");
         let first = options(self);
         let second = options(other);
-        compare("config.blockraft", Some(&first), Some(&second), &mut differences);
+        collect_differences("config.blockraft", Some(&first), Some(&second), &mut differences);
         differences
     }
 
     /// Returns the genesis accounts that differ from those of `other`.
-    pub fn account_differences(&self, other: &Self) -> impl Iterator<Item = Difference> {
+    pub fn account_differences(&self, other: &Self) -> impl Iterator<Item = GenesisDifference> {
         (0..=u8::MAX).flat_map(|partition| {
-            let [first, second] = [&self.accounts, &other.accounts]
-                .map(|all| serde_json::to_value(all.partition(partition)).expect("plain data"));
+            let [first, second] = [&self.accounts, &other.accounts].map(|all| {
+                serde_json::to_value(all.accounts_in_partition(partition)).expect("plain data")
+            });
             let mut differences = Vec::new();
-            compare("alloc", Some(&first), Some(&second), &mut differences);
+            collect_differences("alloc", Some(&first), Some(&second), &mut differences);
             differences
         })
     }
 }
 
 /// Formats a JSON value for a message. A long array, such as an allowlist, is summarized.
-fn describe(value: &Value) -> String {
+fn format_json_value(value: &Value) -> String {
     const SHOWN_COUNT_MAX: usize = 8;
     match value {
         Value::Array(items) if items.len() > SHOWN_COUNT_MAX => {
@@ -71,7 +72,12 @@ fn describe(value: &Value) -> String {
     }
 }
 
-fn compare(path: &str, first: Option<&Value>, second: Option<&Value>, out: &mut Vec<Difference>) {
+fn collect_differences(
+    path: &str,
+    first: Option<&Value>,
+    second: Option<&Value>,
+    out: &mut Vec<GenesisDifference>,
+) {
     if first == second {
         return;
     }
@@ -82,13 +88,13 @@ fn compare(path: &str, first: Option<&Value>, second: Option<&Value>, out: &mut 
             keys.dedup();
             for key in keys {
                 let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-                compare(&path, a.get(key), b.get(key), out);
+                collect_differences(&path, a.get(key), b.get(key), out);
             }
         }
-        _ => out.push(Difference {
+        _ => out.push(GenesisDifference {
             key: path.to_owned(),
-            first: first.map(describe),
-            second: second.map(describe),
+            first: first.map(format_json_value),
+            second: second.map(format_json_value),
         }),
     }
 }

@@ -2,10 +2,12 @@
 //! numbers or strings, decimal or hexadecimal. Other clients' keys are ignored in accounts and kept
 //! in `config`, where they are diagnosed later.
 
-use super::{Allocation, GenesisError, OPTION_KEYS, OPTION_NUMBERS, SIGNERS_RULES_KEY};
+use super::{
+    GenesisAllocation, GenesisError, NON_NUMERIC_OPTION_KEYS, NUMERIC_OPTION_KEYS, POA_RULES_KEY,
+};
 use crate::{
-    chain_spec::{FORK_KEYS, blob_forks},
-    text::text_reader,
+    chain_spec::{SCHEDULABLE_HARDFORK_KEYS, blob_hardfork_names},
+    text::decoding_text_reader,
 };
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_primitives::{Address, B256, U256, hex};
@@ -20,8 +22,9 @@ use std::{
     io::{self, BufReader, Read},
 };
 
-const TOP: &[&str] = &["config", "extraData", "gasUsed", "mixHash", "coinbase", "parentHash"];
-const TOP_NUMBERS: &[&str] = &[
+const TOP_LEVEL_KEYS: &[&str] =
+    &["config", "extraData", "gasUsed", "mixHash", "coinbase", "parentHash"];
+const NUMERIC_TOP_LEVEL_KEYS: &[&str] = &[
     "nonce",
     "timestamp",
     "gasLimit",
@@ -32,7 +35,7 @@ const TOP_NUMBERS: &[&str] = &[
     "blobGasUsed",
     "slotNumber",
 ];
-const CONFIG: &[&str] = &[
+const CONFIG_KEYS: &[&str] = &[
     "terminalTotalDifficultyPassed",
     "daoForkSupport",
     "ethash",
@@ -41,35 +44,40 @@ const CONFIG: &[&str] = &[
     "blobSchedule",
     "blockraft",
 ];
-const CONFIG_NUMBERS: &[&str] =
+const NUMERIC_CONFIG_KEYS: &[&str] =
     &["chainId", "daoForkBlock", "mergeNetsplitBlock", "bogotaTime", "terminalTotalDifficulty"];
-const BLOB_NUMBERS: &[&str] = &["target", "max", "baseFeeUpdateFraction"];
-const ACCOUNT: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
+const NUMERIC_BLOB_KEYS: &[&str] = &["target", "max", "baseFeeUpdateFraction"];
+const ACCOUNT_KEYS: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
 
 /// Whether the genesis parser reads or skips the accounts in `alloc`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Accounts {
+pub(super) enum AllocParseMode {
     Read,
     Skip,
 }
 
 /// Reads a genesis file. Also returns its `config.clique`, of which alloy's type keeps only geth's
 /// keys.
-pub(super) fn read(
+pub(super) fn parse_user_genesis(
     bytes: &mut dyn Read,
-) -> Result<(Genesis, Allocation, Option<Value>), GenesisError> {
-    let file = TopLevel::read(&mut text_reader(bytes).map_err(read_error)?, Accounts::Read)?;
+) -> Result<(Genesis, GenesisAllocation, Option<Value>), GenesisError> {
+    let file = GenesisFileVisitor::read(
+        &mut decoding_text_reader(bytes).map_err(genesis_error_from_io)?,
+        AllocParseMode::Read,
+    )?;
     let mut top = serde_json::Map::new();
-    let other_fields = file.others.iter().map(|(key, raw)| (key.clone(), &**raw)).collect();
-    for (key, raw) in name_fields(other_fields, "", &[TOP, TOP_NUMBERS])? {
+    let other_fields = file.other_fields.iter().map(|(key, raw)| (key.clone(), &**raw)).collect();
+    for (key, raw) in
+        normalize_key_case(other_fields, "", &[TOP_LEVEL_KEYS, NUMERIC_TOP_LEVEL_KEYS])?
+    {
         match &*key {
-            "config" => drop(top.insert(key.into_owned(), config(raw)?)),
-            _ => insert(&mut top, key, raw, "", &[TOP_NUMBERS])?,
+            "config" => drop(top.insert(key.into_owned(), parse_config(raw)?)),
+            _ => insert_normalized(&mut top, key, raw, "", &[NUMERIC_TOP_LEVEL_KEYS])?,
         }
     }
     for missing in ["config", "gasLimit"] {
         if !top.contains_key(missing) {
-            return Err(GenesisError::Missing { key: missing });
+            return Err(GenesisError::MissingKey { key: missing });
         }
     }
     let clique = top["config"].get("clique").cloned();
@@ -78,70 +86,90 @@ pub(super) fn read(
 
 /// Parses a genesis in the form that this program writes. Also returns whether it records the rules
 /// of a proof-of-authority chain.
-pub(super) fn read_stored(
+pub(super) fn parse_stored_genesis(
     text: &mut dyn Read,
-    alloc_mode: Accounts,
-) -> Result<(Genesis, Allocation, bool), GenesisError> {
-    let TopLevel { others: other_fields, allocation, .. } =
-        TopLevel::read(&mut text_reader(text).map_err(read_error)?, alloc_mode)?;
-    let has_poa_rules = other_fields.iter().any(|(key, _)| key == SIGNERS_RULES_KEY);
+    alloc_mode: AllocParseMode,
+) -> Result<(Genesis, GenesisAllocation, bool), GenesisError> {
+    let GenesisFileVisitor { other_fields, allocation, .. } = GenesisFileVisitor::read(
+        &mut decoding_text_reader(text).map_err(genesis_error_from_io)?,
+        alloc_mode,
+    )?;
+    let has_poa_rules = other_fields.iter().any(|(key, _)| key == POA_RULES_KEY);
     let other_fields = serde_json::to_string(&BTreeMap::from_iter(other_fields))?;
     Ok((serde_json::from_str(&other_fields)?, allocation, has_poa_rules))
 }
 
-pub(super) fn read_error(error: io::Error) -> GenesisError {
+pub(super) fn genesis_error_from_io(error: io::Error) -> GenesisError {
     error.downcast().map_or_else(GenesisError::Io, GenesisError::Text)
 }
 
-fn config(raw: &RawValue) -> Result<Value, GenesisError> {
+fn parse_config(raw: &RawValue) -> Result<Value, GenesisError> {
     let mut config = serde_json::Map::new();
-    let hardfork_keys = FORK_KEYS.as_slice();
-    for (key, raw) in fields(raw.get(), "config.", &[CONFIG, CONFIG_NUMBERS, hardfork_keys])? {
+    let hardfork_keys = SCHEDULABLE_HARDFORK_KEYS.as_slice();
+    for (key, raw) in parse_object_fields(
+        raw.get(),
+        "config.",
+        &[CONFIG_KEYS, NUMERIC_CONFIG_KEYS, hardfork_keys],
+    )? {
         match &*key {
-            "blockraft" => drop(config.insert(key.into_owned(), blockraft(raw)?)),
-            "clique" if raw.get() != "null" => drop(config.insert(key.into_owned(), clique(raw)?)),
-            "blobSchedule" if raw.get() != "null" => {
-                config.insert(key.into_owned(), blob_schedule(raw)?);
+            "blockraft" => drop(config.insert(key.into_owned(), parse_blockraft_section(raw)?)),
+            "clique" if raw.get() != "null" => {
+                drop(config.insert(key.into_owned(), parse_clique_section(raw)?))
             }
-            _ => insert(&mut config, key, raw, "config.", &[CONFIG_NUMBERS, hardfork_keys])?,
+            "blobSchedule" if raw.get() != "null" => {
+                config.insert(key.into_owned(), parse_blob_schedule(raw)?);
+            }
+            _ => insert_normalized(
+                &mut config,
+                key,
+                raw,
+                "config.",
+                &[NUMERIC_CONFIG_KEYS, hardfork_keys],
+            )?,
         }
     }
     if !config.contains_key("chainId") {
-        return Err(GenesisError::Missing { key: "config.chainId" });
+        return Err(GenesisError::MissingKey { key: "config.chainId" });
     }
     Ok(Value::Object(config))
 }
 
-fn blockraft(raw: &RawValue) -> Result<Value, GenesisError> {
+fn parse_blockraft_section(raw: &RawValue) -> Result<Value, GenesisError> {
     let mut options = serde_json::Map::new();
     let path = "config.blockraft.";
-    for (key, raw) in fields(raw.get(), path, &[OPTION_KEYS, OPTION_NUMBERS])? {
-        insert(&mut options, key, raw, path, &[OPTION_NUMBERS])?;
+    for (key, raw) in
+        parse_object_fields(raw.get(), path, &[NON_NUMERIC_OPTION_KEYS, NUMERIC_OPTION_KEYS])?
+    {
+        insert_normalized(&mut options, key, raw, path, &[NUMERIC_OPTION_KEYS])?;
     }
     Ok(Value::Object(options))
 }
 
 /// Reads `config.clique`. geth's keys become numbers; other spellings stay as they are, because the
 /// cluster id never covered them.
-fn clique(raw: &RawValue) -> Result<Value, GenesisError> {
+fn parse_clique_section(raw: &RawValue) -> Result<Value, GenesisError> {
     let mut section = serde_json::Map::new();
     let path = "config.clique.";
-    for (key, raw) in fields(raw.get(), path, &[])? {
+    for (key, raw) in parse_object_fields(raw.get(), path, &[])? {
         if raw.get() != "null" {
-            insert(&mut section, key, raw, path, &[&["period", "epoch"]])?;
+            insert_normalized(&mut section, key, raw, path, &[&["period", "epoch"]])?;
         }
     }
     Ok(Value::Object(section))
 }
 
-fn blob_schedule(raw: &RawValue) -> Result<Value, GenesisError> {
+fn parse_blob_schedule(raw: &RawValue) -> Result<Value, GenesisError> {
     let mut schedule = serde_json::Map::new();
-    let hardforks = fields(raw.get(), "config.blobSchedule.", &[&Vec::from_iter(blob_forks())])?;
+    let hardforks = parse_object_fields(
+        raw.get(),
+        "config.blobSchedule.",
+        &[&Vec::from_iter(blob_hardfork_names())],
+    )?;
     for (hardfork, raw) in hardforks.into_iter().filter(|(_, raw)| raw.get() != "null") {
         let mut limits = serde_json::Map::new();
         let path = format!("config.blobSchedule.{hardfork}.");
-        for (key, raw) in fields(raw.get(), &path, &[BLOB_NUMBERS])? {
-            insert(&mut limits, key, raw, &path, &[BLOB_NUMBERS])?;
+        for (key, raw) in parse_object_fields(raw.get(), &path, &[NUMERIC_BLOB_KEYS])? {
+            insert_normalized(&mut limits, key, raw, &path, &[NUMERIC_BLOB_KEYS])?;
         }
         schedule.insert(hardfork.into_owned(), Value::Object(limits));
     }
@@ -150,7 +178,7 @@ fn blob_schedule(raw: &RawValue) -> Result<Value, GenesisError> {
 
 /// Inserts a value into `object`. Numbers are normalised to the form that the target types parse: a
 /// JSON number where it fits. For a known key, `null` is treated as absent.
-fn insert(
+fn insert_normalized(
     object: &mut serde_json::Map<String, Value>,
     key: Cow<'static, str>,
     raw: &RawValue,
@@ -161,7 +189,7 @@ fn insert(
         return Ok(());
     }
     let value = if numeric_keys.iter().any(|list| list.contains(&&*key)) {
-        let number = number(raw, || format!("{path}{key}"))?;
+        let number = parse_number(raw, || format!("{path}{key}"))?;
         match u64::try_from(number) {
             // alloy's type for the top-level fields accepts only strings.
             Ok(small) if !path.is_empty() => Value::from(small),
@@ -176,35 +204,35 @@ fn insert(
 
 /// A serde visitor for the outermost object of a genesis file. Accounts are packed as they are
 /// read, so that the file is never in memory as a whole.
-struct TopLevel {
-    accounts: Accounts,
-    allocation: Allocation,
+struct GenesisFileVisitor {
+    alloc_mode: AllocParseMode,
+    allocation: GenesisAllocation,
     /// All top-level fields except `alloc`.
-    others: Vec<(String, Box<RawValue>)>,
+    other_fields: Vec<(String, Box<RawValue>)>,
     /// The typed error that stopped parsing. It is kept here because serde's errors carry only
     /// text.
-    refusal: Option<GenesisError>,
+    parse_error: Option<GenesisError>,
 }
 
-impl TopLevel {
+impl GenesisFileVisitor {
     // Not generic, so the parser is compiled and optimised once, in this crate.
-    fn read(text: &mut dyn Read, alloc_mode: Accounts) -> Result<Self, GenesisError> {
+    fn read(text: &mut dyn Read, alloc_mode: AllocParseMode) -> Result<Self, GenesisError> {
         let mut top = Self {
-            accounts: alloc_mode,
-            allocation: Allocation::default(),
-            others: Vec::new(),
-            refusal: None,
+            alloc_mode,
+            allocation: GenesisAllocation::default(),
+            other_fields: Vec::new(),
+            parse_error: None,
         };
         let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
         match json.deserialize_map(&mut top).and_then(|()| json.end()) {
             Ok(()) => Ok(top),
-            Err(error) if error.is_io() => Err(read_error(error.into())),
-            Err(error) => Err(top.refusal.unwrap_or(GenesisError::Json(error))),
+            Err(error) if error.is_io() => Err(genesis_error_from_io(error.into())),
+            Err(error) => Err(top.parse_error.unwrap_or(GenesisError::Json(error))),
         }
     }
 }
 
-impl<'de> Visitor<'de> for &mut TopLevel {
+impl<'de> Visitor<'de> for &mut GenesisFileVisitor {
     type Value = ();
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -215,16 +243,17 @@ impl<'de> Visitor<'de> for &mut TopLevel {
         let mut spelling = None;
         while let Some(key) = map.next_key::<String>()? {
             if !key.eq_ignore_ascii_case("alloc") {
-                self.others.push((key, map.next_value()?));
-            } else if self.accounts == Accounts::Skip {
+                self.other_fields.push((key, map.next_value()?));
+            } else if self.alloc_mode == AllocParseMode::Skip {
                 map.next_value::<IgnoredAny>()?;
             } else {
-                let allocation = map.next_value_seed(AllocReader { refusal: &mut self.refusal })?;
+                let allocation = map
+                    .next_value_seed(GenesisAllocVisitor { parse_error: &mut self.parse_error })?;
                 if let Some(first) = spelling.replace(key.clone())
                     && first != key
                     && allocation != self.allocation
                 {
-                    self.refusal = Some(GenesisError::Twice { first, second: key });
+                    self.parse_error = Some(GenesisError::DuplicateKey { first, second: key });
                     return Err(A::Error::custom("the genesis file has more than one `alloc` key"));
                 }
                 self.allocation = allocation;
@@ -235,31 +264,34 @@ impl<'de> Visitor<'de> for &mut TopLevel {
 }
 
 /// A serde visitor that reads a genesis file's `alloc`, one account at a time.
-struct AllocReader<'a> {
+struct GenesisAllocVisitor<'a> {
     /// Receives the error of an account that cannot be parsed.
-    refusal: &'a mut Option<GenesisError>,
+    parse_error: &'a mut Option<GenesisError>,
 }
 
-impl<'de> DeserializeSeed<'de> for AllocReader<'_> {
-    type Value = Allocation;
+impl<'de> DeserializeSeed<'de> for GenesisAllocVisitor<'_> {
+    type Value = GenesisAllocation;
 
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Allocation, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(
+        self,
+        deserializer: D,
+    ) -> Result<GenesisAllocation, D::Error> {
         deserializer.deserialize_map(self)
     }
 }
 
-impl<'de> Visitor<'de> for AllocReader<'_> {
-    type Value = Allocation;
+impl<'de> Visitor<'de> for GenesisAllocVisitor<'_> {
+    type Value = GenesisAllocation;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("an object")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Allocation, A::Error> {
-        let mut accounts = Allocation::default();
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<GenesisAllocation, A::Error> {
+        let mut accounts = GenesisAllocation::default();
         while let Some((address, raw)) = map.next_entry::<String, Box<RawValue>>()? {
-            let (address, account) = account(&address, &raw).map_err(|error| {
-                *self.refusal = Some(error);
+            let (address, account) = parse_account(&address, &raw).map_err(|error| {
+                *self.parse_error = Some(error);
                 A::Error::custom("invalid account in `alloc`")
             })?;
             accounts.insert(address, account);
@@ -268,23 +300,24 @@ impl<'de> Visitor<'de> for AllocReader<'_> {
     }
 }
 
-fn account(address: &str, raw: &RawValue) -> Result<(Address, GenesisAccount), GenesisError> {
+fn parse_account(address: &str, raw: &RawValue) -> Result<(Address, GenesisAccount), GenesisError> {
     let path = format!("alloc.{address}.");
-    let invalid = |key: &str, raw: &RawValue| GenesisError::Value {
+    let invalid = |key: &str, raw: &RawValue| GenesisError::InvalidValue {
         key: format!("{path}{key}"),
-        got: shorten(raw.get()),
+        got: truncate_for_message(raw.get()),
     };
     let bytes = hex::decode(strip_0x(address));
     let parsed = bytes.ok().and_then(|bytes| Address::try_from(bytes.as_slice()).ok());
-    let parsed = parsed.ok_or_else(|| GenesisError::Address { got: shorten(address) })?;
+    let parsed = parsed
+        .ok_or_else(|| GenesisError::InvalidAddress { got: truncate_for_message(address) })?;
     let mut account = GenesisAccount::default();
-    for (key, raw) in fields(raw.get(), &path, &[ACCOUNT])? {
+    for (key, raw) in parse_object_fields(raw.get(), &path, &[ACCOUNT_KEYS])? {
         let key_path = || format!("{path}{key}");
         match &*key {
             _ if raw.get() == "null" => {}
-            "balance" => account.balance = number(raw, key_path)?,
+            "balance" => account.balance = parse_number(raw, key_path)?,
             "nonce" => {
-                let nonce = u64::try_from(number(raw, key_path)?);
+                let nonce = u64::try_from(parse_number(raw, key_path)?);
                 account.nonce = Some(nonce.map_err(|_| invalid(&key, raw))?);
             }
             "code" => {
@@ -294,7 +327,9 @@ fn account(address: &str, raw: &RawValue) -> Result<(Address, GenesisAccount), G
             "storage" => {
                 let slots: BTreeMap<String, String> =
                     serde_json::from_str(raw.get()).map_err(|_| invalid(&key, raw))?;
-                let slots = slots.iter().map(|(slot, value)| Some((word(slot)?, word(value)?)));
+                let slots = slots
+                    .iter()
+                    .map(|(slot, value)| Some((parse_hex_word(slot)?, parse_hex_word(value)?)));
                 let slots: Option<_> = slots.collect();
                 account.storage = Some(slots.ok_or_else(|| invalid(&key, raw))?);
             }
@@ -306,7 +341,7 @@ fn account(address: &str, raw: &RawValue) -> Result<(Address, GenesisAccount), G
 }
 
 /// Parses up to 32 bytes of hexadecimal, with or without `0x`.
-pub(super) fn word(text: &str) -> Option<B256> {
+pub(super) fn parse_hex_word(text: &str) -> Option<B256> {
     let digits = strip_0x(text);
     let word = U256::from_str_radix(digits, 16).ok()?;
     (digits.len() <= 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| word.into())
@@ -317,8 +352,9 @@ fn strip_0x(text: &str) -> &str {
 }
 
 /// Parses a JSON number, or a string in decimal or with a `0x` prefix.
-pub(super) fn number(raw: &RawValue, key: impl Fn() -> String) -> Result<U256, GenesisError> {
-    let invalid = || GenesisError::Value { key: key(), got: shorten(raw.get()) };
+pub(super) fn parse_number(raw: &RawValue, key: impl Fn() -> String) -> Result<U256, GenesisError> {
+    let invalid =
+        || GenesisError::InvalidValue { key: key(), got: truncate_for_message(raw.get()) };
     let text: String = match raw.get().as_bytes().first() {
         Some(b'"') => serde_json::from_str(raw.get())?,
         _ => raw.get().to_owned(),
@@ -334,7 +370,7 @@ pub(super) fn number(raw: &RawValue, key: impl Fn() -> String) -> Result<U256, G
     U256::from_str_radix(digits, u64::from(radix)).map_err(|_| invalid())
 }
 
-pub(super) fn shorten(text: &str) -> String {
+pub(super) fn truncate_for_message(text: &str) -> String {
     const CHARS_MAX: usize = 60;
     match text.char_indices().nth(CHARS_MAX) {
         Some((end, _)) => format!("{}...", &text[..end]),
@@ -344,16 +380,16 @@ pub(super) fn shorten(text: &str) -> String {
 
 /// Parses the fields of a JSON object in order. Keys that match one in `known` case-insensitively
 /// get its spelling; the others keep theirs.
-fn fields<'a>(
+fn parse_object_fields<'a>(
     text: &'a str,
     path: &str,
     known: &[&[&'static str]],
 ) -> Result<Vec<(Cow<'static, str>, &'a RawValue)>, GenesisError> {
-    let Fields(fields) = serde_json::from_str(text)?;
-    name_fields(fields, path, known)
+    let RawJsonFields(fields) = serde_json::from_str(text)?;
+    normalize_key_case(fields, path, known)
 }
 
-fn name_fields<'a>(
+fn normalize_key_case<'a>(
     fields: Vec<(String, &'a RawValue)>,
     path: &str,
     known: &[&[&'static str]],
@@ -373,20 +409,20 @@ fn name_fields<'a>(
         if let Some((previous, _)) = previous.filter(differs) {
             let first = format!("{path}{previous}");
             let second = format!("{path}{spelling}");
-            return Err(GenesisError::Twice { first, second });
+            return Err(GenesisError::DuplicateKey { first, second });
         }
     }
     Ok(normalized)
 }
 
 /// The unparsed fields of a JSON object in their original order, including duplicates.
-struct Fields<'a>(Vec<(String, &'a RawValue)>);
+struct RawJsonFields<'a>(Vec<(String, &'a RawValue)>);
 
-impl<'de> Deserialize<'de> for Fields<'de> {
+impl<'de> Deserialize<'de> for RawJsonFields<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Members;
-        impl<'de> Visitor<'de> for Members {
-            type Value = Fields<'de>;
+        struct RawJsonFieldsVisitor;
+        impl<'de> Visitor<'de> for RawJsonFieldsVisitor {
+            type Value = RawJsonFields<'de>;
 
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("an object")
@@ -397,9 +433,9 @@ impl<'de> Deserialize<'de> for Fields<'de> {
                 while let Some(field) = map.next_entry()? {
                     fields.push(field);
                 }
-                Ok(Fields(fields))
+                Ok(RawJsonFields(fields))
             }
         }
-        deserializer.deserialize_map(Members)
+        deserializer.deserialize_map(RawJsonFieldsVisitor)
     }
 }

@@ -5,24 +5,24 @@
 //! it.
 
 use super::{
-    ClusterGenesis, KeyEffect, KeyFinding, allowlists, forks,
-    values::{field, is_true, member, number},
+    ClusterGenesis, GenesisDiagnostic, GenesisDiagnosticSeverity, allowlists, forks,
+    values::{extra_config_field, is_true_value, lenient_u64, object_field},
 };
 use crate::{
-    SignerEngine, Signers,
-    chain_spec::FORK_KEYS,
+    PoaEngine, PoaSchedule,
+    chain_spec::SCHEDULABLE_HARDFORK_KEYS,
     limits::TIMESTAMP_SECONDS_MAX,
-    signers::{ENGINE_KEYS, clique_block_times},
+    signers::{POA_ENGINE_KEYS, clique_block_times},
 };
 use alloy_genesis::ChainConfig;
 use serde_json::{Map, Value};
 
 /// A hardfork scheduled more than this many seconds ahead (ten years) is treated as never
 /// activating.
-const DISTANT_SECONDS: u64 = 10 * 365 * 86_400;
+const DISTANT_FUTURE_SECONDS: u64 = 10 * 365 * 86_400;
 
 /// Besu's keys for the hardforks of Ethereum Classic, in lower case.
-const CLASSIC_FORK_KEYS: &[&str] = &[
+const CLASSIC_HARDFORK_KEYS: &[&str] = &[
     "ecip1015block",
     "diehardblock",
     "gothamblock",
@@ -39,68 +39,85 @@ const CLASSIC_FORK_KEYS: &[&str] = &[
 impl ClusterGenesis {
     /// Returns a diagnostic for each genesis key that this release does not honour. `now` is Unix
     /// time in seconds.
-    pub fn review(&self, now: u64) -> Vec<KeyFinding> {
+    pub fn diagnose_keys(&self, now: u64) -> Vec<GenesisDiagnostic> {
         let config = &self.genesis.config;
         let mut diagnostics = Vec::new();
         let mut report = |key: &str, (severity, advice)| {
             let is_accepted =
                 self.options.ignored_keys.iter().any(|name| name.eq_ignore_ascii_case(key));
-            let severity = if is_accepted { KeyEffect::Ignored } else { severity };
-            diagnostics.push(KeyFinding { key: key.to_owned(), effect: severity, advice });
+            let severity = if is_accepted { GenesisDiagnosticSeverity::Ignored } else { severity };
+            diagnostics.push(GenesisDiagnostic { key: key.to_owned(), severity, advice });
         };
         if self.genesis.timestamp > TIMESTAMP_SECONDS_MAX {
             let advice = "looks like milliseconds, and the chain's time would stand still: give seconds since 1970";
-            report("timestamp", (KeyEffect::Refused, advice));
+            report("timestamp", (GenesisDiagnosticSeverity::Refused, advice));
         }
-        for key in FORK_KEYS.iter().filter(|key| key.ends_with("Time")) {
-            if self.spec.fork_start(key).is_some_and(|time| time > TIMESTAMP_SECONDS_MAX) {
+        for key in SCHEDULABLE_HARDFORK_KEYS.iter().filter(|key| key.ends_with("Time")) {
+            if self
+                .spec
+                .hardfork_activation_by_key(key)
+                .is_some_and(|time| time > TIMESTAMP_SECONDS_MAX)
+            {
                 let advice =
                     "looks like milliseconds, so the fork never begins: give seconds since 1970";
-                report(key, (KeyEffect::Ignored, advice));
+                report(key, (GenesisDiagnosticSeverity::Ignored, advice));
             }
         }
         if let Some(time) = config.bogota_time {
-            report("bogotaTime", unknown_fork(time, now));
+            report("bogotaTime", diagnose_unknown_hardfork(time, now));
         }
-        for (key, advice) in self.spec.signers().into_iter().flat_map(Signers::refused_keys) {
-            report(key, (KeyEffect::Refused, *advice));
+        for (key, advice) in
+            self.spec.poa_schedule().into_iter().flat_map(PoaSchedule::refused_keys)
+        {
+            report(key, (GenesisDiagnosticSeverity::Refused, *advice));
         }
         for (key, value) in config.extra_fields.iter() {
-            if let Some(diagnostic) = self.review_key(&key.to_ascii_lowercase(), value, now) {
+            if let Some(diagnostic) = self.diagnose_key(&key.to_ascii_lowercase(), value, now) {
                 report(key, diagnostic);
             }
         }
         diagnostics
     }
 
-    fn review_key(&self, key: &str, value: &Value, now: u64) -> Option<(KeyEffect, &'static str)> {
-        let refused = |advice| Some((KeyEffect::Refused, advice));
+    fn diagnose_key(
+        &self,
+        key: &str,
+        value: &Value,
+        now: u64,
+    ) -> Option<(GenesisDiagnosticSeverity, &'static str)> {
+        let refused = |advice| Some((GenesisDiagnosticSeverity::Refused, advice));
         match key {
             "blockraft" | "eip150hash" => None,
             _ if value.is_null() => None,
-            _ if allowlists::covers(key) => allowlists::review(key, value),
-            "zerobasefee" if !is_true(value) || self.options.gasless => None,
-            _ if self.has_signers_rules && ENGINE_KEYS.contains(&key) => None,
-            _ if self.has_signers_rules && CLASSIC_FORK_KEYS.contains(&key) => {
+            _ if allowlists::is_allowlist_key(key) => {
+                allowlists::diagnose_allowlist_key(key, value)
+            }
+            "zerobasefee" if !is_true_value(value) || self.options.gasless => None,
+            _ if self.has_poa_rules && POA_ENGINE_KEYS.contains(&key) => None,
+            _ if self.has_poa_rules && CLASSIC_HARDFORK_KEYS.contains(&key) => {
                 refused("schedules a fork of Ethereum Classic, which is not supported")
             }
-            "constantinoplefixblock" if self.has_signers_rules => None,
-            "isquorum" if is_true(value) && self.genesis.config.london_block.is_some() => Some((
-                KeyEffect::Ignored,
-                "has no effect, and GoQuorum ignores `londonBlock`: remove that key to import blocks of GoQuorum",
-            )),
-            "transitions" if self.has_signers_rules && code_size_steps(value).is_empty() => None,
-            "transitions" if !self.has_signers_rules => {
-                Some((KeyEffect::Ignored, "has no effect here"))
+            "constantinoplefixblock" if self.has_poa_rules => None,
+            "isquorum" if is_true_value(value) && self.genesis.config.london_block.is_some() => {
+                Some((
+                    GenesisDiagnosticSeverity::Ignored,
+                    "has no effect, and GoQuorum ignores `londonBlock`: remove that key to import blocks of GoQuorum",
+                ))
             }
-            "transitions" if code_size_limit(&self.genesis.config).is_none() => refused(
+            "transitions" if self.has_poa_rules && read_code_size_transitions(value).is_empty() => {
+                None
+            }
+            "transitions" if !self.has_poa_rules => {
+                Some((GenesisDiagnosticSeverity::Ignored, "has no effect here"))
+            }
+            "transitions" if read_code_size_limit(&self.genesis.config).is_none() => refused(
                 "changes `contractSizeLimit` after block 0; `blockraft settings set --code-size-limit` changes it on a running chain",
             ),
             "contractsizelimit" | "maxcodesize" | "maxcodesizeconfig" | "transitions" => {
-                match code_size_limit(&self.genesis.config) {
+                match read_code_size_limit(&self.genesis.config) {
                     Some(limit) if self.options.code_size_limit == Some(limit) => None,
                     Some(_) => Some((
-                        KeyEffect::Ignored,
+                        GenesisDiagnosticSeverity::Ignored,
                         "has no effect: `config.blockraft.codeSizeLimit` or the fork's limit applies",
                     )),
                     None => refused(
@@ -109,10 +126,10 @@ impl ClusterGenesis {
                     ),
                 }
             }
-            "fixedbasefee" if is_true(value) => refused(
+            "fixedbasefee" if is_true_value(value) => refused(
                 "is not supported: the base fee follows EIP-1559, or is zero with `zeroBaseFee`",
             ),
-            "evmstacksize" if number(value) != Some(1024) => {
+            "evmstacksize" if lenient_u64(value) != Some(1024) => {
                 refused("is not supported: the stack has 1024 items")
             }
             "eccurve"
@@ -121,36 +138,44 @@ impl ClusterGenesis {
                 refused("is not supported: transactions are signed on secp256k1")
             }
             "fixedbasefee" | "evmstacksize" | "eccurve" => None,
-            _ => match number(value).filter(|_| key.ends_with("time")) {
-                Some(time) => Some(unknown_fork(time, now)),
-                None => Some((KeyEffect::Ignored, "has no effect here")),
+            _ => match lenient_u64(value).filter(|_| key.ends_with("time")) {
+                Some(time) => Some(diagnose_unknown_hardfork(time, now)),
+                None => Some((GenesisDiagnosticSeverity::Ignored, "has no effect here")),
             },
         }
     }
 }
 
-fn unknown_fork(time: u64, now: u64) -> (KeyEffect, &'static str) {
-    let is_distant = time > now.saturating_add(DISTANT_SECONDS);
-    let severity = if is_distant { KeyEffect::Ignored } else { KeyEffect::Refused };
+fn diagnose_unknown_hardfork(time: u64, now: u64) -> (GenesisDiagnosticSeverity, &'static str) {
+    let is_distant = time > now.saturating_add(DISTANT_FUTURE_SECONDS);
+    let severity = if is_distant {
+        GenesisDiagnosticSeverity::Ignored
+    } else {
+        GenesisDiagnosticSeverity::Refused
+    };
     (severity, "schedules a fork that this release cannot run: blocks would keep the older rules")
 }
 
 /// Translates other clients' keys into the equivalent options in `config.blockraft`, unless those
 /// are already set. `clique` is the section of that name, as the file has it.
-pub(super) fn translate(config: &mut ChainConfig, clique: Option<&Value>) {
+pub(super) fn translate_other_client_keys(config: &mut ChainConfig, clique: Option<&Value>) {
     let written = config.extra_fields.get("blockraft").and_then(Value::as_object);
     let mut options = written.cloned().unwrap_or_else(Map::new);
     let count = options.len();
-    if field(config, "zeroBaseFee").is_some_and(is_true) && !options.contains_key("gasless") {
+    if extra_config_field(config, "zeroBaseFee").is_some_and(is_true_value)
+        && !options.contains_key("gasless")
+    {
         options.insert("gasless".to_owned(), true.into());
         options.insert("keepGenesisBaseFee".to_owned(), true.into());
     }
-    if let Some(limit) = code_size_limit(config) {
+    if let Some(limit) = read_code_size_limit(config) {
         options.entry("codeSizeLimit").or_insert_with(|| limit.into());
     }
-    if let Some(poa_schedule) = Signers::read(config).filter(|_| !forks::ignores_engine(config)) {
-        let first = poa_schedule.at(0);
-        let times = match clique.filter(|_| first.engine == SignerEngine::Clique) {
+    if let Some(poa_schedule) =
+        PoaSchedule::from_config(config).filter(|_| !forks::ignores_poa_engine(config))
+    {
+        let first = poa_schedule.rules_at_height(0);
+        let times = match clique.filter(|_| first.engine == PoaEngine::Clique) {
             Some(section) => clique_block_times(section),
             None => [first.block_time_ms, first.empty_block_time_ms],
         };
@@ -160,7 +185,7 @@ pub(super) fn translate(config: &mut ChainConfig, clique: Option<&Value>) {
             }
         }
     }
-    allowlists::translate(config, &mut options);
+    allowlists::translate_evolve_allowlist(config, &mut options);
     if options.len() > count {
         config.extra_fields.insert("blockraft".to_owned(), options.into());
     }
@@ -168,31 +193,39 @@ pub(super) fn translate(config: &mut ChainConfig, clique: Option<&Value>) {
 
 /// Returns the code size limit that Besu's or GoQuorum's keys set, in bytes. Returns `None` if
 /// there is none, or if it changes at a later block.
-fn code_size_limit(config: &ChainConfig) -> Option<u64> {
-    let transitions = field(config, "transitions").filter(|_| Signers::read(config).is_some());
-    if let [(block, kib), later @ ..] = &transitions.map(code_size_steps).unwrap_or_default()[..] {
+fn read_code_size_limit(config: &ChainConfig) -> Option<u64> {
+    let transitions = extra_config_field(config, "transitions")
+        .filter(|_| PoaSchedule::from_config(config).is_some());
+    if let [(block, kib), later @ ..] =
+        &transitions.map(read_code_size_transitions).unwrap_or_default()[..]
+    {
         let is_constant = *block == 0 && later.iter().all(|(_, other)| other == kib);
         return kib.checked_mul(1024).filter(|_| is_constant);
     }
-    if let Some(bytes) = field(config, "contractSizeLimit") {
-        return number(bytes);
+    if let Some(bytes) = extra_config_field(config, "contractSizeLimit") {
+        return lenient_u64(bytes);
     }
-    let is_later = |block: Option<&Value>| block.is_some_and(|block| number(block) != Some(0));
-    let kib = match field(config, "maxCodeSizeConfig").and_then(Value::as_array).map(Vec::as_slice)
+    let is_later = |block: Option<&Value>| block.is_some_and(|block| lenient_u64(block) != Some(0));
+    let kib = match extra_config_field(config, "maxCodeSizeConfig")
+        .and_then(Value::as_array)
+        .map(Vec::as_slice)
     {
         Some([step]) if !is_later(step.get("block")) => step.get("size")?,
-        None if !is_later(field(config, "maxCodeSizeChangeBlock")) => field(config, "maxCodeSize")?,
+        None if !is_later(extra_config_field(config, "maxCodeSizeChangeBlock")) => {
+            extra_config_field(config, "maxCodeSize")?
+        }
         _ => return None,
     };
-    number(kib)?.checked_mul(1024)
+    lenient_u64(kib)?.checked_mul(1024)
 }
 
 /// Returns the code size limits in GoQuorum's `transitions`, as pairs of first block and KiB. A
 /// limit of zero counts as unset.
-fn code_size_steps(transitions: &Value) -> Vec<(u64, u64)> {
+fn read_code_size_transitions(transitions: &Value) -> Vec<(u64, u64)> {
     let step = |transition: &Value| {
-        let kib = number(member(transition, "contractSizeLimit")?).filter(|kib| *kib > 0)?;
-        Some((number(member(transition, "block")?)?, kib))
+        let kib =
+            lenient_u64(object_field(transition, "contractSizeLimit")?).filter(|kib| *kib > 0)?;
+        Some((lenient_u64(object_field(transition, "block")?)?, kib))
     };
     transitions.as_array().into_iter().flatten().filter_map(step).collect()
 }
@@ -226,7 +259,7 @@ mod tests {
                 (gasless, limit),
                 "{keys}"
             );
-            assert_eq!((read.hash(), read.review(NOW)), (plain.hash(), vec![]), "{keys}");
+            assert_eq!((read.hash(), read.diagnose_keys(NOW)), (plain.hash(), vec![]), "{keys}");
             let mut stored = Vec::new();
             read.write_json(&mut stored).unwrap();
             let stored = ClusterGenesis::from_stored_json(stored.as_slice()).unwrap();
@@ -236,7 +269,7 @@ mod tests {
 
     #[test]
     fn unsupported_genesis_keys_are_reported() {
-        use KeyEffect::{Ignored, Refused};
+        use GenesisDiagnosticSeverity::{Ignored, Refused};
         let steps = json!([{ "block": 0, "size": 32 }, { "block": 9, "size": 64 }]);
         for (key, value, severity) in [
             ("bogotaTime", json!(0), Refused),
@@ -252,9 +285,9 @@ mod tests {
         ] {
             let severities = |keys| -> Vec<_> {
                 genesis(keys)
-                    .review(NOW)
+                    .diagnose_keys(NOW)
                     .into_iter()
-                    .map(|diagnostic| (diagnostic.key, diagnostic.effect))
+                    .map(|diagnostic| (diagnostic.key, diagnostic.severity))
                     .collect()
             };
             assert_eq!(severities(json!({ key: value })), [(key.to_owned(), severity)]);

@@ -6,16 +6,16 @@ use alloy_primitives::U256;
 use serde_json::Value;
 
 /// Returns the value of a key of `config` that alloy does not know. `null` counts as absent.
-pub(crate) fn field<'a>(config: &'a ChainConfig, name: &str) -> Option<&'a Value> {
-    find(config.extra_fields.iter(), name)
+pub(crate) fn extra_config_field<'a>(config: &'a ChainConfig, name: &str) -> Option<&'a Value> {
+    find_ignoring_case(config.extra_fields.iter(), name)
 }
 
 /// Returns the value of a key of a JSON object. `null` counts as absent.
-pub(crate) fn member<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
-    find(object.as_object()?.iter(), name)
+pub(crate) fn object_field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+    find_ignoring_case(object.as_object()?.iter(), name)
 }
 
-fn find<'a>(
+fn find_ignoring_case<'a>(
     mut members: impl Iterator<Item = (&'a String, &'a Value)>,
     name: &str,
 ) -> Option<&'a Value> {
@@ -25,18 +25,18 @@ fn find<'a>(
 }
 
 /// Returns whether a value is `true`, as a boolean or as a string.
-pub(crate) fn is_true(value: &Value) -> bool {
+pub(crate) fn is_true_value(value: &Value) -> bool {
     value.as_bool() == Some(true)
         || value.as_str().is_some_and(|text| text.eq_ignore_ascii_case("true"))
 }
 
 /// Reads a number of at most 64 bits.
-pub(crate) fn number(value: &Value) -> Option<u64> {
-    wide_number(value)?.try_into().ok()
+pub(crate) fn lenient_u64(value: &Value) -> Option<u64> {
+    lenient_u256(value)?.try_into().ok()
 }
 
 /// Reads a number of any size. Beyond 64 bits it must be a string, because JSON numbers lose
 /// precision there.
-pub(crate) fn wide_number(value: &Value) -> Option<U256> {
+pub(crate) fn lenient_u256(value: &Value) -> Option<U256> {
     value.as_u64().map(U256::from).or_else(|| value.as_str()?.parse().ok())
 }

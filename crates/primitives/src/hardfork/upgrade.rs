@@ -20,38 +20,45 @@ pub struct HardforkUpgrade {
 
 impl HardforkUpgrade {
     /// Returns the keys of the hardforks that a chain can be upgraded to, oldest first.
-    pub fn keys() -> impl Iterator<Item = &'static str> {
-        upgrade_steps().map(|(key, _)| key)
+    pub fn target_keys() -> impl Iterator<Item = &'static str> {
+        upgradable_hardforks().map(|(key, _)| key)
     }
 
     /// Returns whether the upgrade leads to the hardfork with this key, or to a later one.
-    pub fn includes(&self, key: &str) -> bool {
-        self.forks().any(|(included, _)| included == key)
+    pub fn includes_hardfork(&self, key: &str) -> bool {
+        self.included_hardforks().any(|(included, _)| included == key)
     }
 
     /// Returns the activation points of the included hardforks that are not active at `head`.
     /// Hardforks that were scheduled for later are brought forward.
-    pub fn activations(&self, spec: &ChainSpec, head: &Header) -> BTreeMap<String, Option<u64>> {
-        let is_active = |hardfork| match spec.activation(hardfork) {
+    pub fn missing_activations(
+        &self,
+        spec: &ChainSpec,
+        head: &Header,
+    ) -> BTreeMap<String, Option<u64>> {
+        let is_active = |hardfork| match spec.hardfork_condition(hardfork) {
             ForkCondition::Timestamp(time) => time <= head.timestamp,
             condition => condition.active_at_block(head.number),
         };
         let block = head.number + 1;
         let time = self.time.max(head.timestamp + 1);
-        let missing = self.forks().filter(|(_, hardfork)| !is_active(*hardfork));
-        let activation = |key: &str| Some(crate::chain_spec::place_of(key, block, time));
+        let missing = self.included_hardforks().filter(|(_, hardfork)| !is_active(*hardfork));
+        let activation =
+            |key: &str| Some(crate::chain_spec::number_or_timestamp_for_key(key, block, time));
         missing.map(|(key, _)| (key.to_owned(), activation(key))).collect()
     }
 
     /// Returns the hardforks up to the requested one, or none if its key is unknown.
-    fn forks(&self) -> impl Iterator<Item = (&'static str, Hardfork)> {
-        upgrade_steps()
-            .take(Self::keys().position(|key| key == self.key).map_or(0, |position| position + 1))
+    fn included_hardforks(&self) -> impl Iterator<Item = (&'static str, Hardfork)> {
+        upgradable_hardforks().take(
+            Self::target_keys().position(|key| key == self.key).map_or(0, |position| position + 1),
+        )
     }
 }
 
 /// Returns each key of the hardforks that later ones require and that a running chain can schedule.
-fn upgrade_steps() -> impl Iterator<Item = (&'static str, Hardfork)> {
-    let hardforks = Hardfork::required().filter(|hardfork| hardfork.is_schedulable());
-    hardforks.flat_map(|hardfork| hardfork.keys().iter().map(move |key| (key.name, hardfork)))
+fn upgradable_hardforks() -> impl Iterator<Item = (&'static str, Hardfork)> {
+    let hardforks = Hardfork::all_required().filter(|hardfork| hardfork.is_schedulable());
+    hardforks
+        .flat_map(|hardfork| hardfork.activation_keys().iter().map(move |key| (key.name, hardfork)))
 }

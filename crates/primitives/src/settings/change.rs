@@ -84,7 +84,7 @@ impl SettingsChange {
     }
 
     /// Merges this change over an earlier one. This change's values win.
-    pub(super) fn over(self, earlier: Self) -> Self {
+    pub(super) fn merge_over(self, earlier: Self) -> Self {
         let mut forks = earlier.forks;
         let mut blob_schedule = earlier.blob_schedule;
         forks.extend(self.forks);
@@ -109,7 +109,7 @@ impl SettingsChange {
     }
 
     /// Returns whether the change affects an allowlist.
-    pub fn has_allowlists(&self) -> bool {
+    pub fn changes_allowlists(&self) -> bool {
         self.senders.is_some() || self.deployers.is_some()
     }
 
@@ -136,7 +136,7 @@ impl SettingsChange {
         code_size_limit.is_some() || *install_contracts
     }
 
-    pub(super) fn check_ranges(&self) -> Result<(), SettingsError> {
+    pub(super) fn validate_ranges(&self) -> Result<(), SettingsError> {
         const DAY_MS: u64 = 86_400_000;
         let Self {
             gas_limit,
@@ -157,7 +157,7 @@ impl SettingsChange {
         } = self;
         let validate_range = |key, value: Option<u64>, (min, max), expected| match value {
             Some(got) if !(min..=max).contains(&got) => {
-                Err(SettingsError::Range { key, got, expected })
+                Err(SettingsError::OutOfRange { key, got, expected })
             }
             _ => Ok(()),
         };

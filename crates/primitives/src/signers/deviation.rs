@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 /// A way in which a client deviates from the default execution of a proof-of-authority (PoA) block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Deviation {
+pub enum PoaClientDeviation {
     /// No system contract is called, and there are no requests, as in Besu from 26.1 on.
     NoSystemCalls,
     /// A header may lack `parentBeaconBlockRoot`, and EIP-4788 is then skipped, as in Besu before
@@ -24,4 +24,4 @@ pub enum Deviation {
 
 /// A client variant: the set of deviations with which a PoA block is executed. Blocks without a
 /// recorded variant have none.
-pub type Variant = BTreeSet<Deviation>;
+pub type PoaClientVariant = BTreeSet<PoaClientDeviation>;

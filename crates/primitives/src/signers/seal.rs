@@ -1,7 +1,7 @@
 //! The extra data of proof-of-authority (PoA) headers: its layout, the proposer that it identifies,
 //! and the part that the block hash covers.
 
-use super::SignerEngine;
+use super::PoaEngine;
 use alloy_consensus::{Header, crypto::secp256k1::recover_signer_unchecked};
 use alloy_primitives::{Address, B256, Signature, keccak256};
 use alloy_rlp::{EMPTY_LIST_CODE, EMPTY_STRING_CODE, PayloadView};
@@ -10,90 +10,98 @@ use alloy_rlp::{EMPTY_LIST_CODE, EMPTY_STRING_CODE, PayloadView};
 /// freely.
 const VANITY_LEN: usize = 32;
 const SIGNATURE_LEN: usize = 65;
-const EMPTY_LIST: &[u8] = &[EMPTY_LIST_CODE];
+const RLP_EMPTY_LIST: &[u8] = &[EMPTY_LIST_CODE];
 /// The RLP of the number zero, and of an empty string.
-const ZERO: &[u8] = &[EMPTY_STRING_CODE];
+const RLP_ZERO: &[u8] = &[EMPTY_STRING_CODE];
 
 /// An error for header extra data that is invalid for its proof-of-authority engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SealError {
+pub enum PoaExtraDataError {
     /// The extra data does not have the engine's layout.
     #[error("extra data does not have the layout of {0}")]
-    Layout(SignerEngine),
+    InvalidLayout(PoaEngine),
     /// No key can be recovered from the proposer's signature.
     #[error("the signature in the extra data is invalid")]
-    Signature,
+    InvalidSignature,
 }
 
-impl SignerEngine {
+impl PoaEngine {
     /// Returns the hash of a PoA block. BFT engines leave out the fields in which validators'
     /// copies of a block differ.
-    pub(crate) fn block_hash(self, header: &Header) -> Result<B256, SealError> {
+    pub(crate) fn block_hash(self, header: &Header) -> Result<B256, PoaExtraDataError> {
         let hashed = match self {
             Self::Clique => return Ok(header.hash_slow()),
             Self::Ibft1 => {
-                let (vanity, [validators, seal, _]) = self.after_vanity(header)?;
-                [vanity, &list(&[validators, seal, EMPTY_LIST])].concat()
+                let (vanity, [validators, seal, _]) = self.split_ibft1_extra_data(header)?;
+                [vanity, &encode_rlp_list(&[validators, seal, RLP_EMPTY_LIST])].concat()
             }
             Self::Ibft2 => {
-                let [vanity, validators, vote, _, _] = self.items(&header.extra_data)?;
-                list(&[vanity, validators, vote])
+                let [vanity, validators, vote, _, _] = self.split_rlp_list(&header.extra_data)?;
+                encode_rlp_list(&[vanity, validators, vote])
             }
             Self::Qbft => {
-                let [vanity, validators, vote, _, _] = self.items(&header.extra_data)?;
-                list(&[vanity, validators, vote, ZERO, EMPTY_LIST])
+                let [vanity, validators, vote, _, _] = self.split_rlp_list(&header.extra_data)?;
+                encode_rlp_list(&[vanity, validators, vote, RLP_ZERO, RLP_EMPTY_LIST])
             }
         };
-        Ok(hash_with(header, hashed))
+        Ok(hash_with_extra_data(header, hashed))
     }
 
     /// Returns the account that proposed a PoA block, without checking that it was an authorised
     /// signer.
-    pub(crate) fn proposer(self, header: &Header) -> Result<Address, SealError> {
+    pub(crate) fn proposer(self, header: &Header) -> Result<Address, PoaExtraDataError> {
         match self {
             Self::Clique => {
                 let parts = header.extra_data.split_last_chunk::<SIGNATURE_LEN>();
-                let (signed, signature) = parts.ok_or(SealError::Layout(self))?;
-                let signers = signed.get(VANITY_LEN..).ok_or(SealError::Layout(self))?;
+                let (signed, signature) = parts.ok_or(PoaExtraDataError::InvalidLayout(self))?;
+                let signers =
+                    signed.get(VANITY_LEN..).ok_or(PoaExtraDataError::InvalidLayout(self))?;
                 if !signers.len().is_multiple_of(Address::len_bytes()) {
-                    return Err(SealError::Layout(self));
+                    return Err(PoaExtraDataError::InvalidLayout(self));
                 }
-                recover(signature, hash_with(header, signed.to_vec()))
+                recover_proposer(signature, hash_with_extra_data(header, signed.to_vec()))
             }
             Self::Ibft1 => {
-                let (vanity, [validators, seal, _]) = self.after_vanity(header)?;
+                let (vanity, [validators, seal, _]) = self.split_ibft1_extra_data(header)?;
                 let signature = alloy_rlp::decode_exact::<[u8; SIGNATURE_LEN]>(seal);
-                let signature = signature.map_err(|_| SealError::Layout(self))?;
-                let signed = [vanity, &list(&[validators, ZERO, EMPTY_LIST])].concat();
+                let signature = signature.map_err(|_| PoaExtraDataError::InvalidLayout(self))?;
+                let signed =
+                    [vanity, &encode_rlp_list(&[validators, RLP_ZERO, RLP_EMPTY_LIST])].concat();
                 // GoQuorum signs the hash of the header's hash.
-                recover(&signature, keccak256(hash_with(header, signed)))
+                recover_proposer(&signature, keccak256(hash_with_extra_data(header, signed)))
             }
             Self::Ibft2 | Self::Qbft => {
-                self.items::<5>(&header.extra_data).map(|_| header.beneficiary)
+                self.split_rlp_list::<5>(&header.extra_data).map(|_| header.beneficiary)
             }
         }
     }
 
     /// Splits the extra data of IBFT 1 into the vanity and the encoded validators, seal and
     /// committed seals.
-    fn after_vanity(self, header: &Header) -> Result<(&[u8], [&[u8]; 3]), SealError> {
+    fn split_ibft1_extra_data(
+        self,
+        header: &Header,
+    ) -> Result<(&[u8], [&[u8]; 3]), PoaExtraDataError> {
         let parts = header.extra_data.split_at_checked(VANITY_LEN);
-        let (vanity, rlp) = parts.ok_or(SealError::Layout(self))?;
-        Ok((vanity, self.items(rlp)?))
+        let (vanity, rlp) = parts.ok_or(PoaExtraDataError::InvalidLayout(self))?;
+        Ok((vanity, self.split_rlp_list(rlp)?))
     }
 
     /// Returns the encoded items of an RLP list, which must have exactly `N` items.
-    fn items<const N: usize>(self, mut rlp: &[u8]) -> Result<[&[u8]; N], SealError> {
+    fn split_rlp_list<const N: usize>(
+        self,
+        mut rlp: &[u8],
+    ) -> Result<[&[u8]; N], PoaExtraDataError> {
         let items = match alloy_rlp::Header::decode_raw(&mut rlp) {
             Ok(PayloadView::List(items)) if rlp.is_empty() => items.try_into().ok(),
             _ => None,
         };
-        items.ok_or(SealError::Layout(self))
+        items.ok_or(PoaExtraDataError::InvalidLayout(self))
     }
 }
 
 /// Wraps items that are already RLP-encoded in an RLP list.
-fn list(items: &[&[u8]]) -> Vec<u8> {
+fn encode_rlp_list(items: &[&[u8]]) -> Vec<u8> {
     let payload = items.concat();
     let mut rlp = Vec::new();
     alloy_rlp::Header { list: true, payload_length: payload.len() }.encode(&mut rlp);
@@ -102,12 +110,17 @@ fn list(items: &[&[u8]]) -> Vec<u8> {
 }
 
 /// Returns the hash of a header with its extra data replaced.
-fn hash_with(header: &Header, extra_data: Vec<u8>) -> B256 {
+fn hash_with_extra_data(header: &Header, extra_data: Vec<u8>) -> B256 {
     Header { extra_data: extra_data.into(), ..header.clone() }.hash_slow()
 }
 
-fn recover(signature: &[u8; SIGNATURE_LEN], hash: B256) -> Result<Address, SealError> {
-    let [numbers @ .., parity @ (0 | 1)] = signature else { return Err(SealError::Signature) };
+fn recover_proposer(
+    signature: &[u8; SIGNATURE_LEN],
+    hash: B256,
+) -> Result<Address, PoaExtraDataError> {
+    let [numbers @ .., parity @ (0 | 1)] = signature else {
+        return Err(PoaExtraDataError::InvalidSignature);
+    };
     let signature = Signature::from_bytes_and_parity(numbers, *parity == 1);
-    recover_signer_unchecked(&signature, hash).map_err(|_| SealError::Signature)
+    recover_signer_unchecked(&signature, hash).map_err(|_| PoaExtraDataError::InvalidSignature)
 }

@@ -2,11 +2,12 @@
 //! versions of one client, execute them differently.
 //!
 //! A genesis file does not say which version produced a block, so the block's state root decides: a
-//! block that is invalid under the current [`Variant`] is executed under the others. The one that
-//! matches is recorded in the settings, and every later execution of the block reads it from there.
+//! block that is invalid under the current [`PoaClientVariant`] is executed under the others. The
+//! one that matches is recorded in the settings, and every later execution of the block reads it
+//! from there.
 
-use super::{Deviation, SignerEngine, Transition, Variant};
-use crate::{ChainSpec, limits::FOREIGN_VARIANT_COUNT_MAX};
+use super::{PoaClientDeviation, PoaClientVariant, PoaEngine, PoaGenesisTransition};
+use crate::{ChainSpec, limits::POA_CLIENT_VARIANT_COUNT_MAX};
 use alloy_consensus::Header;
 use alloy_hardforks::EthereumHardforks;
 use serde::{Deserialize, Serialize};
@@ -16,70 +17,84 @@ use std::collections::BTreeMap;
 /// addition to those of the stored genesis.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ForeignRules {
+pub struct RecordedPoaRules {
     /// The client variants, keyed by the first block that each applies to.
-    pub variants: BTreeMap<u64, Variant>,
+    pub variants: BTreeMap<u64, PoaClientVariant>,
     /// The transitions that were added to the genesis file later.
-    pub transitions: Vec<Transition>,
+    pub transitions: Vec<PoaGenesisTransition>,
 }
 
-impl ForeignRules {
+impl RecordedPoaRules {
     /// Returns whether nothing is recorded, so that the genesis alone describes the PoA blocks.
     pub fn is_empty(&self) -> bool {
         self.variants.is_empty() && self.transitions.is_empty()
     }
 
     /// Sets the client variant of all blocks from `first_block` on.
-    pub fn set_variant(&mut self, first_block: u64, variant: Variant) {
+    pub fn set_variant(&mut self, first_block: u64, variant: PoaClientVariant) {
         self.variants.retain(|first, _| *first < first_block);
         self.variants.insert(first_block, variant);
     }
 
-    fn variant_at(&self, number: u64) -> Option<&Variant> {
+    fn variant_at(&self, number: u64) -> Option<&PoaClientVariant> {
         self.variants.range(..=number).next_back().map(|(_, variant)| variant)
     }
 }
 
 impl ChainSpec {
     /// Returns whether a block is executed with the given client deviation. Only PoA blocks can be.
-    pub fn deviates(&self, header: &Header, deviation: Deviation) -> bool {
-        self.foreign().variant_at(header.number).is_some_and(|variant| variant.contains(&deviation))
-            && self.foreign_engine(header).is_some()
+    pub fn has_poa_deviation(&self, header: &Header, deviation: PoaClientDeviation) -> bool {
+        self.recorded_poa_rules()
+            .variant_at(header.number)
+            .is_some_and(|variant| variant.contains(&deviation))
+            && self.poa_engine(header).is_some()
     }
 
     /// Returns the client variants under which a block may have a different result than under its
     /// current one. Those with the fewest changes come first.
-    pub fn other_variants(&self, header: &Header) -> Vec<Variant> {
-        let Some(schedule) = self.signers() else { return Vec::new() };
-        let has_room = self.foreign().variants.len() < FOREIGN_VARIANT_COUNT_MAX;
-        let Some(rules) = schedule.of(header).filter(|_| has_room) else { return Vec::new() };
+    pub fn alternative_poa_variants(&self, header: &Header) -> Vec<PoaClientVariant> {
+        let Some(schedule) = self.poa_schedule() else { return Vec::new() };
+        let has_room = self.recorded_poa_rules().variants.len() < POA_CLIENT_VARIANT_COUNT_MAX;
+        let Some(rules) = schedule.rules_for_header(header).filter(|_| has_room) else {
+            return Vec::new();
+        };
         let is_cancun = self.is_cancun_active_at_timestamp(header.timestamp);
         let possible = [
-            (Deviation::OptionalBeaconRoot, is_cancun && header.parent_beacon_block_root.is_none()),
-            (Deviation::NoSystemCalls, is_cancun),
             (
-                Deviation::TimedTransitions,
-                *rules != schedule.at_time(header.number, header.timestamp),
+                PoaClientDeviation::OptionalBeaconRoot,
+                is_cancun && header.parent_beacon_block_root.is_none(),
             ),
-            (Deviation::ZeroBlobFee, is_cancun && header.base_fee_per_gas == Some(0)),
-            (Deviation::ProposerCoinbase, schedule.is_quorum() && rules.beneficiary.is_some()),
-            (Deviation::NoIbftReward, rules.engine == SignerEngine::Ibft1 && rules.reward > 0),
+            (PoaClientDeviation::NoSystemCalls, is_cancun),
+            (
+                PoaClientDeviation::TimedTransitions,
+                *rules != schedule.rules_at_timestamp(header.number, header.timestamp),
+            ),
+            (PoaClientDeviation::ZeroBlobFee, is_cancun && header.base_fee_per_gas == Some(0)),
+            (
+                PoaClientDeviation::ProposerCoinbase,
+                schedule.is_quorum() && rules.beneficiary.is_some(),
+            ),
+            (
+                PoaClientDeviation::NoIbftReward,
+                rules.engine == PoaEngine::Ibft1 && rules.reward > 0,
+            ),
         ];
-        let mut changes = vec![Variant::new()];
+        let mut changes = vec![PoaClientVariant::new()];
         for (deviation, _) in possible.into_iter().filter(|(_, is_possible)| *is_possible) {
             for index in 0..changes.len() {
-                changes.push(&changes[index] | &Variant::from([deviation]));
+                changes.push(&changes[index] | &PoaClientVariant::from([deviation]));
             }
         }
-        changes.sort_by_key(Variant::len);
-        let current = self.foreign().variant_at(header.number).cloned().unwrap_or_default();
+        changes.sort_by_key(PoaClientVariant::len);
+        let current =
+            self.recorded_poa_rules().variant_at(header.number).cloned().unwrap_or_default();
         changes[1..].iter().map(|change| &current ^ change).collect()
     }
 
     /// Returns this specification with another client variant from `first_block` on.
-    pub fn with_variant(&self, first_block: u64, variant: Variant) -> Self {
-        let mut recorded = self.foreign().clone();
+    pub fn with_poa_variant(&self, first_block: u64, variant: PoaClientVariant) -> Self {
+        let mut recorded = self.recorded_poa_rules().clone();
         recorded.set_variant(first_block, variant);
-        self.clone().with_foreign(recorded)
+        self.clone().with_recorded_poa_rules(recorded)
     }
 }

@@ -3,9 +3,9 @@
 use alloy_consensus::Header;
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{
-    Allowlist, AllowlistChange, AllowlistError, Allowlists, ClusterGenesis, GenesisError,
-    KeyEffect, Settings, SettingsChange, SettingsContent, SettingsEntry, SettingsRecord,
-    limits::ALLOWLIST_ADDRESS_COUNT_MAX,
+    Allowlist, AllowlistChange, AllowlistError, Allowlists, ClusterGenesis,
+    GenesisDiagnosticSeverity, GenesisError, ReplicatedSettings, SettingsChange, SettingsEntry,
+    SettingsEntryContent, SettingsRecord, limits::ALLOWLIST_ADDRESS_COUNT_MAX,
 };
 use serde_json::{Value, json};
 
@@ -24,14 +24,14 @@ fn list(accounts: &[Address]) -> Allowlist {
     Allowlist::new(accounts.iter().copied()).unwrap()
 }
 
-fn apply(settings: &Settings, content: SettingsContent) -> Settings {
+fn apply(settings: &ReplicatedSettings, content: SettingsEntryContent) -> ReplicatedSettings {
     let after = settings.record().index;
-    settings.apply(&SettingsEntry { after, content }, after + 1, &Header::default()).unwrap()
+    settings.apply_entry(&SettingsEntry { after, content }, after + 1, &Header::default()).unwrap()
 }
 
 #[test]
 fn genesis_allowlist_keys_are_applied_or_reported() {
-    let refused = vec![KeyEffect::Refused];
+    let refused = vec![GenesisDiagnosticSeverity::Refused];
     for (keys, deployers, severities) in [
         (json!({ "blockraft": { "Deployers": [A, A] } }), Some(list(&[A])), vec![]),
         (json!({ "blockraft": { "deployers": [] } }), Some(list(&[])), vec![]),
@@ -46,7 +46,8 @@ fn genesis_allowlist_keys_are_applied_or_reported() {
         (json!({ "contractDeployerAllowListConfig": {} }), None, refused),
     ] {
         let read = genesis(keys.clone()).unwrap();
-        let found: Vec<_> = read.review(0).iter().map(|diagnostic| diagnostic.effect).collect();
+        let found: Vec<_> =
+            read.diagnose_keys(0).iter().map(|diagnostic| diagnostic.severity).collect();
         assert_eq!((&read.options.deployers, found), (&deployers, severities), "{keys}");
         let mut stored = Vec::new();
         read.write_json(&mut stored).unwrap();
@@ -60,25 +61,26 @@ fn genesis_allowlist_keys_are_applied_or_reported() {
 #[test]
 fn allowlists_are_replicated_as_deltas_and_stored_once() {
     let genesis = genesis(json!({ "blockraft": { "senders": [A, B] } })).unwrap();
-    let local = Settings::new(&genesis, SettingsRecord::default()).unwrap();
-    assert!(local.record().allowlists.is_open());
+    let local = ReplicatedSettings::new(&genesis, SettingsRecord::default()).unwrap();
+    assert!(local.record().allowlists.allows_all_accounts());
     // The config is serialized to look hardforks up, and `debug_chainConfig` serves it.
     assert_eq!(json!(local.spec().config())["blockraft"], json!({}));
     assert_eq!(local.effective_allowlists().senders, Some(list(&[A, B])));
 
-    let agreed = apply(&local, SettingsContent::Genesis(genesis.agreed_options()));
+    let agreed = apply(&local, SettingsEntryContent::Genesis(genesis.replicated_options()));
     let senders = Some(AllowlistChange::Replace(list(&[B, C])));
     let request = SettingsChange { senders, ..Default::default() };
-    let change = agreed.prepare(&request, &Header::default()).unwrap();
+    let change = agreed.prepare_change(&request, &Header::default()).unwrap();
     assert_eq!(json!(change), json!({ "senders": { "edit": { "add": [C], "remove": [A] } } }));
 
-    let changed = apply(&agreed, SettingsContent::Change(change));
+    let changed = apply(&agreed, SettingsEntryContent::Change(change));
     // A development node logs its genesis options a second time.
-    let changed = apply(&changed, SettingsContent::Genesis(genesis.agreed_options()));
+    let changed = apply(&changed, SettingsEntryContent::Genesis(genesis.replicated_options()));
     let stored = json!(changed.record());
     assert_eq!(stored["allowlists"], json!({ "senders": [B, C] }));
     assert_eq!((&stored["changes"], &stored["genesis"]["senders"]), (&json!([]), &Value::Null));
-    let reopened = Settings::new(&genesis, serde_json::from_value(stored).unwrap()).unwrap();
+    let reopened =
+        ReplicatedSettings::new(&genesis, serde_json::from_value(stored).unwrap()).unwrap();
     let expected = Allowlists { senders: Some(list(&[B, C])), deployers: None };
     assert_eq!(reopened.effective_allowlists(), expected);
 }
@@ -89,7 +91,7 @@ fn allowlist_size_is_limited() {
     let too_long = AllowlistError::TooLong { got: ALLOWLIST_ADDRESS_COUNT_MAX + 1 };
     assert_eq!(Allowlist::new(accounts(ALLOWLIST_ADDRESS_COUNT_MAX + 1)), Err(too_long));
     let full = Allowlist::new(accounts(ALLOWLIST_ADDRESS_COUNT_MAX)).unwrap();
-    let edit = |remove| AllowlistChange::Edit { add: vec![A], remove }.resolve(Some(&full));
+    let edit = |remove| AllowlistChange::Edit { add: vec![A], remove }.resolve_against(Some(&full));
     assert_eq!(edit(vec![]), Err(too_long));
     assert!(edit(vec![Address::ZERO]).is_ok());
 }

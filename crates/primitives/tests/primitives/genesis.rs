@@ -26,8 +26,8 @@ fn built_in_genesis_files_activate_the_latest_hardfork_at_block_zero() {
         assert!(genesis.spec.is_paris_active_at_block(0));
         assert_eq!(genesis.header.base_fee_per_gas, Some(1_000_000_000));
         assert!(genesis.header.requests_hash.is_some());
-        assert_eq!(genesis.state().accounts.len(), genesis.accounts.iter().count());
-        genesis.state().assert_sorted();
+        assert_eq!(genesis.to_state_diff().accounts.len(), genesis.accounts.iter().count());
+        genesis.to_state_diff().assert_sorted();
     }
 }
 
@@ -102,12 +102,12 @@ fn out_of_order_hardforks_are_rejected() {
     let missing = with_config(json!({ "chainId": 1, "homesteadBlock": 0, "byzantiumBlock": 0 }));
     let backwards = with_config(json!({ "chainId": 1, "homesteadBlock": 5, "eip150Block": 4 }));
     for value in [missing, backwards] {
-        assert!(matches!(read(&value).unwrap_err(), GenesisError::ForkOrder { .. }), "{value}");
+        assert!(matches!(read(&value).unwrap_err(), GenesisError::HardforkOrder { .. }), "{value}");
     }
     assert!(matches!(ClusterGenesis::from_json("{").unwrap_err(), GenesisError::Json(_)));
     let mut numbered = with_config(json!({ "chainId": 1 }));
     numbered["number"] = "0x1".into();
-    assert!(matches!(read(&numbered).unwrap_err(), GenesisError::Number { got: 1 }));
+    assert!(matches!(read(&numbered).unwrap_err(), GenesisError::NonZeroBlockNumber { got: 1 }));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn genesis_alloc_converts_to_a_state_diff_with_code_and_storage() {
         "balance": "0x5", "nonce": "0x2", "code": "0x6001",
         "storage": { slot.to_string(): B256::with_last_byte(9), B256::ZERO.to_string(): B256::ZERO },
     }});
-    let state = read(&value).unwrap().state();
+    let state = read(&value).unwrap().to_state_diff();
     assert_eq!(state.codes, vec![alloy_primitives::bytes!("6001")]);
     let account = &state.accounts[0];
     assert_eq!(account.address, Address::with_last_byte(0xaa));
@@ -143,9 +143,9 @@ fn amsterdam_genesis_header_round_trips_in_legacy_and_current_form() {
     let read = ClusterGenesis::from_stored_json(stored(&genesis).as_bytes()).unwrap();
     assert_eq!(read.header, genesis.header);
 
-    let earlier = genesis.of_first_release().unwrap();
+    let earlier = genesis.as_built_by_first_release().unwrap();
     assert_eq!(earlier.header.slot_number, None);
     let read = ClusterGenesis::from_stored_json(stored(&earlier).as_bytes()).unwrap();
     assert_eq!(read.header, earlier.header);
-    assert!(ClusterGenesis::from_json(DEV).unwrap().of_first_release().is_none());
+    assert!(ClusterGenesis::from_json(DEV).unwrap().as_built_by_first_release().is_none());
 }

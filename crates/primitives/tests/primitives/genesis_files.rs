@@ -15,11 +15,11 @@ fn stored_text(genesis: &ClusterGenesis) -> String {
     String::from_utf8(text).unwrap()
 }
 
-fn refusal(value: &Value) -> String {
+fn parse_error_text(value: &Value) -> String {
     read(&value.to_string()).unwrap_err().to_string()
 }
 
-fn forks(spelled: impl Fn(&str) -> String) -> Value {
+fn hardforks_at_genesis(spelled: impl Fn(&str) -> String) -> Value {
     let blocks = [
         "homestead",
         "eip150",
@@ -36,33 +36,43 @@ fn forks(spelled: impl Fn(&str) -> String) -> Value {
     Value::Object(blocks.collect())
 }
 
-fn with(mut config: Value, more: Value) -> Value {
+fn genesis_with_config(mut config: Value, more: Value) -> Value {
     config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
     json!({ "config": config, "gasLimit": "0x1c9c380", "difficulty": "0x1", "alloc": {} })
 }
 
 #[test]
 fn genesis_keys_are_case_insensitive() {
-    let plain = with(forks(str::to_owned), json!({ "chainId": 4711 }));
-    let mut other = with(forks(str::to_lowercase), json!({ "chainID": 4711 }));
+    let plain =
+        genesis_with_config(hardforks_at_genesis(str::to_owned), json!({ "chainId": 4711 }));
+    let mut other =
+        genesis_with_config(hardforks_at_genesis(str::to_lowercase), json!({ "chainID": 4711 }));
     let gas = other.as_object_mut().unwrap().remove("gasLimit").unwrap();
     other["GASLIMIT"] = gas;
     let plain = read(&plain.to_string()).unwrap();
     let other = read(&other.to_string()).unwrap();
     assert_eq!(other.spec.chain_id, 4711);
     assert_eq!(other.to_genesis(), plain.to_genesis());
-    let twice = with(forks(str::to_owned), json!({ "chainId": 4711, "chainid": 4711 }));
+    let twice = genesis_with_config(
+        hardforks_at_genesis(str::to_owned),
+        json!({ "chainId": 4711, "chainid": 4711 }),
+    );
     assert_eq!(read(&twice.to_string()).unwrap().to_genesis(), plain.to_genesis());
-    let both = with(forks(str::to_owned), json!({ "chainId": 1, "chainid": 2 }));
+    let both = genesis_with_config(
+        hardforks_at_genesis(str::to_owned),
+        json!({ "chainId": 1, "chainid": 2 }),
+    );
     let same = "`config.chainId` and `config.chainid` are the same key: keep one of them";
-    assert_eq!(refusal(&both), format!("invalid genesis file: {same}"));
+    assert_eq!(parse_error_text(&both), format!("invalid genesis file: {same}"));
 }
 
 #[test]
 fn blob_schedule_is_parsed_as_leniently_as_other_genesis_keys() {
     let genesis = |schedule: Value| {
         let more = json!({ "chainId": 4711, "blobSchedule": schedule });
-        read(&with(forks(str::to_owned), more).to_string()).unwrap().to_genesis()
+        read(&genesis_with_config(hardforks_at_genesis(str::to_owned), more).to_string())
+            .unwrap()
+            .to_genesis()
     };
     assert_eq!(
         genesis(json!({ "Prague": { "TARGET": "0x7", "Max": "12", "basefeeupdatefraction": 5 } })),
@@ -132,7 +142,9 @@ fn terminal_total_difficulty_accepts_very_large_values() {
     ] {
         // serde_json has no numbers of this size.
         let config = format!(r#""chainId":1,"terminalTotalDifficulty":{number}"#);
-        let text = with(forks(str::to_owned), json!({ "chainId": 1 })).to_string();
+        let text =
+            genesis_with_config(hardforks_at_genesis(str::to_owned), json!({ "chainId": 1 }))
+                .to_string();
         let genesis = read(&text.replace(r#""chainId":1"#, &config));
         let genesis = genesis.unwrap();
         let text = stored_text(&genesis);
@@ -146,8 +158,8 @@ fn terminal_total_difficulty_accepts_very_large_values() {
 
 #[test]
 fn extra_besu_and_quorum_genesis_keys_are_ignored() {
-    let mut value = with(
-        forks(str::to_owned),
+    let mut value = genesis_with_config(
+        hardforks_at_genesis(str::to_owned),
         json!({ "chainId": 1337, "isQuorum": true, "qbft": { "blockperiodseconds": 5 }, "shanghaiTime": null }),
     );
     let account = "fe3b557e8fb62b89f4916b721be55ceb828dbd73";
@@ -170,16 +182,19 @@ fn extra_besu_and_quorum_genesis_keys_are_ignored() {
 fn missing_or_invalid_genesis_fields_are_reported() {
     let chain = json!({ "homesteadBlock": 0 });
     assert_eq!(
-        refusal(&with(chain, json!({}))),
+        parse_error_text(&genesis_with_config(chain, json!({}))),
         "invalid genesis file: `config.chainId` is missing"
     );
-    assert_eq!(refusal(&json!({ "gasLimit": 1 })), "invalid genesis file: `config` is missing");
     assert_eq!(
-        refusal(&json!({ "config": { "chainId": 1 } })),
+        parse_error_text(&json!({ "gasLimit": 1 })),
+        "invalid genesis file: `config` is missing"
+    );
+    assert_eq!(
+        parse_error_text(&json!({ "config": { "chainId": 1 } })),
         "invalid genesis file: `gasLimit` is missing"
     );
     let alloc = |alloc: Value| {
-        refusal(&json!({ "config": { "chainId": 1 }, "gasLimit": 1, "alloc": alloc }))
+        parse_error_text(&json!({ "config": { "chainId": 1 }, "gasLimit": 1, "alloc": alloc }))
     };
     let invalid = "invalid genesis file:";
     assert_eq!(
@@ -202,7 +217,7 @@ fn missing_or_invalid_genesis_fields_are_reported() {
 #[test]
 fn genesis_differences_are_reported_per_key() {
     let genesis = |config: Value, gas_limit: u64| {
-        let mut value = with(config, json!({}));
+        let mut value = genesis_with_config(config, json!({}));
         value["gasLimit"] = json!(gas_limit);
         read(&value.to_string()).unwrap()
     };

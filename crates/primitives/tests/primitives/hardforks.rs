@@ -4,7 +4,8 @@ use alloy_consensus::Header;
 use alloy_genesis::ChainConfig;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks};
 use blockraft_primitives::{
-    ChainSpec, ClusterGenesis, Hardfork, HardforkUpgrade, fork_keys, network,
+    ChainSpec, ClusterGenesis, Hardfork, HardforkUpgrade, fixture_network_config,
+    schedulable_hardfork_keys,
 };
 use serde_json::json;
 
@@ -14,16 +15,16 @@ fn table_lists_the_hardforks_of_alloy_in_order() {
     assert_eq!(supported, EthereumHardfork::VARIANTS[..supported.len()]);
     for (index, alloy_hardfork) in EthereumHardfork::VARIANTS.iter().enumerate() {
         let expected = Hardfork::ALL.get(index).copied().unwrap_or(Hardfork::NEWEST);
-        assert_eq!(Hardfork::at_or_before(*alloy_hardfork), expected);
+        assert_eq!(Hardfork::from_alloy_or_earlier(*alloy_hardfork), expected);
     }
 }
 
 #[test]
 fn constants_match_the_mainnet_schedule_and_the_built_in_genesis() {
     let scheduled = EthereumHardfork::from_chain_and_timestamp(1_u64.into(), u64::MAX);
-    assert_eq!(scheduled, Some(Hardfork::MAINNET.into()));
+    assert_eq!(scheduled, Some(Hardfork::NEWEST_ON_MAINNET.into()));
     let built_in = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json")).unwrap();
-    assert_eq!(built_in.spec.fork_of(&built_in.header), Hardfork::DEFAULT);
+    assert_eq!(built_in.spec.active_hardfork(&built_in.header), Hardfork::DEFAULT);
 }
 
 #[test]
@@ -33,9 +34,12 @@ fn every_name_and_alias_selects_its_hardfork() {
         for name in hardfork.aliases().iter().chain([&hardfork.name()]) {
             assert_eq!(Hardfork::from_name(&name.to_uppercase()), Some(hardfork));
         }
-        let spec = ChainSpec::new(&network(hardfork.name(), 1).unwrap()).unwrap();
-        assert_eq!(spec.fork_of(&Header::default()), hardfork);
-        assert_eq!(spec.ethereum_fork_activation(hardfork.into()), spec.activation(hardfork));
+        let spec = ChainSpec::new(&fixture_network_config(hardfork.name(), 1).unwrap()).unwrap();
+        assert_eq!(spec.active_hardfork(&Header::default()), hardfork);
+        assert_eq!(
+            spec.ethereum_fork_activation(hardfork.into()),
+            spec.hardfork_condition(hardfork)
+        );
     }
     assert_eq!(Hardfork::from_name("Spurious-Dragon"), Some(Hardfork::SpuriousDragon));
     assert_eq!(Hardfork::from_name("bogota"), None);
@@ -45,10 +49,10 @@ fn every_name_and_alias_selects_its_hardfork() {
 fn every_key_names_the_field_that_it_sets() {
     for hardfork in Hardfork::all() {
         let mut config = ChainConfig::default();
-        hardfork.set_start(&mut config, Some(7));
+        hardfork.set_activation_in_config(&mut config, Some(7));
         let mut expected = json!(ChainConfig::default());
-        for key in hardfork.keys() {
-            assert_eq!(key.name.ends_with("Time"), hardfork.begins_at_time());
+        for key in hardfork.activation_keys() {
+            assert_eq!(key.name.ends_with("Time"), hardfork.activates_by_timestamp());
             expected[key.name] = json!(7);
         }
         assert_eq!(json!(config), expected, "{hardfork}");
@@ -62,14 +66,14 @@ fn schedulable_keys_are_those_of_earlier_releases() {
         constantinopleBlock petersburgBlock istanbulBlock muirGlacierBlock berlinBlock londonBlock \
         arrowGlacierBlock grayGlacierBlock shanghaiTime cancunTime pragueTime osakaTime bpo1Time \
         bpo2Time bpo3Time bpo4Time bpo5Time amsterdamTime";
-    assert!(fork_keys().eq(released.split(' ')));
+    assert!(schedulable_hardfork_keys().eq(released.split(' ')));
     let is_required = |key: &&str| !key.contains("Glacier") && !key.starts_with("bpo");
-    assert!(HardforkUpgrade::keys().eq(released.split(' ').filter(is_required)));
+    assert!(HardforkUpgrade::target_keys().eq(released.split(' ').filter(is_required)));
 }
 
 #[test]
 fn fork_ordering_error_names_the_keys_of_the_file() {
-    let mut config = json!(network("Berlin", 5).unwrap());
+    let mut config = json!(fixture_network_config("Berlin", 5).unwrap());
     config["clique"] = json!({ "period": 2, "epoch": 30_000 });
     config["terminalTotalDifficulty"] = json!(0);
     let file = json!({ "config": config, "gasLimit": "0x1c9c380" }).to_string();

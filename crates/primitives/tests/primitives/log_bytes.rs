@@ -5,19 +5,20 @@ use alloy_consensus::{Eip658Value, Header, Signed, TxEip1559, TxEnvelope, transa
 use alloy_eips::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, Log, LogData, Signature, TxKind, U256, keccak256};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AdmissionId, AdmitBatch, BlockEntry, DropReason,
+    Account, AccountChange, AccountDiff, AdmissionBatch, AdmissionId, BlockEntry,
     DroppedTransaction, LogEntry, Receipt, SettingsRecord, SlotChange, StateDiff, Transaction,
+    TransactionDropReason,
 };
 use std::sync::Arc;
 
-const COUNT: u64 = 1_000;
+const TX_COUNT: u64 = 1_000;
 
-fn word(label: &str, index: u64) -> B256 {
+fn derived_word(label: &str, index: u64) -> B256 {
     keccak256([label.as_bytes(), &index.to_be_bytes()].concat())
 }
 
-fn address(label: &str, index: u64) -> Address {
-    Address::from_word(word(label, index))
+fn derived_address(label: &str, index: u64) -> Address {
+    Address::from_word(derived_word(label, index))
 }
 
 /// Returns a transaction with realistic field lengths, as wallets sign them.
@@ -33,12 +34,13 @@ fn transaction(index: u64, sender: Address, to: Address, input: Vec<u8>) -> Tran
         access_list: Default::default(),
         input: input.into(),
     };
-    let [r, s] = [word("r", index), word("s", index)].map(|w| U256::from_be_bytes(w.0));
+    let [r, s] =
+        [derived_word("r", index), derived_word("s", index)].map(|w| U256::from_be_bytes(w.0));
     let envelope = TxEnvelope::from(Signed::new_unhashed(tx, Signature::new(r, s, true)));
     Arc::new(Recovered::new_unchecked(envelope, sender))
 }
 
-fn set(
+fn account_diff(
     address: Address,
     nonce: u64,
     balance: u128,
@@ -57,23 +59,29 @@ fn log(address: Address, topics: Vec<B256>, data: Vec<u8>) -> Log {
     Log { address, data: LogData::new_unchecked(topics, data.into()) }
 }
 
-fn small(value: u128) -> Vec<u8> {
+fn abi_word(value: u128) -> Vec<u8> {
     U256::from(value).to_be_bytes_vec()
 }
 
-struct Workload {
+struct SampleBlockWorkload {
     transactions: Vec<Transaction>,
     accounts: Vec<AccountDiff>,
     logs: Vec<Vec<Log>>,
 }
 
-impl Workload {
+impl SampleBlockWorkload {
     fn new(calls: impl Iterator<Item = (Transaction, Vec<AccountDiff>, Vec<Log>)>) -> Self {
         let mut transactions = Vec::new();
         let mut accounts = Vec::new();
         let mut logs = Vec::new();
         for (tx, changed, logged) in calls {
-            accounts.push(set(tx.signer(), 1_001, 5_000_000_000_000_000_000, false, Vec::new()));
+            accounts.push(account_diff(
+                tx.signer(),
+                1_001,
+                5_000_000_000_000_000_000,
+                false,
+                Vec::new(),
+            ));
             accounts.extend(changed);
             transactions.push(tx);
             logs.push(logged);
@@ -106,78 +114,89 @@ impl Workload {
         });
         let block = BlockEntry {
             header: Header { number: 7, ..Header::default() },
-            transactions: (0..COUNT).map(|i| AdmissionId(10_000 + i)).collect(),
+            transactions: (0..TX_COUNT).map(|i| AdmissionId(10_000 + i)).collect(),
             dropped: Vec::new(),
             receipts: receipts.collect(),
             diff: StateDiff { accounts: self.accounts.clone(), codes: Vec::new() }.into(),
             pool_index: 88,
-            subtrie_roots: Bytes::new(),
+            legacy_subtrie_roots: Bytes::new(),
             access_list: None,
         };
-        let batch = AdmitBatch { transactions: self.transactions.clone() };
+        let batch = AdmissionBatch { transactions: self.transactions.clone() };
         [LogEntry::Admit(batch), LogEntry::Block(Box::new(block))]
     }
 }
 
-fn transfers(senders: u64) -> Workload {
-    Workload::new((0..COUNT).map(|i| {
-        let from = address("sender", i % senders);
-        let to = address("receiver", i);
-        (transaction(i, from, to, Vec::new()), vec![set(to, 0, 1, false, Vec::new())], Vec::new())
+fn transfers(senders: u64) -> SampleBlockWorkload {
+    SampleBlockWorkload::new((0..TX_COUNT).map(|i| {
+        let from = derived_address("sender", i % senders);
+        let to = derived_address("receiver", i);
+        (
+            transaction(i, from, to, Vec::new()),
+            vec![account_diff(to, 0, 1, false, Vec::new())],
+            Vec::new(),
+        )
     }))
 }
 
-fn token_transfers(senders: u64) -> Workload {
-    let token = address("token", 0);
-    Workload::new((0..COUNT).map(|i| {
-        let from = address("sender", i % senders);
-        let to = address("receiver", i);
-        let input = [&word("selector", 0)[..4], &to.into_word()[..], &small(1_000)].concat();
+fn token_transfers(senders: u64) -> SampleBlockWorkload {
+    let token = derived_address("token", 0);
+    SampleBlockWorkload::new((0..TX_COUNT).map(|i| {
+        let from = derived_address("sender", i % senders);
+        let to = derived_address("receiver", i);
+        let input =
+            [&derived_word("selector", 0)[..4], &to.into_word()[..], &abi_word(1_000)].concat();
         let slots = [("from", i % senders), ("to", i)].map(|(label, holder)| SlotChange {
-            slot: word(label, holder).into(),
+            slot: derived_word(label, holder).into(),
             value: U256::from(1_000_000_000_000_000_000u128),
         });
-        let topics = vec![word("Transfer", 0), from.into_word(), to.into_word()];
-        let logs = vec![log(token, topics, small(1_000))];
-        (transaction(i, from, token, input), vec![set(token, 1, 0, true, slots.to_vec())], logs)
+        let topics = vec![derived_word("Transfer", 0), from.into_word(), to.into_word()];
+        let logs = vec![log(token, topics, abi_word(1_000))];
+        (
+            transaction(i, from, token, input),
+            vec![account_diff(token, 1, 0, true, slots.to_vec())],
+            logs,
+        )
     }))
 }
 
 /// Returns a workload like Uniswap V3 swaps: two token transfers and a pool of its own.
-fn swaps(senders: u64) -> Workload {
-    Workload::new((0..COUNT).map(|i| {
-        let from = address("sender", i % senders);
-        let pool = address("pool", i);
-        let router = address("router", 0);
+fn swaps(senders: u64) -> SampleBlockWorkload {
+    SampleBlockWorkload::new((0..TX_COUNT).map(|i| {
+        let from = derived_address("sender", i % senders);
+        let pool = derived_address("pool", i);
+        let router = derived_address("router", 0);
         let amounts = [1_000_000_000_000_000_000, 999_000_000_000_000_000];
-        let mut input = word("selector", 0)[..4].to_vec();
-        for word in [address("token", 0), address("token", 1), from].map(|a| a.into_word()) {
+        let mut input = derived_word("selector", 0)[..4].to_vec();
+        for word in
+            [derived_address("token", 0), derived_address("token", 1), from].map(|a| a.into_word())
+        {
             input.extend_from_slice(word.as_slice());
         }
         for value in [3_000, 1_700_000_000, amounts[0], 1, 0] {
-            input.extend(small(value));
+            input.extend(abi_word(value));
         }
         let mut logs = Vec::new();
         let mut changed = Vec::new();
         for (n, amount) in amounts.into_iter().enumerate() {
-            let token = address("token", n as u64);
+            let token = derived_address("token", n as u64);
             let pair = [from.into_word(), pool.into_word()];
-            let topics = vec![word("Transfer", 0), pair[n], pair[1 - n]];
-            logs.push(log(token, topics, small(amount)));
+            let topics = vec![derived_word("Transfer", 0), pair[n], pair[1 - n]];
+            logs.push(log(token, topics, abi_word(amount)));
             let slots = ["from", "to"].map(|label| SlotChange {
-                slot: word(label, 2 * i + n as u64).into(),
+                slot: derived_word(label, 2 * i + n as u64).into(),
                 value: U256::from(amount),
             });
-            changed.push(set(token, 1, 0, true, slots.to_vec()));
+            changed.push(account_diff(token, 1, 0, true, slots.to_vec()));
         }
-        let price: U256 = U256::from_be_bytes(word("price", i).0) >> 96;
-        let mut data = [amounts[0], amounts[1]].map(small).concat();
+        let price: U256 = U256::from_be_bytes(derived_word("price", i).0) >> 96;
+        let mut data = [amounts[0], amounts[1]].map(abi_word).concat();
         data.extend(price.to_be_bytes_vec());
-        data.extend([5_000_000_000_000_000_000, 0].map(small).concat());
-        let topics = vec![word("Swap", 0), router.into_word(), from.into_word()];
+        data.extend([5_000_000_000_000_000_000, 0].map(abi_word).concat());
+        let topics = vec![derived_word("Swap", 0), router.into_word(), from.into_word()];
         logs.push(log(pool, topics, data));
         let slots = (0..4).map(|slot| SlotChange { slot: U256::from(slot), value: price });
-        changed.push(set(pool, 1, 0, true, slots.collect()));
+        changed.push(account_diff(pool, 1, 0, true, slots.collect()));
         (transaction(i, from, router, input), changed, logs)
     }))
 }
@@ -187,9 +206,9 @@ fn log_entries_add_little_overhead_to_raw_transactions() {
     // Measure the worst case, with one sender per transaction, and a case that is common under
     // load.
     for (name, workload, limit) in [
-        ("transfer", transfers(COUNT), 1.8),
-        ("ERC-20 transfer", token_transfers(COUNT), 2.8),
-        ("swap", swaps(COUNT), 3.8),
+        ("transfer", transfers(TX_COUNT), 1.8),
+        ("ERC-20 transfer", token_transfers(TX_COUNT), 2.8),
+        ("swap", swaps(TX_COUNT), 3.8),
         ("transfer of few", transfers(20), 1.5),
         ("ERC-20 transfer of few", token_transfers(20), 2.2),
         ("swap of few", swaps(20), 3.0),
@@ -221,7 +240,10 @@ fn unusual_blocks_round_trip_through_the_log_encoding() {
     let block = BlockEntry {
         header: Header::default(),
         transactions: [9, 3, 4, 5, u64::MAX, 0].map(AdmissionId).to_vec(),
-        dropped: vec![DroppedTransaction { id: AdmissionId(8), reason: DropReason::Invalid }],
+        dropped: vec![DroppedTransaction {
+            id: AdmissionId(8),
+            reason: TransactionDropReason::Invalid,
+        }],
         receipts: vec![
             receipt(root, 0, Vec::new()),
             receipt(root, 0, vec![odd.clone(); 31]),
@@ -232,7 +254,7 @@ fn unusual_blocks_round_trip_through_the_log_encoding() {
         diff: StateDiff { accounts: vec![deleted], codes: vec![Bytes::new(), vec![0; 3].into()] }
             .into(),
         pool_index: u64::MAX,
-        subtrie_roots: Bytes::from_static(&[1, 2, 3]),
+        legacy_subtrie_roots: Bytes::from_static(&[1, 2, 3]),
         access_list: None,
     };
     let entry = LogEntry::Block(Box::new(block));

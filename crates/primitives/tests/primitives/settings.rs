@@ -4,54 +4,61 @@ use alloy_consensus::Header;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::Address;
 use blockraft_primitives::{
-    BlobLimits, ClusterGenesis, ClusterOptions, LogEntry, Settings, SettingsChange,
-    SettingsContent, SettingsEntry, SettingsRecord,
+    BlobLimits, ClusterGenesis, ClusterOptions, LogEntry, ReplicatedSettings, SettingsChange,
+    SettingsEntry, SettingsEntryContent, SettingsRecord,
 };
 
 const HEAD: u64 = 100;
 const TIME: u64 = 1_700_000_000;
 
-fn settings() -> Settings {
+fn settings() -> ReplicatedSettings {
     let text = include_str!("../../../../genesis/devnet-3.json");
     // Leave Osaka unscheduled.
     let text = text.replace("\"osakaTime\": 0,", "");
-    Settings::new(&ClusterGenesis::from_json(&text).unwrap(), SettingsRecord::default()).unwrap()
+    ReplicatedSettings::new(&ClusterGenesis::from_json(&text).unwrap(), SettingsRecord::default())
+        .unwrap()
 }
 
 fn head() -> Header {
     Header { number: HEAD, timestamp: TIME, ..Header::default() }
 }
 
-fn gas(from_block: Option<u64>, gas_limit: u64) -> SettingsChange {
+fn gas_limit_change(from_block: Option<u64>, gas_limit: u64) -> SettingsChange {
     SettingsChange { from_block, gas_limit: Some(gas_limit), ..SettingsChange::default() }
 }
 
-fn fork(key: &str, at: Option<u64>) -> SettingsChange {
+fn hardfork_change(key: &str, at: Option<u64>) -> SettingsChange {
     SettingsChange { forks: [(key.to_owned(), at)].into(), ..SettingsChange::default() }
 }
 
-fn change(settings: &Settings, change: SettingsChange) -> Result<Settings, String> {
-    settings.check(&change, &head()).map_err(|error| error.to_string())?;
+fn change(
+    settings: &ReplicatedSettings,
+    change: SettingsChange,
+) -> Result<ReplicatedSettings, String> {
+    settings.validate_change(&change, &head()).map_err(|error| error.to_string())?;
     let after = settings.record().index;
-    let entry = SettingsEntry { after, content: SettingsContent::Change(change) };
-    settings.apply(&entry, after + 10, &head()).map_err(|error| error.to_string())
+    let entry = SettingsEntry { after, content: SettingsEntryContent::Change(change) };
+    settings.apply_entry(&entry, after + 10, &head()).map_err(|error| error.to_string())
 }
 
 #[test]
 fn settings_apply_from_their_activation_block() {
     let before = settings();
-    let local = before.at(HEAD + 1);
+    let local = before.options_at(HEAD + 1);
     assert_eq!((local.gas_limit, local.block_time_ms), (Some(100_000_000), 250));
-    let after = change(&before, gas(Some(200), 60_000_000)).unwrap();
-    let after = change(&after, SettingsChange { block_time_ms: Some(0), ..gas(None, 50_000_000) });
+    let after = change(&before, gas_limit_change(Some(200), 60_000_000)).unwrap();
+    let after = change(
+        &after,
+        SettingsChange { block_time_ms: Some(0), ..gas_limit_change(None, 50_000_000) },
+    );
     let after = after.unwrap();
-    let limits = [HEAD, 101, 199, 200].map(|block| after.at(block).gas_limit.unwrap());
+    let limits = [HEAD, 101, 199, 200].map(|block| after.options_at(block).gas_limit.unwrap());
     assert_eq!(limits, [100_000_000, 50_000_000, 50_000_000, 60_000_000]);
     assert_eq!(
-        after.at(200),
+        after.options_at(200),
         ClusterOptions { gas_limit: Some(60_000_000), block_time_ms: 0, ..local }
     );
-    assert_eq!((after.hold_for(19), after.hold_for(20)), (false, true));
+    assert_eq!((after.accepts_block_built_at(19), after.accepts_block_built_at(20)), (false, true));
 }
 
 #[test]
@@ -63,28 +70,29 @@ fn replicated_genesis_settings_override_the_local_genesis() {
         shards: 16,
         ..ClusterOptions::default()
     };
-    let entry = SettingsEntry { after: 0, content: SettingsContent::Genesis(replicated.clone()) };
-    let after = before.apply(&entry, 3, &head()).unwrap();
-    assert_eq!(after.at(HEAD + 1), ClusterOptions { shards: 4, ..replicated });
-    assert_eq!(after.set_at(HEAD + 1), SettingsChange::default());
+    let entry =
+        SettingsEntry { after: 0, content: SettingsEntryContent::Genesis(replicated.clone()) };
+    let after = before.apply_entry(&entry, 3, &head()).unwrap();
+    assert_eq!(after.options_at(HEAD + 1), ClusterOptions { shards: 4, ..replicated });
+    assert_eq!(after.merged_changes_at(HEAD + 1), SettingsChange::default());
 }
 
 #[test]
 fn hardforks_can_be_scheduled_only_in_the_future() {
     let osaka = EthereumHardfork::Osaka;
     let time = TIME + 60;
-    let after = change(&settings(), fork("osakaTime", Some(time))).unwrap();
+    let after = change(&settings(), hardfork_change("osakaTime", Some(time))).unwrap();
     let starts = after.spec().ethereum_fork_activation(osaka);
     assert_eq!(starts, ForkCondition::Timestamp(time));
-    assert_eq!(after.forks_after(&head()), ["osakaTime"]);
-    let later = change(&after, fork("amsterdamTime", Some(time + 60))).unwrap();
+    assert_eq!(after.pending_hardforks(&head()), ["osakaTime"]);
+    let later = change(&after, hardfork_change("amsterdamTime", Some(time + 60))).unwrap();
     let amsterdam = later.spec().ethereum_fork_activation(EthereumHardfork::Amsterdam);
     assert_eq!(amsterdam, ForkCondition::Timestamp(time + 60));
-    let refused = change(&later, fork("osakaTime", None)).unwrap_err();
+    let refused = change(&later, hardfork_change("osakaTime", None)).unwrap_err();
     assert!(refused.starts_with("unsupported fork ordering: Amsterdam is scheduled"), "{refused}");
-    let never = change(&after, fork("osakaTime", None)).unwrap();
+    let never = change(&after, hardfork_change("osakaTime", None)).unwrap();
     assert_eq!(never.spec().ethereum_fork_activation(osaka), ForkCondition::Never);
-    assert!(!never.forks().contains_key("osakaTime"));
+    assert!(!never.hardfork_activations().contains_key("osakaTime"));
 }
 
 #[test]
@@ -93,11 +101,14 @@ fn blob_parameters_can_change_only_with_a_future_hardfork() {
         let limits = BlobLimits { target, max: 15, base_fee_update_fraction: 8_346_193 };
         [(fork.to_owned(), limits)].into()
     };
-    let osaka = change(&settings(), fork("osakaTime", Some(TIME + 10))).unwrap();
-    let without_blob_limits = change(&osaka, fork("bpo1Time", Some(TIME + 60))).unwrap_err();
+    let osaka = change(&settings(), hardfork_change("osakaTime", Some(TIME + 10))).unwrap();
+    let without_blob_limits =
+        change(&osaka, hardfork_change("bpo1Time", Some(TIME + 60))).unwrap_err();
     assert_eq!(without_blob_limits, "fork `bpo1` requires an entry in the blob schedule");
-    let both =
-        SettingsChange { blob_schedule: blobs("bpo1", 10), ..fork("bpo1Time", Some(TIME + 60)) };
+    let both = SettingsChange {
+        blob_schedule: blobs("bpo1", 10),
+        ..hardfork_change("bpo1Time", Some(TIME + 60))
+    };
     let after = change(&osaka, both).unwrap();
     let max_at = |time| after.spec().blob_params(time).unwrap().max_blob_count;
     assert_eq!([TIME + 59, TIME + 60].map(max_at), [9, 15]);
@@ -120,8 +131,10 @@ fn blob_parameters_can_change_only_with_a_future_hardfork() {
 fn invalid_or_retroactive_settings_changes_are_rejected() {
     let settings = settings();
     let late = Header { timestamp: TIME + 61, ..head() };
-    let scheduled = change(&settings, fork("osakaTime", Some(TIME + 60))).unwrap();
-    let moved = scheduled.check(&fork("osakaTime", Some(TIME + 90)), &late).unwrap_err();
+    let scheduled = change(&settings, hardfork_change("osakaTime", Some(TIME + 60))).unwrap();
+    let moved = scheduled
+        .validate_change(&hardfork_change("osakaTime", Some(TIME + 90)), &late)
+        .unwrap_err();
     let already_active = |at, head| {
         format!(
             "`osakaTime` cannot be changed: {at} is not after the last block, which is at {head}; an active fork cannot be rescheduled, and a new fork must activate in the future"
@@ -130,40 +143,43 @@ fn invalid_or_retroactive_settings_changes_are_rejected() {
     assert_eq!(moved.to_string(), already_active(TIME + 60, TIME + 61));
     for (wrong, reason) in [
         (SettingsChange::default(), "nothing to set: specify at least one setting to change".to_owned()),
-        (gas(Some(HEAD), 50_000_000), "cannot schedule the change: block 100 has already been built, and the next block is 101".to_owned()),
-        (gas(None, 5), "`gasLimit` must be 21000 to 9223372036854775807, got 5".to_owned()),
-        (fork("osakaTime", Some(TIME)), already_active(TIME, TIME)),
+        (gas_limit_change(Some(HEAD), 50_000_000), "cannot schedule the change: block 100 has already been built, and the next block is 101".to_owned()),
+        (gas_limit_change(None, 5), "`gasLimit` must be 21000 to 9223372036854775807, got 5".to_owned()),
+        (hardfork_change("osakaTime", Some(TIME)), already_active(TIME, TIME)),
     ] {
         assert_eq!(change(&settings, wrong).unwrap_err(), reason);
     }
-    let unknown = change(&settings, fork("atlantisTime", Some(TIME + 1))).unwrap_err();
+    let unknown = change(&settings, hardfork_change("atlantisTime", Some(TIME + 1))).unwrap_err();
     assert!(unknown.starts_with(
         "unknown fork activation key `atlantisTime`; valid keys are homesteadBlock, "
     ));
-    let entry = SettingsEntry { after: 1, content: SettingsContent::Change(gas(None, 50_000_000)) };
-    assert!(settings.apply(&entry, 5, &head()).is_err(), "checked on other settings");
+    let entry = SettingsEntry {
+        after: 1,
+        content: SettingsEntryContent::Change(gas_limit_change(None, 50_000_000)),
+    };
+    assert!(settings.apply_entry(&entry, 5, &head()).is_err(), "checked on other settings");
 }
 
 #[test]
 fn member_detects_a_scheduled_hardfork_it_does_not_support() {
     let before = settings();
     let key = "atlantisTime";
-    let content = SettingsContent::Change(fork(key, Some(TIME + 60)));
-    let after = before.apply(&SettingsEntry { after: 0, content }, 7, &head()).unwrap();
-    assert_eq!(after.forks_after(&head()), [key]);
-    assert_eq!(after.missing_fork(HEAD + 9, TIME + 59), None);
-    assert_eq!(after.missing_fork(HEAD + 9, TIME + 60), Some(key));
+    let content = SettingsEntryContent::Change(hardfork_change(key, Some(TIME + 60)));
+    let after = before.apply_entry(&SettingsEntry { after: 0, content }, 7, &head()).unwrap();
+    assert_eq!(after.pending_hardforks(&head()), [key]);
+    assert_eq!(after.unsupported_active_hardfork(HEAD + 9, TIME + 59), None);
+    assert_eq!(after.unsupported_active_hardfork(HEAD + 9, TIME + 60), Some(key));
 }
 
 #[test]
 fn old_settings_changes_are_compacted() {
     let mut settings = settings();
     for gas_limit in 0..300 {
-        settings = change(&settings, gas(None, 50_000_000 + gas_limit)).unwrap();
+        settings = change(&settings, gas_limit_change(None, 50_000_000 + gas_limit)).unwrap();
     }
     assert_eq!(settings.record().changes.len(), 128);
-    assert_eq!(settings.at(HEAD + 1).gas_limit, Some(50_000_299));
-    assert_eq!(settings.at(HEAD).gas_limit, Some(100_000_000));
+    assert_eq!(settings.options_at(HEAD + 1).gas_limit, Some(50_000_299));
+    assert_eq!(settings.options_at(HEAD).gas_limit, Some(100_000_000));
 }
 
 #[test]
@@ -176,12 +192,15 @@ fn execution_settings_keep_their_activation_block_after_compaction() {
     let mut settings = change(&settings(), limit).unwrap();
     for later in 1..300 {
         let head = Header { number: HEAD + later, ..head() };
-        let content = SettingsContent::Change(gas(None, 50_000_000 + later));
+        let content = SettingsEntryContent::Change(gas_limit_change(None, 50_000_000 + later));
         let entry = SettingsEntry { after: settings.record().index, content };
-        settings = settings.apply(&entry, entry.after + 1, &head).unwrap();
+        settings = settings.apply_entry(&entry, entry.after + 1, &head).unwrap();
     }
     let at = |block| {
-        (settings.spec().code_size_limit(block), settings.spec().installs_contracts_at(block))
+        (
+            settings.spec().code_size_limit(block),
+            settings.spec().installs_system_contracts_at(block),
+        )
     };
     assert_eq!(
         [HEAD, HEAD + 1, HEAD + 2].map(at),
@@ -194,9 +213,9 @@ fn settings_entry_encoding_is_stable() {
     let change = SettingsChange {
         from_block: Some(7),
         block_time_ms: Some(2_000),
-        ..fork("osakaTime", Some(9))
+        ..hardfork_change("osakaTime", Some(9))
     };
-    let content = SettingsContent::Change(change);
+    let content = SettingsEntryContent::Change(change);
     let entry = LogEntry::Settings(Box::new(SettingsEntry { after: 3, content }));
     let json = r#"{"after":3,"content":{"change":{"fromBlock":7,"blockTimeMs":2000,"forks":{"osakaTime":9}}}}"#;
     let bytes = [&[4, 5], json.as_bytes()].concat();

@@ -3,7 +3,9 @@
 
 use alloy_consensus::Header;
 use alloy_primitives::U256;
-use blockraft_primitives::{ClusterGenesis, KeyEffect, Settings, SettingsChange, SettingsRecord};
+use blockraft_primitives::{
+    ClusterGenesis, GenesisDiagnosticSeverity, ReplicatedSettings, SettingsChange, SettingsRecord,
+};
 use serde_json::{Value, json};
 
 fn read(mut config: Value) -> ClusterGenesis {
@@ -49,8 +51,8 @@ fn omitted_hardforks_activate_with_the_next_configured_one() {
             hardforks.london_block,
         ];
         assert_eq!(json!(got), expected, "{config}");
-        assert!(genesis.notes.last().unwrap().contains("homesteadBlock"), "{config}");
-        let again = stored(&genesis, true).as_read_today().unwrap();
+        assert!(genesis.hardfork_notes.last().unwrap().contains("homesteadBlock"), "{config}");
+        let again = stored(&genesis, true).as_read_by_current_release().unwrap();
         assert_eq!(again.genesis, genesis.genesis, "a complete schedule does not change");
     }
 }
@@ -81,7 +83,10 @@ fn poa_block_period_is_the_default_block_time() {
 fn consensus_critical_genesis_keys_are_applied_or_rejected() {
     let sizes = |block: u64| json!([{ "block": block, "contractSizeLimit": 64 }]);
     let supported = read(json!({ "qbft": {}, "transitions": sizes(0) }));
-    assert_eq!((supported.spec.code_size_limit(1), supported.review(0)), (Some(65_536), vec![]));
+    assert_eq!(
+        (supported.spec.code_size_limit(1), supported.diagnose_keys(0)),
+        (Some(65_536), vec![])
+    );
     for (key, value) in [
         ("transitions", sizes(5)),
         ("transitions", json!([{ "block": 5, "beneficiaryMode": "list" }])),
@@ -92,10 +97,10 @@ fn consensus_critical_genesis_keys_are_applied_or_rejected() {
     ] {
         let mut config = json!({ "qbft": {} });
         config[key] = value;
-        let diagnostics = read(config.clone()).review(0);
+        let diagnostics = read(config.clone()).diagnose_keys(0);
         let diagnostics: Vec<_> =
-            diagnostics.iter().map(|diagnostic| (&*diagnostic.key, diagnostic.effect)).collect();
-        assert_eq!(diagnostics, [(key, KeyEffect::Refused)], "{config}");
+            diagnostics.iter().map(|diagnostic| (&*diagnostic.key, diagnostic.severity)).collect();
+        assert_eq!(diagnostics, [(key, GenesisDiagnosticSeverity::Refused)], "{config}");
     }
 }
 
@@ -108,23 +113,24 @@ fn block_building_rules_come_from_replicated_state_not_local_config() {
         ..Default::default()
     };
     for first_leader in &directories {
-        let agreed = first_leader.agreed_options();
+        let agreed = first_leader.replicated_options();
         for member in &directories {
             let record = SettingsRecord { genesis: Some(agreed.clone()), ..Default::default() };
-            let settings = Settings::new(member, record).unwrap();
+            let settings = ReplicatedSettings::new(member, record).unwrap();
             let spec = settings.spec();
-            assert_eq!(spec.is_merged_after(&member.header), first_leader.has_signers_rules);
+            assert_eq!(spec.is_next_block_post_merge(&member.header), first_leader.has_poa_rules);
             assert_eq!(
-                settings.check(&shanghai, &member.header).is_ok(),
-                first_leader.has_signers_rules
+                settings.validate_change(&shanghai, &member.header).is_ok(),
+                first_leader.has_poa_rules
             );
             let cluster_block = |difficulty| Header { number: 1, difficulty, ..Header::default() };
-            let rules = |header| (spec.is_merged_after(&header), spec.fixed_reward(&header));
+            let rules =
+                |header| (spec.is_next_block_post_merge(&header), spec.fixed_block_reward(&header));
             assert_eq!(
                 [U256::ZERO, U256::ONE].map(cluster_block).map(rules),
                 [(true, Some(0)), (false, None)]
             );
         }
     }
-    assert_eq!(directories.map(|genesis| genesis.has_signers_rules), [false, true]);
+    assert_eq!(directories.map(|genesis| genesis.has_poa_rules), [false, true]);
 }

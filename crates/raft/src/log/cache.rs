@@ -2,9 +2,9 @@
 //! rest as fits, so that replication and apply seldom read from disk.
 
 use crate::{
-    codec::entry_bytes,
+    codec::estimate_entry_bytes,
     config::LOG_CACHE_BYTES_MAX,
-    types::{Entry, LogId, Vote},
+    types::{LogId, RaftEntry, Vote},
 };
 use std::{collections::VecDeque, ops::Range};
 
@@ -12,18 +12,18 @@ use std::{collections::VecDeque, ops::Range};
 /// durable) and the readers.
 #[derive(Debug, Default)]
 pub(crate) struct LogCache {
-    /// The cached entries, contiguous and ending at `last`.
-    entries: VecDeque<Entry>,
+    /// The cached entries, contiguous and ending at `last_log_id`.
+    entries: VecDeque<RaftEntry>,
     /// Total size of `entries`, in bytes.
-    bytes: usize,
+    cached_bytes: usize,
     /// The index of the first entry that is not durable. All earlier entries are on disk.
-    durable_next: u64,
+    next_durable_index: u64,
     /// Index of the first entry of the log, or of the next one when it is empty.
-    first: u64,
+    first_index: u64,
     /// The last entry of the log, or the last purged entry if the log is empty.
-    last: Option<LogId>,
+    last_log_id: Option<LogId>,
     /// The last entry that was purged.
-    purged: Option<LogId>,
+    last_purged_id: Option<LogId>,
     /// The last saved vote.
     pub(crate) vote: Option<Vote>,
     /// The last saved commit position.
@@ -34,85 +34,102 @@ pub(crate) struct LogCache {
 
 impl LogCache {
     /// Creates the cache of a log that was just opened. It holds no entries yet.
-    pub(super) fn opened(
-        first: Option<u64>,
-        last: Option<LogId>,
-        purged: Option<LogId>,
+    pub(super) fn new(
+        first_index: Option<u64>,
+        last_log_id: Option<LogId>,
+        last_purged_id: Option<LogId>,
         vote: Option<Vote>,
         committed: Option<LogId>,
     ) -> Self {
-        let last = last.or(purged);
-        let durable_next = next_index(&last);
-        let first = first.unwrap_or(durable_next);
+        let last_log_id = last_log_id.or(last_purged_id);
+        let next_durable_index = next_log_index(&last_log_id);
+        let first_index = first_index.unwrap_or(next_durable_index);
         let entries = VecDeque::new();
-        let bytes = 0;
+        let cached_bytes = 0;
         let term_starts = Vec::new();
-        Self { entries, bytes, durable_next, first, last, purged, vote, committed, term_starts }
+        Self {
+            entries,
+            cached_bytes,
+            next_durable_index,
+            first_index,
+            last_log_id,
+            last_purged_id,
+            vote,
+            committed,
+            term_starts,
+        }
     }
 
-    pub(crate) fn last(&self) -> Option<LogId> {
-        self.last
+    pub(crate) fn last_log_id(&self) -> Option<LogId> {
+        self.last_log_id
     }
 
-    pub(crate) fn purged(&self) -> Option<LogId> {
-        self.purged
+    pub(crate) fn last_purged_id(&self) -> Option<LogId> {
+        self.last_purged_id
     }
 
     /// Returns the id of the entry at `index`, if it is in the log or was purged last.
-    pub(crate) fn id_at(&self, index: u64) -> Option<LogId> {
+    pub(crate) fn log_id_at(&self, index: u64) -> Option<LogId> {
         let in_log = || Some(LogId::new(*self.term_start(index)?.committed_leader_id(), index));
-        self.purged.filter(|purged| purged.index == index).or_else(in_log)
+        self.last_purged_id.filter(|purged| purged.index == index).or_else(in_log)
     }
 
     /// Returns the first known entry of the term of the entry at `index`, if that entry is in the
     /// log.
     pub(crate) fn term_start(&self, index: u64) -> Option<LogId> {
         let start = self.term_starts.iter().rev().find(|start| start.index <= index);
-        start.copied().filter(|_| (self.first..next_index(&self.last)).contains(&index))
+        start
+            .copied()
+            .filter(|_| (self.first_index..next_log_index(&self.last_log_id)).contains(&index))
     }
 
     /// Returns the index of the first cached entry. All later entries are cached too.
-    fn first_cached(&self) -> u64 {
-        self.entries.front().map_or_else(|| next_index(&self.last), |entry| entry.log_id.index)
+    fn first_cached_index(&self) -> u64 {
+        self.entries
+            .front()
+            .map_or_else(|| next_log_index(&self.last_log_id), |entry| entry.log_id.index)
     }
 
     /// Appends an entry, which must directly follow the last one.
-    pub(super) fn push(&mut self, entry: Entry) {
-        let expected = next_index(&self.last);
+    pub(super) fn push(&mut self, entry: RaftEntry) {
+        let expected = next_log_index(&self.last_log_id);
         assert!(
-            self.last.is_none() || entry.log_id.index == expected,
+            self.last_log_id.is_none() || entry.log_id.index == expected,
             "entry {} appended to a log that ends before {expected}",
             entry.log_id.index
         );
         // An empty log that was never purged may start at any index.
-        if self.last.is_none() {
-            self.first = entry.log_id.index;
+        if self.last_log_id.is_none() {
+            self.first_index = entry.log_id.index;
         }
         let term = entry.log_id.committed_leader_id();
         if self.term_starts.last().is_none_or(|start| start.committed_leader_id() != term) {
             self.term_starts.push(entry.log_id);
         }
-        self.last = Some(entry.log_id);
-        self.bytes += entry_bytes(&entry);
+        self.last_log_id = Some(entry.log_id);
+        self.cached_bytes += estimate_entry_bytes(&entry);
         self.entries.push_back(entry);
         self.evict();
     }
 
     /// The index of the first entry that is not on disk.
-    pub(super) fn durable_next(&self) -> u64 {
-        self.durable_next
+    pub(super) fn next_durable_index(&self) -> u64 {
+        self.next_durable_index
     }
 
     /// Records that all entries below `next` are on disk, so that they may be evicted.
-    pub(super) fn set_durable(&mut self, next: u64) {
-        self.durable_next = self.durable_next.max(next);
+    pub(super) fn mark_durable_below(&mut self, next: u64) {
+        self.next_durable_index = self.next_durable_index.max(next);
         self.evict();
-        crate::metric::log_cache(self.bytes);
+        crate::metric::record_log_cache_bytes(self.cached_bytes);
     }
 
     fn evict(&mut self) {
-        while self.bytes > LOG_CACHE_BYTES_MAX
-            && self.entries.front().is_some_and(|entry| entry.log_id.index < self.durable_next)
+        while self.cached_bytes > LOG_CACHE_BYTES_MAX
+            && self
+                .entries
+                .front()
+                .is_some_and(|entry| entry.log_id.index < self.next_durable_index)
         {
             self.pop_front();
         }
@@ -120,78 +137,78 @@ impl LogCache {
 
     fn pop_front(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
-            self.bytes -= entry_bytes(&entry);
+            self.cached_bytes -= estimate_entry_bytes(&entry);
         }
     }
 
     /// Drops all entries after `last`.
     pub(super) fn truncate_after(&mut self, last: Option<LogId>) {
-        let next = next_index(&last);
+        let next = next_log_index(&last);
         while self.entries.back().is_some_and(|entry| entry.log_id.index >= next) {
             let entry = self.entries.pop_back().expect("there is a last one");
-            self.bytes -= entry_bytes(&entry);
+            self.cached_bytes -= estimate_entry_bytes(&entry);
         }
-        self.durable_next = self.durable_next.min(next);
+        self.next_durable_index = self.next_durable_index.min(next);
         self.term_starts.retain(|start| start.index < next);
-        if next < next_index(&self.last) {
-            self.last = last.or(self.purged);
+        if next < next_log_index(&self.last_log_id) {
+            self.last_log_id = last.or(self.last_purged_id);
         }
     }
 
     /// Drops all entries up to `upto`. Returns `false` if they were already purged.
     pub(super) fn purge(&mut self, upto: LogId) -> bool {
-        if self.purged.is_some_and(|purged| purged.index >= upto.index) {
+        if self.last_purged_id.is_some_and(|purged| purged.index >= upto.index) {
             return false;
         }
         while self.entries.front().is_some_and(|entry| entry.log_id.index <= upto.index) {
             self.pop_front();
         }
-        self.purged = Some(upto);
-        self.first = upto.index + 1;
+        self.last_purged_id = Some(upto);
+        self.first_index = upto.index + 1;
         let started_term_count =
-            self.term_starts.partition_point(|start| start.index <= self.first);
+            self.term_starts.partition_point(|start| start.index <= self.first_index);
         self.term_starts.drain(..started_term_count.saturating_sub(1));
-        if next_index(&self.last) <= upto.index {
-            self.last = Some(upto);
-            self.durable_next = upto.index + 1;
+        if next_log_index(&self.last_log_id) <= upto.index {
+            self.last_log_id = Some(upto);
+            self.next_durable_index = upto.index + 1;
         }
         true
     }
 
     /// Returns the cached entries of `range`, up to `bytes_max` but at least one, and the preceding
     /// part of the range that must be read from disk.
-    pub(super) fn read(&self, range: Range<u64>, bytes_max: usize) -> CacheRead {
-        let start = range.start.max(self.first);
-        let end = range.end.min(next_index(&self.last));
-        let first_cached = self.first_cached();
+    pub(super) fn read(&self, range: Range<u64>, bytes_max: usize) -> LogCacheLookup {
+        let start = range.start.max(self.first_index);
+        let end = range.end.min(next_log_index(&self.last_log_id));
+        let first_cached = self.first_cached_index();
         let on_disk = start..end.min(first_cached);
         let mut entries = Vec::new();
         if start.max(first_cached) < end {
             let skip = (start.max(first_cached) - first_cached) as usize;
             let mut bytes = 0;
             for entry in self.entries.iter().skip(skip) {
-                bytes += entry_bytes(entry);
+                bytes += estimate_entry_bytes(entry);
                 if entry.log_id.index >= end || (bytes > bytes_max && !entries.is_empty()) {
                     break;
                 }
                 entries.push(entry.clone());
             }
         }
-        CacheRead { on_disk, cached: entries }
+        LogCacheLookup { on_disk, cached: entries }
     }
 }
 
 /// The result of a cache lookup: the index range to read from disk, and the cached entries after
 /// it.
 #[derive(Debug, PartialEq)]
-pub(crate) struct CacheRead {
+pub(crate) struct LogCacheLookup {
     /// The indexes that must be read from disk. The range may be empty.
     pub(super) on_disk: Range<u64>,
     /// The cached entries that follow `on_disk`.
-    pub(super) cached: Vec<Entry>,
+    pub(super) cached: Vec<RaftEntry>,
 }
 
-pub(super) fn next_index(id: &Option<LogId>) -> u64 {
+pub(super) fn next_log_index(id: &Option<LogId>) -> u64 {
     id.as_ref().map_or(0, |id| id.index + 1)
 }
 
@@ -205,13 +222,13 @@ mod tests {
         LogId::new(CommittedLeaderId::new(1), index)
     }
 
-    fn entry(index: u64, bytes: usize) -> Entry {
+    fn entry(index: u64, bytes: usize) -> RaftEntry {
         let payload = EntryPayload::Normal(EntryData(Bytes::from(vec![0; bytes])));
-        Entry { log_id: id(index), payload }
+        RaftEntry { log_id: id(index), payload }
     }
 
     fn cache(range: Range<u64>) -> LogCache {
-        let mut cache = LogCache::opened(None, None, None, None, None);
+        let mut cache = LogCache::new(None, None, None, None, None);
         for index in range {
             cache.push(entry(index, 10));
         }
@@ -245,7 +262,7 @@ mod tests {
 
     #[test]
     fn entries_from_before_startup_are_read_from_disk() {
-        let mut cache = LogCache::opened(Some(2), Some(id(5)), Some(id(1)), None, None);
+        let mut cache = LogCache::new(Some(2), Some(id(5)), Some(id(1)), None, None);
         check(&cache, 0..100, usize::MAX, 2..6, 0..0);
         cache.push(entry(6, 10));
         check(&cache, 0..100, usize::MAX, 2..6, 6..7);
@@ -256,32 +273,32 @@ mod tests {
     fn truncate_and_purge_update_the_log_bounds() {
         let mut cache = cache(0..10);
         cache.truncate_after(Some(id(6)));
-        assert_eq!(cache.last(), Some(id(6)));
+        assert_eq!(cache.last_log_id(), Some(id(6)));
         assert!(cache.purge(id(3)));
         assert!(!cache.purge(id(3)), "done before");
         check(&cache, 0..100, usize::MAX, 0..0, 4..7);
         // After a snapshot beyond the log's end, the log continues from the snapshot's index.
         assert!(cache.purge(id(20)));
-        assert_eq!((cache.last(), cache.purged()), (Some(id(20)), Some(id(20))));
+        assert_eq!((cache.last_log_id(), cache.last_purged_id()), (Some(id(20)), Some(id(20))));
         cache.push(entry(21, 10));
         check(&cache, 0..100, usize::MAX, 0..0, 21..22);
         cache.truncate_after(Some(id(30)));
-        assert_eq!(cache.last(), Some(id(21)));
+        assert_eq!(cache.last_log_id(), Some(id(21)));
         cache.truncate_after(None);
-        assert_eq!(cache.last(), Some(id(20)));
+        assert_eq!(cache.last_log_id(), Some(id(20)));
     }
 
     #[test]
     fn only_durable_entries_are_evicted_from_the_cache() {
         let third = LOG_CACHE_BYTES_MAX / 3;
-        let mut cache = LogCache::opened(None, None, None, None, None);
+        let mut cache = LogCache::new(None, None, None, None, None);
         for index in 0..6 {
             cache.push(entry(index, third));
         }
         check(&cache, 0..6, usize::MAX, 0..0, 0..6);
-        cache.set_durable(2);
+        cache.mark_durable_below(2);
         check(&cache, 0..6, usize::MAX, 0..2, 2..6);
-        cache.set_durable(6);
+        cache.mark_durable_below(6);
         check(&cache, 0..6, usize::MAX, 0..4, 4..6);
     }
 }

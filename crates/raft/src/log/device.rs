@@ -1,6 +1,6 @@
 //! The storage interface for the Raft log.
 
-use blockraft_storage::{LogBounds, LogRecord, StorageError};
+use blockraft_storage::{RaftLogBounds, RaftLogRecord, StorageError};
 use std::ops::Range;
 
 /// Storage for the Raft log: [`blockraft_storage::RaftLog`] in production, or a test device that
@@ -8,26 +8,28 @@ use std::ops::Range;
 /// durable when it returns. Indices are contiguous.
 pub trait LogDevice: Send + Sync + 'static {
     /// Appends records after the last record, or after the purged index if the log is empty.
-    fn append(&self, records: &[LogRecord]) -> Result<(), StorageError>;
+    fn append(&self, records: &[RaftLogRecord]) -> Result<(), StorageError>;
 
     /// Reads the records of `range` in order, as many as fit into `bytes_max`. The first one is
     /// always returned if it exists.
-    fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogRecord>, StorageError>;
+    fn read(&self, range: Range<u64>, bytes_max: usize)
+    -> Result<Vec<RaftLogRecord>, StorageError>;
 
     /// Returns the indexes of the first and the last record.
-    fn bounds(&self) -> Result<LogBounds, StorageError>;
+    fn bounds(&self) -> Result<RaftLogBounds, StorageError>;
 
     /// Drops the record at `index` and all after it. [`blockraft_storage::RaftLog`] first saves
     /// their transactions as evidence.
     fn truncate_from(&self, index: u64) -> Result<(), StorageError>;
 
-    /// Drops the record at `index` and all before it, and stores `mark` for [`Self::purged`]. An
-    /// index beyond the last record empties the log, which then continues after that index.
+    /// Drops the record at `index` and all before it, and stores `mark` for
+    /// [`Self::last_purged_id`]. An index beyond the last record empties the log, which then
+    /// continues after that index.
     fn purge_to(&self, index: u64, mark: &[u8]) -> Result<(), StorageError>;
 
     /// Frees the space of purged records. It may run concurrently with other calls, and may be
     /// slow.
-    fn remove_purged(&self) -> Result<(), StorageError> {
+    fn remove_purged_files(&self) -> Result<(), StorageError> {
         Ok(())
     }
 
@@ -41,10 +43,10 @@ pub trait LogDevice: Send + Sync + 'static {
 
     /// Returns the first index of the longest log suffix that fits into `bytes`, or `None` for an
     /// empty log. If even the last record is larger, that is the index after it.
-    fn start_of_last(&self, bytes: u64) -> Option<u64>;
+    fn first_index_within_bytes(&self, bytes: u64) -> Option<u64>;
 
     /// Returns the encoded id of the last purged entry, as passed to [`Self::purge_to`].
-    fn purged(&self) -> Option<Vec<u8>>;
+    fn last_purged_id(&self) -> Option<Vec<u8>>;
 
     /// Replaces the stored vote.
     fn save_vote(&self, vote: &[u8]) -> Result<(), StorageError>;
@@ -60,10 +62,10 @@ pub trait LogDevice: Send + Sync + 'static {
     fn read_committed(&self) -> Option<Vec<u8>>;
 
     /// Stores the index up to which this member must catch up before it takes part in elections.
-    fn save_needed(&self, index: u64) -> Result<(), StorageError>;
+    fn save_catch_up_index(&self, index: u64) -> Result<(), StorageError>;
 
-    /// Returns the catch-up index that [`Self::save_needed`] has stored, if any.
-    fn read_needed(&self) -> Option<u64>;
+    /// Returns the catch-up index that [`Self::save_catch_up_index`] has stored, if any.
+    fn read_catch_up_index(&self) -> Option<u64>;
 
     /// Announces that the entries up to `last` will be appended. They may be applied earlier, but
     /// must not be persisted.
@@ -74,11 +76,11 @@ pub trait LogDevice: Send + Sync + 'static {
 
     /// Records that a snapshot at `index` is about to be installed, which may put the application
     /// ahead of the log.
-    fn begin_install(&self, index: u64) -> Result<(), StorageError>;
+    fn start_snapshot_install(&self, index: u64) -> Result<(), StorageError>;
 
-    /// Returns the index of the snapshot whose installation [`Self::begin_install`] has recorded.
-    /// It is retained at least until the log has been purged up to it.
-    fn installing(&self) -> Option<u64>;
+    /// Returns the index of the snapshot whose installation [`Self::start_snapshot_install`] has
+    /// recorded. It is retained at least until the log has been purged up to it.
+    fn installing_snapshot_index(&self) -> Option<u64>;
 
     /// Stores whether the member is in quarantine.
     fn set_quarantined(&self, is_quarantined: bool) -> Result<(), StorageError>;

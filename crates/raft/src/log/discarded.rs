@@ -1,13 +1,13 @@
 //! Reads the entries that are about to be discarded, so that their transactions can be saved.
 
 use super::LogDevice;
-use crate::{AppliedEntry, Payload};
+use crate::{CommittedEntry, CommittedPayload};
 use blockraft_primitives::{LogEntry, LogPosition};
 use std::{error::Error, ops::RangeInclusive};
 
 /// Returns the decoded application entries that the log holds within `indexes`. A damaged entry is
 /// skipped with a warning, because it must not prevent the member from replacing it.
-pub fn logged_entries(
+pub fn read_application_entries(
     log: &dyn LogDevice,
     indexes: RangeInclusive<u64>,
 ) -> impl Iterator<Item = (LogPosition, LogEntry)> {
@@ -15,19 +15,19 @@ pub fn logged_entries(
     let first = bounds.first.unwrap_or(0).max(*indexes.start());
     let end = bounds.last.map_or(0, |last| last.min(*indexes.end()) + 1);
     (first..end).filter_map(move |index| {
-        read_entry(log, index).unwrap_or_else(|error| {
+        read_application_entry(log, index).unwrap_or_else(|error| {
             tracing::warn!(index, %error, "cannot save the transactions of a discarded log entry");
             None
         })
     })
 }
 
-fn read_entry(
+fn read_application_entry(
     log: &dyn LogDevice,
     index: u64,
 ) -> Result<Option<(LogPosition, LogEntry)>, Box<dyn Error>> {
     let Some(record) = log.read(index..index + 1, usize::MAX)?.pop() else { return Ok(None) };
-    let entry = AppliedEntry::decode(index, &record.bytes)?;
-    let Payload::Entry(bytes) = entry.payload else { return Ok(None) };
+    let entry = CommittedEntry::decode(index, &record.bytes)?;
+    let CommittedPayload::ApplicationData(bytes) = entry.payload else { return Ok(None) };
     Ok(Some((entry.position, LogEntry::decode(&bytes)?)))
 }

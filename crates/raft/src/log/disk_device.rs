@@ -1,25 +1,29 @@
 //! The production [`LogDevice`]: the storage crate's [`RaftLog`] on disk.
 
-use super::{device::LogDevice, discarded::logged_entries};
-use blockraft_storage::{LogBounds, LogRecord, RaftLog, StorageError};
+use super::{device::LogDevice, discarded::read_application_entries};
+use blockraft_storage::{RaftLog, RaftLogBounds, RaftLogRecord, StorageError};
 use std::ops::Range;
 
 impl LogDevice for RaftLog {
-    fn append(&self, records: &[LogRecord]) -> Result<(), StorageError> {
+    fn append(&self, records: &[RaftLogRecord]) -> Result<(), StorageError> {
         self.append(records)
     }
 
-    fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogRecord>, StorageError> {
+    fn read(
+        &self,
+        range: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<RaftLogRecord>, StorageError> {
         self.read(range, bytes_max)
     }
 
-    fn bounds(&self) -> Result<LogBounds, StorageError> {
+    fn bounds(&self) -> Result<RaftLogBounds, StorageError> {
         self.bounds()
     }
 
     fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
-        let entries = logged_entries(self, index..=u64::MAX);
-        self.keep_discarded(entries.flat_map(|entry| entry.1.into_transactions()))?;
+        let entries = read_application_entries(self, index..=u64::MAX);
+        self.save_discarded_transactions(entries.flat_map(|entry| entry.1.into_transactions()))?;
         self.truncate_from(index)
     }
 
@@ -27,8 +31,8 @@ impl LogDevice for RaftLog {
         self.purge_to(index, mark)
     }
 
-    fn remove_purged(&self) -> Result<(), StorageError> {
-        self.remove_purged()
+    fn remove_purged_files(&self) -> Result<(), StorageError> {
+        self.remove_purged_files()
     }
 
     fn is_durable(&self) -> bool {
@@ -39,12 +43,12 @@ impl LogDevice for RaftLog {
         self.size_bytes()
     }
 
-    fn start_of_last(&self, bytes: u64) -> Option<u64> {
-        self.start_of_last(bytes)
+    fn first_index_within_bytes(&self, bytes: u64) -> Option<u64> {
+        self.first_index_within_bytes(bytes)
     }
 
-    fn purged(&self) -> Option<Vec<u8>> {
-        self.purged()
+    fn last_purged_id(&self) -> Option<Vec<u8>> {
+        self.last_purged_id()
     }
 
     fn save_vote(&self, vote: &[u8]) -> Result<(), StorageError> {
@@ -63,12 +67,12 @@ impl LogDevice for RaftLog {
         self.read_committed()
     }
 
-    fn save_needed(&self, index: u64) -> Result<(), StorageError> {
-        self.save_needed(index)
+    fn save_catch_up_index(&self, index: u64) -> Result<(), StorageError> {
+        self.save_catch_up_index(index)
     }
 
-    fn read_needed(&self) -> Option<u64> {
-        self.read_needed()
+    fn read_catch_up_index(&self) -> Option<u64> {
+        self.read_catch_up_index()
     }
 
     fn announce_append(&self, last: u64) {
@@ -79,12 +83,12 @@ impl LogDevice for RaftLog {
         self.abandon_appends();
     }
 
-    fn begin_install(&self, index: u64) -> Result<(), StorageError> {
-        self.begin_install(index)
+    fn start_snapshot_install(&self, index: u64) -> Result<(), StorageError> {
+        self.start_snapshot_install(index)
     }
 
-    fn installing(&self) -> Option<u64> {
-        self.installing()
+    fn installing_snapshot_index(&self) -> Option<u64> {
+        self.installing_snapshot_index()
     }
 
     fn set_quarantined(&self, is_quarantined: bool) -> Result<(), StorageError> {

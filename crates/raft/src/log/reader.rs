@@ -2,13 +2,13 @@
 
 use super::{cache::LogCache, device::LogDevice};
 use crate::{
-    Spawner,
-    codec::{corrupt, decode_entry},
+    TaskSpawner,
+    codec::{corruption_error, decode_entry},
     config::{APPEND_BYTES_MAX, APPLY_BYTES_MAX},
     runtime,
-    types::{Entry, TypeConfig, Vote},
+    types::{RaftEntry, TypeConfig, Vote},
 };
-use blockraft_storage::{LogRecord, StorageError};
+use blockraft_storage::{RaftLogRecord, StorageError};
 use futures::{Stream, stream};
 use openraft::{OptionalSend, storage::RaftLogReader};
 use parking_lot::Mutex;
@@ -25,7 +25,7 @@ use std::{
 pub(crate) struct LogReader {
     device: Arc<dyn LogDevice>,
     cache: Arc<Mutex<LogCache>>,
-    spawner: Spawner,
+    spawner: TaskSpawner,
 }
 
 impl fmt::Debug for LogReader {
@@ -38,13 +38,13 @@ impl LogReader {
     pub(super) fn new(
         device: Arc<dyn LogDevice>,
         cache: Arc<Mutex<LogCache>>,
-        spawner: Spawner,
+        spawner: TaskSpawner,
     ) -> Self {
         Self { device, cache, spawner }
     }
 
     /// Returns the entries of `range` that the log holds, in order, up to about `bytes_max`.
-    async fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
+    async fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<RaftEntry>> {
         let read = self.cache.lock().read(range, bytes_max);
         if read.on_disk.is_empty() {
             return Ok(read.cached);
@@ -53,7 +53,7 @@ impl LogReader {
         let mut entries = self.read_disk(read.on_disk, bytes_max).await?;
         // Append the cached entries only if the disk read reached them, so that there is no gap.
         if entries.last().is_some_and(|entry| entry.log_id.index + 1 == end) {
-            let bytes: usize = entries.iter().map(crate::codec::entry_bytes).sum();
+            let bytes: usize = entries.iter().map(crate::codec::estimate_entry_bytes).sum();
             if bytes < bytes_max {
                 entries.extend(read.cached);
             }
@@ -61,22 +61,27 @@ impl LogReader {
         Ok(entries)
     }
 
-    async fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
+    async fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<RaftEntry>> {
         let device = Arc::clone(&self.device);
         let read = runtime::run_blocking(&self.spawner.tasks, move || {
             let records = device.read(range, bytes_max)?;
-            let decode = |record: &LogRecord| {
-                decode_entry(record.index, &record.bytes)
-                    .map_err(|error| corrupt(&format!("log entry {}", record.index), &error))
+            let decode = |record: &RaftLogRecord| {
+                decode_entry(record.index, &record.bytes).map_err(|error| {
+                    corruption_error(&format!("log entry {}", record.index), &error)
+                })
             };
-            records.iter().map(decode).collect::<Result<Vec<Entry>, StorageError>>()
+            records.iter().map(decode).collect::<Result<Vec<RaftEntry>, StorageError>>()
         });
         read.await?.map_err(io::Error::other)
     }
 
     /// Reads the entries of `range` up to about `bytes_max`, and fails if the result would start
     /// after `range.start` because the log was compacted.
-    async fn read_from_start(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
+    async fn read_without_gap(
+        &self,
+        range: Range<u64>,
+        bytes_max: usize,
+    ) -> io::Result<Vec<RaftEntry>> {
         let start = range.start;
         let entries = self.read(range, bytes_max).await?;
         match entries.first() {
@@ -97,8 +102,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, io::Error> {
-        let range = to_range(&range);
+    ) -> Result<Vec<RaftEntry>, io::Error> {
+        let range = to_index_range(&range);
         let mut entries = self.read(range.clone(), usize::MAX).await?;
         // One read normally covers both disk and cache; it is repeated if entries were evicted in
         // between.
@@ -122,32 +127,34 @@ impl RaftLogReader<TypeConfig> for LogReader {
         &mut self,
         start: u64,
         end: u64,
-    ) -> Result<Vec<Entry>, io::Error> {
-        self.read_from_start(start..end, APPEND_BYTES_MAX).await
+    ) -> Result<Vec<RaftEntry>, io::Error> {
+        self.read_without_gap(start..end, APPEND_BYTES_MAX).await
     }
 
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
-    ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
+    ) -> impl Stream<Item = Result<RaftEntry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let pieces =
-            stream::try_unfold((self.clone(), to_range(&range)), |(reader, rest)| async move {
+        let pieces = stream::try_unfold(
+            (self.clone(), to_index_range(&range)),
+            |(reader, rest)| async move {
                 if rest.is_empty() {
                     return Ok::<_, io::Error>(None);
                 }
-                let entries = reader.read_from_start(rest.clone(), APPLY_BYTES_MAX).await?;
+                let entries = reader.read_without_gap(rest.clone(), APPLY_BYTES_MAX).await?;
                 let Some(last) = entries.last() else { return Ok(None) };
                 let rest = last.log_id.index + 1..rest.end;
                 Ok(Some((stream::iter(entries.into_iter().map(Ok)), (reader, rest))))
-            });
+            },
+        );
         Box::pin(futures::TryStreamExt::try_flatten(pieces))
     }
 }
 
-fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
+fn to_index_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
         Bound::Excluded(before) => before + 1,

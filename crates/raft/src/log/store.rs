@@ -1,22 +1,22 @@
 //! The log store that openraft's core writes to.
 
 use super::{
-    cache::{LogCache, next_index},
+    cache::{LogCache, next_log_index},
     device::LogDevice,
     reader::LogReader,
-    writer::{Job, Writer, report},
+    writer::{LogWriterAction, LogWriterThread, report_write_failure},
 };
 use crate::{
-    Application, Spawner,
-    codec::{corrupt, decode, decode_entry, encode, encode_entry},
+    RaftApplication, TaskSpawner,
+    codec::{corruption_error, decode_entry, decode_postcard, encode_entry, encode_postcard},
     config::LOG_WRITE_QUEUE_LEN_MAX,
     metric,
-    node::Failure,
-    runtime::{self, Activity, Instant},
-    types::{Entry, EntryData, EntryPayload, LogId, TypeConfig, Vote},
+    node::FatalErrorSlot,
+    runtime::{self, Instant, WorkerActivity},
+    types::{EntryData, EntryPayload, LogId, RaftEntry, TypeConfig, Vote},
 };
 use blockraft_primitives::NodeId;
-use blockraft_storage::{LogRecord, StorageError};
+use blockraft_storage::{RaftLogRecord, StorageError};
 use openraft::{
     OptionalSend,
     storage::{IOFlushed, LogState, RaftLogStorage},
@@ -26,26 +26,26 @@ use std::{fmt, io, sync::Arc};
 use tokio::sync::{mpsc, oneshot};
 
 /// The maximum size of an append that Raft's core may write on its own task. See
-/// [`LogStore::write_at_once`].
-const DIRECT_WRITE_BYTES_MAX: usize = 64 * 1024;
+/// [`LogStore::try_write_inline`].
+const INLINE_WRITE_BYTES_MAX: usize = 64 * 1024;
 
 /// One member's log, as openraft's log storage. Dropping it stops the writer thread.
 pub(crate) struct LogStore {
     reader: LogReader,
     pub(crate) cache: Arc<Mutex<LogCache>>,
-    jobs: mpsc::Sender<Job>,
+    writer_queue: mpsc::Sender<LogWriterAction>,
     device: Arc<dyn LogDevice>,
-    spawner: Spawner,
-    failure: Failure,
+    spawner: TaskSpawner,
+    fatal_error: FatalErrorSlot,
     /// Whether Raft's core flushes short appends itself. See
-    /// [`crate::RaftConfig::flushes_in_place`].
-    flushes_in_place: bool,
+    /// [`crate::RaftConfig::flushes_inline`].
+    flushes_inline: bool,
     /// The writer thread's activity, for stall detection.
-    pub(crate) activity: Activity,
+    pub(crate) writer_activity: WorkerActivity,
     /// The last committed log id, if it still has to be written with the next append.
     unsaved_committed: Option<LogId>,
     /// This member's id, and the source of its first entries as a leader.
-    author: Option<(NodeId, Arc<dyn Application>)>,
+    first_entry_source: Option<(NodeId, Arc<dyn RaftApplication>)>,
 }
 
 impl fmt::Debug for LogStore {
@@ -58,52 +58,57 @@ impl LogStore {
     /// Loads the log's bounds and vote, and starts the writer thread. Blocks on disk I/O.
     pub(crate) fn open(
         device: Arc<dyn LogDevice>,
-        spawner: Spawner,
-        failure: Failure,
-        flushes_in_place: bool,
+        spawner: TaskSpawner,
+        fatal_error: FatalErrorSlot,
+        flushes_inline: bool,
     ) -> Result<Self, StorageError> {
-        let mut cache = open_cache_with_terms(&*device)?;
+        let mut cache = load_log_cache_with_terms(&*device)?;
         // Members whose disks were rolled back may have elected another leader in the same term.
         // openraft cannot order two committed votes of one term, and would follow that leader
         // without ever committing, so that the two chains are never compared.
         cache.vote.iter_mut().for_each(|vote| vote.committed = false);
         let cache = Arc::new(Mutex::new(cache));
         let (sender, jobs) = mpsc::channel(LOG_WRITE_QUEUE_LEN_MAX);
-        let stop = spawner.stop.clone();
-        let writer = Writer {
+        let shutdown = spawner.shutdown.clone();
+        let writer = LogWriterThread {
             device: Arc::clone(&device),
             cache: Arc::clone(&cache),
-            failure: failure.clone(),
-            stop,
+            fatal_error: fatal_error.clone(),
+            shutdown,
         };
-        let activity = runtime::spawn_worker(&spawner.tasks, jobs, move |first, jobs| {
+        let writer_activity = runtime::spawn_worker(&spawner.tasks, jobs, move |first, jobs| {
             writer.step(first, jobs)
         });
         let reader = LogReader::new(Arc::clone(&device), Arc::clone(&cache), spawner.clone());
         Ok(Self {
             reader,
             cache,
-            jobs: sender,
+            writer_queue: sender,
             device,
             spawner,
-            failure,
-            flushes_in_place,
-            activity,
+            fatal_error,
+            flushes_inline,
+            writer_activity,
             unsaved_committed: None,
-            author: None,
+            first_entry_source: None,
         })
     }
 
-    /// Fills the first entry of each term that member `id` leads with [`Application::first_entry`].
-    pub(crate) fn with_first_entries(self, id: NodeId, application: Arc<dyn Application>) -> Self {
-        Self { author: Some((id, application)), ..self }
+    /// Fills the first entry of each term that member `id` leads with
+    /// [`Application::first_entry_as_leader`].
+    pub(crate) fn with_first_entry_source(
+        self,
+        id: NodeId,
+        application: Arc<dyn RaftApplication>,
+    ) -> Self {
+        Self { first_entry_source: Some((id, application)), ..self }
     }
 
     /// Returns the payload that replaces `entry`'s, if it is the blank entry with which this member
     /// begins to lead. openraft has no hook for that, but replicates and applies only what it reads
     /// back from the log.
-    fn first_payload(&self, entry: &Entry, vote: Option<Vote>) -> Option<EntryPayload> {
-        let (id, application) = self.author.as_ref()?;
+    fn first_entry_payload(&self, entry: &RaftEntry, vote: Option<Vote>) -> Option<EntryPayload> {
+        let (id, application) = self.first_entry_source.as_ref()?;
         let leader = vote?.leader_id;
         let is_own_blank = matches!(entry.payload, EntryPayload::Blank)
             && leader.voted_for == *id
@@ -111,55 +116,60 @@ impl LogStore {
         if !is_own_blank {
             return None;
         }
-        Some(EntryPayload::Normal(EntryData(application.first_entry()?)))
+        Some(EntryPayload::Normal(EntryData(application.first_entry_as_leader()?)))
     }
 
     /// Writes a few records without waking the writer, if the device waits for no disk or the core
     /// may wait for it. Returns whether it did. A write that finds the disk full leaves nothing,
     /// and the writer repeats it.
-    fn write_at_once(
+    fn try_write_inline(
         &self,
-        records: &[LogRecord],
+        records: &[RaftLogRecord],
         committed: Option<LogId>,
     ) -> Result<bool, StorageError> {
         let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(false) };
         let bytes = records.iter().map(|record| record.bytes.len()).sum();
-        if (self.device.is_durable() && !self.flushes_in_place)
-            || bytes > DIRECT_WRITE_BYTES_MAX
-            || self.cache.lock().durable_next() != first.index
+        if (self.device.is_durable() && !self.flushes_inline)
+            || bytes > INLINE_WRITE_BYTES_MAX
+            || self.cache.lock().next_durable_index() != first.index
         {
             return Ok(false);
         }
         let started_at = Instant::now();
-        let commit_saved = committed.map_or(Ok(()), |id| self.device.save_committed(&encode(&id)));
+        let commit_saved =
+            committed.map_or(Ok(()), |id| self.device.save_committed(&encode_postcard(&id)));
         match commit_saved.and_then(|()| self.device.append(records)) {
-            Err(error) if error.is_full() => return Ok(false),
+            Err(error) if error.is_out_of_space() => return Ok(false),
             written => written?,
         }
-        metric::log_append(started_at.elapsed(), records.len(), bytes);
-        self.cache.lock().set_durable(last.index + 1);
+        metric::record_log_append(started_at.elapsed(), records.len(), bytes);
+        self.cache.lock().mark_durable_below(last.index + 1);
         Ok(true)
     }
 
-    async fn enqueue(&self, job: Job) -> io::Result<()> {
-        self.jobs.send(job).await.map_err(|_| stopped())
+    async fn enqueue(&self, job: LogWriterAction) -> io::Result<()> {
+        self.writer_queue.send(job).await.map_err(|_| log_stopped_error())
     }
 
-    async fn perform(&self, job: Job, done: oneshot::Receiver<io::Result<()>>) -> io::Result<()> {
+    async fn enqueue_and_wait(
+        &self,
+        job: LogWriterAction,
+        done: oneshot::Receiver<io::Result<()>>,
+    ) -> io::Result<()> {
         self.enqueue(job).await?;
-        done.await.map_err(|_| stopped())?
+        done.await.map_err(|_| log_stopped_error())?
     }
 }
 
-fn stopped() -> io::Error {
+fn log_stopped_error() -> io::Error {
     io::Error::other("the raft log has stopped after an earlier failure")
 }
 
 /// Creates an empty cache from the stored bounds, vote, purge mark and commit mark.
-pub(crate) fn open_cache(device: &dyn LogDevice) -> Result<LogCache, StorageError> {
-    let purged: Option<LogId> = read_mark("purge mark", device.purged())?;
-    let vote: Option<Vote> = read_mark("vote", device.read_vote())?;
-    let committed: Option<LogId> = read_mark("commit mark", device.read_committed())?;
+pub(crate) fn load_log_cache(device: &dyn LogDevice) -> Result<LogCache, StorageError> {
+    let purged: Option<LogId> = decode_log_metadata("purge mark", device.last_purged_id())?;
+    let vote: Option<Vote> = decode_log_metadata("vote", device.read_vote())?;
+    let committed: Option<LogId> = decode_log_metadata("commit mark", device.read_committed())?;
     let bounds = device.bounds()?;
     let last = match bounds.last {
         Some(last) => Some(read_log_id(device, last)?),
@@ -169,13 +179,15 @@ pub(crate) fn open_cache(device: &dyn LogDevice) -> Result<LogCache, StorageErro
     // entries were lost.
     let end = last.or(purged);
     let committed = committed.filter(|committed| Some(committed.index) <= end.map(|id| id.index));
-    Ok(LogCache::opened(bounds.first, last, purged, vote, committed))
+    Ok(LogCache::new(bounds.first, last, purged, vote, committed))
 }
 
-/// Loads the cache as [`open_cache`] does, and finds the first entry of each term by bisection.
-pub(crate) fn open_cache_with_terms(device: &dyn LogDevice) -> Result<LogCache, StorageError> {
-    let mut cache = open_cache(device)?;
-    let Some((first, last)) = device.bounds()?.first.zip(cache.last()) else { return Ok(cache) };
+/// Loads the cache as [`load_log_cache`] does, and finds the first entry of each term by bisection.
+pub(crate) fn load_log_cache_with_terms(device: &dyn LogDevice) -> Result<LogCache, StorageError> {
+    let mut cache = load_log_cache(device)?;
+    let Some((first, last)) = device.bounds()?.first.zip(cache.last_log_id()) else {
+        return Ok(cache);
+    };
     let mut start = read_log_id(device, first)?;
     cache.term_starts.push(start);
     while start.committed_leader_id() != last.committed_leader_id() {
@@ -195,21 +207,25 @@ pub(crate) fn open_cache_with_terms(device: &dyn LogDevice) -> Result<LogCache, 
     Ok(cache)
 }
 
-fn read_mark<T: serde::de::DeserializeOwned>(
+fn decode_log_metadata<T: serde::de::DeserializeOwned>(
     name: &'static str,
     bytes: Option<Vec<u8>>,
 ) -> Result<Option<T>, StorageError> {
-    bytes.map(|bytes| decode(&bytes)).transpose().map_err(|error| corrupt(name, &error))
+    bytes
+        .map(|bytes| decode_postcard(&bytes))
+        .transpose()
+        .map_err(|error| corruption_error(name, &error))
 }
 
 /// Reads the id of an entry that the log must hold.
 pub(crate) fn read_log_id(device: &dyn LogDevice, index: u64) -> Result<LogId, StorageError> {
-    let place = format!("log entry {index}");
+    let location = format!("log entry {index}");
     let records = device.read(index..index + 1, usize::MAX)?;
     let Some(record) = records.first() else {
-        return Err(StorageError::Corrupt { place, problem: "missing".to_owned() });
+        return Err(StorageError::Corrupt { location, problem: "missing".to_owned() });
     };
-    let entry = decode_entry(index, &record.bytes).map_err(|error| corrupt(&place, &error))?;
+    let entry =
+        decode_entry(index, &record.bytes).map_err(|error| corruption_error(&location, &error))?;
     Ok(entry.log_id)
 }
 
@@ -218,7 +234,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let cache = self.cache.lock();
-        Ok(LogState { last_purged_log_id: cache.purged(), last_log_id: cache.last() })
+        Ok(LogState {
+            last_purged_log_id: cache.last_purged_id(),
+            last_log_id: cache.last_log_id(),
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
@@ -227,7 +246,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (done, saved) = oneshot::channel();
-        self.perform(Job::Vote { vote: encode(vote), done }, saved).await?;
+        self.enqueue_and_wait(
+            LogWriterAction::SaveVote { vote: encode_postcard(vote), done },
+            saved,
+        )
+        .await?;
         self.cache.lock().vote = Some(*vote);
         Ok(())
     }
@@ -249,18 +272,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         callback: IOFlushed<TypeConfig>,
     ) -> Result<(), io::Error>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let records = {
             let mut cache = self.cache.lock();
             let mut records = Vec::new();
             for mut entry in entries {
-                if let Some(payload) = self.first_payload(&entry, cache.vote) {
+                if let Some(payload) = self.first_entry_payload(&entry, cache.vote) {
                     entry.payload = payload;
                 }
                 let bytes = encode_entry(&entry);
-                records.push(LogRecord { index: entry.log_id.index, bytes });
+                records.push(RaftLogRecord { index: entry.log_id.index, bytes });
                 cache.push(entry);
             }
             records
@@ -269,40 +292,48 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.device.announce_append(last.index);
         }
         let committed = self.unsaved_committed.take();
-        match self.write_at_once(&records, committed) {
-            Ok(false) => return self.enqueue(Job::Append { records, committed, callback }).await,
-            Ok(true) => callback.io_completed(Ok(())),
-            Err(error) => {
-                callback.io_completed(Err(io::Error::other(report(&self.failure, error))))
+        match self.try_write_inline(&records, committed) {
+            Ok(false) => {
+                return self.enqueue(LogWriterAction::Append { records, committed, callback }).await;
             }
+            Ok(true) => callback.io_completed(Ok(())),
+            Err(error) => callback.io_completed(Err(io::Error::other(report_write_failure(
+                &self.fatal_error,
+                error,
+            )))),
         }
         Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
-        let from = next_index(&last_log_id);
+        let from = next_log_index(&last_log_id);
         self.cache.lock().truncate_after(last_log_id);
         let (done, truncated) = oneshot::channel();
-        self.perform(Job::Truncate { from, done }, truncated).await?;
+        self.enqueue_and_wait(LogWriterAction::Truncate { from, done }, truncated).await?;
         // In-flight appends have completed in the meantime, so truncate the cache again.
         self.cache.lock().truncate_after(last_log_id);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        crate::metric::cut(log_id.index);
+        crate::metric::record_purge_index(log_id.index);
         if !self.cache.lock().purge(log_id) {
             return Ok(());
         }
         let (done, purged) = oneshot::channel();
-        self.enqueue(Job::Purge { index: log_id.index, mark: encode(&log_id), done }).await?;
+        self.enqueue(LogWriterAction::Purge {
+            index: log_id.index,
+            mark: encode_postcard(&log_id),
+            done,
+        })
+        .await?;
         // Deleting files may take long, so neither the core nor the writer does it.
         let device = Arc::clone(&self.device);
         let tasks = self.spawner.tasks.clone();
         runtime::spawn(&self.spawner.tasks, async move {
             if let Ok(Ok(())) = purged.await
                 && let Ok(Err(error)) =
-                    runtime::run_blocking(&tasks, move || device.remove_purged()).await
+                    runtime::run_blocking(&tasks, move || device.remove_purged_files()).await
             {
                 tracing::warn!(
                     %error,

@@ -3,15 +3,15 @@
 
 use super::{cache::LogCache, device::LogDevice};
 use crate::{
-    codec::encode,
+    codec::encode_postcard,
     config::LOG_WRITE_BYTES_MAX,
     error::RaftError,
     metric,
-    node::Failure,
+    node::FatalErrorSlot,
     runtime::Instant,
     types::{LogId, TypeConfig},
 };
-use blockraft_storage::{LogRecord, StorageError};
+use blockraft_storage::{RaftLogRecord, StorageError};
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use std::{io, ops::ControlFlow, sync::Arc, thread, time::Duration};
@@ -19,15 +19,19 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// The delay before a write is retried after it found the disk full.
-const FULL_DISK_PAUSE: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A write that is queued for the log writer, in the order in which Raft issued it.
-pub(super) enum Job {
+pub(super) enum LogWriterAction {
     /// Appends records, which are durable before the callback fires. It carries any new commit
     /// mark, so that the writer is not woken separately for that.
-    Append { records: Vec<LogRecord>, committed: Option<LogId>, callback: IOFlushed<TypeConfig> },
+    Append {
+        records: Vec<RaftLogRecord>,
+        committed: Option<LogId>,
+        callback: IOFlushed<TypeConfig>,
+    },
     /// Saves the vote, which is durable before `done` is notified.
-    Vote { vote: Vec<u8>, done: oneshot::Sender<io::Result<()>> },
+    SaveVote { vote: Vec<u8>, done: oneshot::Sender<io::Result<()>> },
     /// Drops the records at and after index `from`, durably before `done` is notified.
     Truncate { from: u64, done: oneshot::Sender<io::Result<()>> },
     /// Drops the records up to `index`, durably before `done` is notified.
@@ -35,84 +39,96 @@ pub(super) enum Job {
 }
 
 /// The state of the log writer thread, which runs until the log store is dropped.
-pub(super) struct Writer {
+pub(super) struct LogWriterThread {
     pub(super) device: Arc<dyn LogDevice>,
     pub(super) cache: Arc<Mutex<LogCache>>,
-    pub(super) failure: Failure,
+    pub(super) fatal_error: FatalErrorSlot,
     /// Cancelled when the node stops.
-    pub(super) stop: CancellationToken,
+    pub(super) shutdown: CancellationToken,
 }
 
 /// Queued appends that are merged into one durable write.
 #[derive(Default)]
-struct Group {
-    records: Vec<LogRecord>,
+struct LogAppendBatch {
+    records: Vec<RaftLogRecord>,
     bytes: usize,
     callbacks: Vec<IOFlushed<TypeConfig>>,
 }
 
-impl Writer {
+impl LogWriterThread {
     /// Performs `first` and the writes queued behind it. Returns `Break` after a failure.
-    pub(super) fn step(&self, first: Job, actions: &mut mpsc::Receiver<Job>) -> ControlFlow<()> {
-        let mut batch = Group::default();
-        if let Err(error) = self.write_group(first, actions, &mut batch) {
-            self.fail(error, batch, actions);
+    pub(super) fn step(
+        &self,
+        first: LogWriterAction,
+        actions: &mut mpsc::Receiver<LogWriterAction>,
+    ) -> ControlFlow<()> {
+        let mut batch = LogAppendBatch::default();
+        if let Err(error) = self.write_batch(first, actions, &mut batch) {
+            self.fail_pending_writes(error, batch, actions);
             return ControlFlow::Break(());
         }
-        metric::log_queue(actions.len());
+        metric::record_log_queue_len(actions.len());
         ControlFlow::Continue(())
     }
 
-    fn write_group(
+    fn write_batch(
         &self,
-        first: Job,
-        actions: &mut mpsc::Receiver<Job>,
-        batch: &mut Group,
+        first: LogWriterAction,
+        actions: &mut mpsc::Receiver<LogWriterAction>,
+        batch: &mut LogAppendBatch,
     ) -> Result<(), StorageError> {
-        self.take(first, batch)?;
+        self.handle_action(first, batch)?;
         while batch.bytes < LOG_WRITE_BYTES_MAX
             && let Ok(action) = actions.try_recv()
         {
-            self.take(action, batch)?;
+            self.handle_action(action, batch)?;
         }
         self.flush(batch)
     }
 
-    fn take(&self, action: Job, batch: &mut Group) -> Result<(), StorageError> {
+    fn handle_action(
+        &self,
+        action: LogWriterAction,
+        batch: &mut LogAppendBatch,
+    ) -> Result<(), StorageError> {
         match action {
-            Job::Append { records, committed, callback } => {
+            LogWriterAction::Append { records, committed, callback } => {
                 batch.bytes += records.iter().map(|record| record.bytes.len()).sum::<usize>();
                 batch.records.extend(records);
                 batch.callbacks.push(callback);
                 // The commit mark is written with this group, never before the entries that it
                 // covers.
-                committed.map_or(Ok(()), |id| self.device.save_committed(&encode(&id)))
+                committed.map_or(Ok(()), |id| self.device.save_committed(&encode_postcard(&id)))
             }
-            Job::Vote { vote, done } => {
+            LogWriterAction::SaveVote { vote, done } => {
                 let saved = self.flush(batch);
-                let saved = saved.and_then(|()| self.write(|log| log.save_vote(&vote)));
-                answer(done, saved)
+                let saved =
+                    saved.and_then(|()| self.write_retrying_while_full(|log| log.save_vote(&vote)));
+                send_write_result(done, saved)
             }
-            Job::Truncate { from, done } => {
+            LogWriterAction::Truncate { from, done } => {
                 let truncated = self.flush(batch);
-                let truncated = truncated.and_then(|()| self.write(|log| log.truncate_from(from)));
-                answer(done, truncated)
+                let truncated = truncated
+                    .and_then(|()| self.write_retrying_while_full(|log| log.truncate_from(from)));
+                send_write_result(done, truncated)
             }
-            Job::Purge { index, mark, done } => {
+            LogWriterAction::Purge { index, mark, done } => {
                 let purged = self.flush(batch);
-                let purged = purged.and_then(|()| self.write(|log| log.purge_to(index, &mark)));
-                answer(done, purged)
+                let purged = purged.and_then(|()| {
+                    self.write_retrying_while_full(|log| log.purge_to(index, &mark))
+                });
+                send_write_result(done, purged)
             }
         }
     }
 
-    fn flush(&self, batch: &mut Group) -> Result<(), StorageError> {
+    fn flush(&self, batch: &mut LogAppendBatch) -> Result<(), StorageError> {
         if let Some(last) = batch.records.last() {
             let next = last.index + 1;
             let started_at = Instant::now();
-            self.write(|log| log.append(&batch.records))?;
-            metric::log_append(started_at.elapsed(), batch.records.len(), batch.bytes);
-            self.cache.lock().set_durable(next);
+            self.write_retrying_while_full(|log| log.append(&batch.records))?;
+            metric::record_log_append(started_at.elapsed(), batch.records.len(), batch.bytes);
+            self.cache.lock().mark_durable_below(next);
         }
         batch.records.clear();
         batch.bytes = 0;
@@ -124,14 +140,14 @@ impl Writer {
 
     /// Performs a write, retrying while the disk is full. A failed attempt stores nothing and
     /// acknowledges nothing.
-    fn write(
+    fn write_retrying_while_full(
         &self,
         write: impl Fn(&dyn LogDevice) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let mut has_logged_disk_full = false;
         loop {
             match write(&*self.device) {
-                Err(error) if error.is_full() && !self.stop.is_cancelled() => {
+                Err(error) if error.is_out_of_space() && !self.shutdown.is_cancelled() => {
                     if !has_logged_disk_full {
                         tracing::error!(
                             %error,
@@ -139,7 +155,7 @@ impl Writer {
                         );
                     }
                     has_logged_disk_full = true;
-                    thread::sleep(FULL_DISK_PAUSE);
+                    thread::sleep(DISK_FULL_RETRY_DELAY);
                 }
                 written => {
                     if has_logged_disk_full && written.is_ok() {
@@ -154,8 +170,13 @@ impl Writer {
     }
 
     /// Stops the writer after its first failure: fails all pending writes and closes the queue.
-    fn fail(&self, error: StorageError, batch: Group, actions: &mut mpsc::Receiver<Job>) {
-        let text = report(&self.failure, error);
+    fn fail_pending_writes(
+        &self,
+        error: StorageError,
+        batch: LogAppendBatch,
+        actions: &mut mpsc::Receiver<LogWriterAction>,
+    ) {
+        let text = report_write_failure(&self.fatal_error, error);
         let write_error = || io::Error::other(text.clone());
         for callback in batch.callbacks {
             callback.io_completed(Err(write_error()));
@@ -163,8 +184,12 @@ impl Writer {
         actions.close();
         while let Ok(action) = actions.try_recv() {
             match action {
-                Job::Append { callback, .. } => callback.io_completed(Err(write_error())),
-                Job::Vote { done, .. } | Job::Truncate { done, .. } | Job::Purge { done, .. } => {
+                LogWriterAction::Append { callback, .. } => {
+                    callback.io_completed(Err(write_error()))
+                }
+                LogWriterAction::SaveVote { done, .. }
+                | LogWriterAction::Truncate { done, .. }
+                | LogWriterAction::Purge { done, .. } => {
                     // The requester may have dropped its receiver.
                     let _ = done.send(Err(write_error()));
                 }
@@ -173,14 +198,14 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for LogWriterThread {
     fn drop(&mut self) {
         self.device.abandon_appends();
     }
 }
 
 /// Reports a failed write as fatal, which stops Raft, and returns the error's text.
-pub(super) fn report(failure: &Failure, error: StorageError) -> String {
+pub(super) fn report_write_failure(failure: &FatalErrorSlot, error: StorageError) -> String {
     tracing::error!(
         %error,
         "failed to write the Raft log, so the node is shutting down; check the disk before restarting it"
@@ -191,7 +216,7 @@ pub(super) fn report(failure: &Failure, error: StorageError) -> String {
 }
 
 /// Sends the result to the requester and also returns it to the caller.
-fn answer(
+fn send_write_result(
     done: oneshot::Sender<io::Result<()>>,
     result: Result<(), StorageError>,
 ) -> Result<(), StorageError> {

@@ -1,19 +1,22 @@
 //! The sending side of Raft's network, called by openraft's core and replication tasks.
 
 use super::{
-    commit::{CommitAnnouncer, CommitFilter},
-    message::{APPEND, PRE_VOTE, TRANSFER, VOTE, encode_append},
-    wire::{AppendOutcome, VoteMessage, Wire},
+    commit::{CommitAnnouncer, CommitDeferralFilter},
+    message::{
+        APPEND_REQUEST_KIND, LEADERSHIP_TRANSFER_KIND, PRE_VOTE_REQUEST_KIND, VOTE_REQUEST_KIND,
+        encode_append_request,
+    },
+    wire::{RaftWireMessage, WireAppendResponse, WireVoteRequest},
 };
 use crate::{
-    Member, Plane, Transport, TransportError,
-    config::APPEND_PIPELINE_LEN,
-    quarantine::{Quarantine, refusal},
+    MemberAddresses, PeerTransport, PeerTransportError, TrafficPlane,
+    config::APPEND_PIPELINE_LEN_MAX,
+    quarantine::{SharedQuarantine, quarantine_error},
     state_machine::SnapshotData,
     state_transfer::{
-        Transfers,
-        offer::{self, Offer, OfferError},
-        retention::Holds,
+        StateTransferRegistry,
+        offer::{self, SnapshotOffer, SnapshotOfferError},
+        retention::LogRetentionHolds,
     },
     types::{Snapshot, TypeConfig, Vote},
 };
@@ -41,99 +44,129 @@ use std::{
 };
 use tokio_util::task::TaskTracker;
 
-type Error = RPCError<TypeConfig>;
+type RaftRpcError = RPCError<TypeConfig>;
 
 /// Creates openraft's network client for each peer.
 #[derive(Clone, Debug)]
-pub(crate) struct NetworkFactory {
-    pub(crate) transport: Transport,
+pub(crate) struct RaftClientFactory {
+    pub(crate) transport: PeerTransport,
     /// The timeout of requests on the replication plane.
     pub(crate) append_timeout: Duration,
     /// The timeout of heartbeats, which go over the control plane.
     pub(crate) heartbeat_timeout: Duration,
-    pub(crate) holds: Arc<Holds>,
-    pub(crate) transfers: Arc<Transfers>,
-    pub(crate) quarantine: Arc<Quarantine>,
+    pub(crate) log_holds: Arc<LogRetentionHolds>,
+    pub(crate) state_transfers: Arc<StateTransferRegistry>,
+    pub(crate) quarantine: Arc<SharedQuarantine>,
     /// Tracks the read barriers in progress. While there is one, no commit notification is
     /// deferred.
-    pub(crate) barriers: TaskTracker,
-    pub(crate) commits: Arc<CommitAnnouncer>,
+    pub(crate) read_barriers: TaskTracker,
+    pub(crate) commit_announcer: Arc<CommitAnnouncer>,
 }
 
-impl NetworkFactory {
-    fn client(&self, target: NodeId, member: &Member, plane: Plane) -> Network {
+impl RaftClientFactory {
+    fn create_client(
+        &self,
+        target: NodeId,
+        member: &MemberAddresses,
+        plane: TrafficPlane,
+    ) -> RaftPeerClient {
         self.transport.set_address(target, &member.raft_addr);
-        Network { factory: self.clone(), target, plane }
+        RaftPeerClient { factory: self.clone(), target, plane }
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
-    type Network = Network;
+impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
+    type Network = RaftPeerClient;
 
-    async fn new_client(&mut self, target: NodeId, node: &Member) -> Network {
-        self.client(target, node, Plane::Replication)
+    async fn new_client(&mut self, target: NodeId, node: &MemberAddresses) -> RaftPeerClient {
+        self.create_client(target, node, TrafficPlane::Replication)
     }
 
-    async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> Network {
-        self.client(target, node, Plane::Control)
+    async fn new_heartbeat_client(
+        &mut self,
+        target: NodeId,
+        node: &MemberAddresses,
+    ) -> RaftPeerClient {
+        self.create_client(target, node, TrafficPlane::Control)
     }
 
-    async fn new_snapshot_client(&mut self, target: NodeId, node: &Member) -> Network {
-        self.client(target, node, Plane::Snapshot)
+    async fn new_snapshot_client(
+        &mut self,
+        target: NodeId,
+        node: &MemberAddresses,
+    ) -> RaftPeerClient {
+        self.create_client(target, node, TrafficPlane::Snapshot)
     }
 }
 
 /// The Raft client for one peer.
 #[derive(Debug)]
-pub(crate) struct Network {
-    factory: NetworkFactory,
+pub(crate) struct RaftPeerClient {
+    factory: RaftClientFactory,
     target: NodeId,
     /// The plane for append requests. Votes and leadership transfers always use the control plane.
-    plane: Plane,
+    plane: TrafficPlane,
 }
 
-impl Network {
-    fn transport(&self) -> &Transport {
+impl RaftPeerClient {
+    fn transport(&self) -> &PeerTransport {
         &self.factory.transport
     }
 
-    async fn ask<T: Wire>(
+    async fn request<T: RaftWireMessage>(
         &self,
         action: RPCTypes,
-        plane: Plane,
+        plane: TrafficPlane,
         kind: u8,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<T, Error> {
-        ask(self.transport(), self.target, action, plane, kind, payload, request_timeout).await
+    ) -> Result<T, RaftRpcError> {
+        send_raft_request(
+            self.transport(),
+            self.target,
+            action,
+            plane,
+            kind,
+            payload,
+            request_timeout,
+        )
+        .await
     }
 
-    async fn ask_for_vote(
+    async fn request_vote(
         &self,
         kind: u8,
         request: VoteRequest<TypeConfig>,
         option: &RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, Error> {
+    ) -> Result<VoteResponse<TypeConfig>, RaftRpcError> {
         if self.factory.quarantine.is_active() {
-            return Err(RPCError::Unreachable(Unreachable::new(&refusal())));
+            return Err(RPCError::Unreachable(Unreachable::new(&quarantine_error())));
         }
-        let payload = VoteMessage::new(&request).into_bytes();
-        self.ask(RPCTypes::Vote, Plane::Control, kind, payload, option.hard_ttl()).await
+        let payload = WireVoteRequest::new(&request).into_bytes();
+        self.request(RPCTypes::Vote, TrafficPlane::Control, kind, payload, option.hard_ttl()).await
     }
 
-    async fn append(
-        transport: Transport,
+    async fn send_append(
+        transport: PeerTransport,
         target: NodeId,
-        plane: Plane,
+        plane: TrafficPlane,
         request: AppendEntriesRequest<TypeConfig>,
         request_timeout: Duration,
-    ) -> Result<AppendResult<TypeConfig>, Error> {
+    ) -> Result<AppendResult<TypeConfig>, RaftRpcError> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-        let payload = encode_append(&request);
+        let payload = encode_append_request(&request);
         let action = RPCTypes::AppendEntries;
-        let outcome: AppendOutcome =
-            ask(&transport, target, action, plane, APPEND, payload, request_timeout).await?;
+        let outcome: WireAppendResponse = send_raft_request(
+            &transport,
+            target,
+            action,
+            plane,
+            APPEND_REQUEST_KIND,
+            payload,
+            request_timeout,
+        )
+        .await?;
         outcome.into_result(prev, last).ok_or_else(|| {
             let error = io::Error::other("the member reported a conflict before the first entry");
             RPCError::Network(NetworkError::new(&error))
@@ -142,8 +175,8 @@ impl Network {
 
     /// Returns the timeout of an append or a heartbeat. openraft suggests one heartbeat interval,
     /// which neither a flush nor a distant member can meet, and accepts later responses.
-    fn append_deadline(&self) -> Duration {
-        if self.plane == Plane::Replication {
+    fn append_timeout(&self) -> Duration {
+        if self.plane == TrafficPlane::Replication {
             self.factory.append_timeout
         } else {
             self.factory.heartbeat_timeout
@@ -151,58 +184,59 @@ impl Network {
     }
 }
 
-async fn ask<T: Wire>(
-    transport: &Transport,
+async fn send_raft_request<T: RaftWireMessage>(
+    transport: &PeerTransport,
     target: NodeId,
     action: RPCTypes,
-    plane: Plane,
+    plane: TrafficPlane,
     kind: u8,
     payload: Bytes,
     request_timeout: Duration,
-) -> Result<T, Error> {
+) -> Result<T, RaftRpcError> {
     let response = transport
         .request(target, plane, kind, payload, request_timeout)
         .await
-        .map_err(|error| rpc_error(transport, target, action, error))?;
+        .map_err(|error| to_rpc_error(transport, target, action, error))?;
     T::from_bytes(&response).map_err(|error| RPCError::Network(NetworkError::new(&error)))
 }
 
 /// Converts a transport error for openraft, which backs off from an unreachable peer and retries
 /// other errors at once.
-fn rpc_error(
-    transport: &Transport,
+fn to_rpc_error(
+    transport: &PeerTransport,
     target: NodeId,
     action: RPCTypes,
-    error: TransportError,
-) -> Error {
+    error: PeerTransportError,
+) -> RaftRpcError {
     match error {
-        TransportError::Timeout { after, .. } => RPCError::Timeout(Timeout {
+        PeerTransportError::Timeout { after, .. } => RPCError::Timeout(Timeout {
             action,
             id: transport.identity().node_id,
             target,
             timeout: after,
         }),
-        TransportError::Disconnected { .. } | TransportError::TooLong { .. } => {
+        PeerTransportError::Disconnected { .. } | PeerTransportError::PayloadTooLarge { .. } => {
             RPCError::Network(NetworkError::new(&error))
         }
-        TransportError::UnknownPeer(_)
-        | TransportError::Unreachable { .. }
-        | TransportError::Rejected { .. }
-        | TransportError::Refused { .. }
-        | TransportError::Stopped => RPCError::Unreachable(Unreachable::new(&error)),
+        PeerTransportError::UnknownPeer(_)
+        | PeerTransportError::Unreachable { .. }
+        | PeerTransportError::HandshakeRejected { .. }
+        | PeerTransportError::Refused { .. }
+        | PeerTransportError::Stopped => RPCError::Unreachable(Unreachable::new(&error)),
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Network {
+impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendResult<TypeConfig>, Error> {
-        let request_timeout = self.append_deadline();
-        Self::append(self.transport().clone(), self.target, self.plane, rpc, request_timeout).await
+    ) -> Result<AppendResult<TypeConfig>, RaftRpcError> {
+        let request_timeout = self.append_timeout();
+        Self::send_append(self.transport().clone(), self.target, self.plane, rpc, request_timeout)
+            .await
     }
 
     /// Pipelines append requests; responses are returned in request order. A deferred request that
@@ -211,38 +245,43 @@ impl RaftNetworkV2<TypeConfig> for Network {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, Error>>, Error>>
+    ) -> BoxFuture<
+        's,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RaftRpcError>>, RaftRpcError>,
+    >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         // Heartbeats use this method too, on the control plane.
-        let mut commits = (self.plane == Plane::Replication)
-            .then(|| self.factory.commits.open_stream(self.target));
+        let mut commits = (self.plane == TrafficPlane::Replication)
+            .then(|| self.factory.commit_announcer.register_stream(self.target));
         let responses = input
             .map(Some)
             .chain(stream::iter([None]))
             .filter_map(move |request| {
                 let Some(request) = request else {
                     // A deferred request would keep the stream from ending.
-                    commits.iter_mut().for_each(CommitFilter::supersede);
+                    commits.iter_mut().for_each(CommitDeferralFilter::cancel_deferred);
                     return ready(None);
                 };
-                let may_defer = self.factory.barriers.is_empty();
-                let deferral = commits.as_mut().and_then(|it| it.defer(&request, may_defer));
-                let request_timeout = self.append_deadline();
+                let may_defer = self.factory.read_barriers.is_empty();
+                let deferral = commits.as_mut().and_then(|it| it.try_defer(&request, may_defer));
+                let request_timeout = self.append_timeout();
                 let transport = self.transport().clone();
                 let target = self.target;
                 let plane = self.plane;
                 ready(Some(async move {
                     if let Some(deferral) = deferral
-                        && !deferral.wait().await
+                        && !deferral.wait_for_release().await
                     {
                         return None;
                     }
-                    Some(Self::append(transport, target, plane, request, request_timeout).await)
+                    Some(
+                        Self::send_append(transport, target, plane, request, request_timeout).await,
+                    )
                 }))
             })
-            .buffered(APPEND_PIPELINE_LEN)
+            .buffered(APPEND_PIPELINE_LEN_MAX)
             .filter_map(ready)
             .boxed();
         async move { Ok(responses) }.boxed()
@@ -252,16 +291,16 @@ impl RaftNetworkV2<TypeConfig> for Network {
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, Error> {
-        self.ask_for_vote(VOTE, rpc, &option).await
+    ) -> Result<VoteResponse<TypeConfig>, RaftRpcError> {
+        self.request_vote(VOTE_REQUEST_KIND, rpc, &option).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, Error> {
-        self.ask_for_vote(PRE_VOTE, rpc, &option).await
+    ) -> Result<VoteResponse<TypeConfig>, RaftRpcError> {
+        self.request_vote(PRE_VOTE_REQUEST_KIND, rpc, &option).await
     }
 
     async fn full_snapshot(
@@ -271,19 +310,19 @@ impl RaftNetworkV2<TypeConfig> for Network {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let NetworkFactory { transport, holds, transfers, .. } = &self.factory;
+        let RaftClientFactory { transport, log_holds, state_transfers, .. } = &self.factory;
         let SnapshotData::Position { members } = snapshot.snapshot else {
             unreachable!("the state machine's snapshots are positions");
         };
-        let offer = Offer { vote, meta: snapshot.meta, cut: None, members };
+        let offer = SnapshotOffer { vote, meta: snapshot.meta, cut: None, members };
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = offer::repeat(transport, holds, transfers, self.target, offer) => match sent {
+            sent = offer::offer_snapshot_until_installed(transport, log_holds, state_transfers, self.target, offer) => match sent {
                 Ok(response) => Ok(response),
-                Err(OfferError::Transport(error)) => {
+                Err(SnapshotOfferError::Transport(error)) => {
                     let action = RPCTypes::InstallSnapshot;
-                    Err(rpc_error(transport, self.target, action, error).into())
+                    Err(to_rpc_error(transport, self.target, action, error).into())
                 }
                 Err(error) => Err(StreamingError::Network(NetworkError::new(&error))),
             },
@@ -294,9 +333,15 @@ impl RaftNetworkV2<TypeConfig> for Network {
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<TypeConfig>, Error> {
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RaftRpcError> {
         let payload = req.into_bytes();
-        self.ask(RPCTypes::TransferLeader, Plane::Control, TRANSFER, payload, option.hard_ttl())
-            .await
+        self.request(
+            RPCTypes::TransferLeader,
+            TrafficPlane::Control,
+            LEADERSHIP_TRANSFER_KIND,
+            payload,
+            option.hard_ttl(),
+        )
+        .await
     }
 }

@@ -5,8 +5,8 @@
 //! next append supersedes it. Heartbeats carry the commit index as well, which bounds the delay.
 
 use crate::{
-    Application,
-    types::{Entry, EntryPayload, TypeConfig},
+    RaftApplication,
+    types::{EntryPayload, RaftEntry, TypeConfig},
 };
 use blockraft_primitives::NodeId;
 use openraft::raft::AppendEntriesRequest;
@@ -20,9 +20,9 @@ use tokio::sync::{Notify, oneshot};
 
 /// Releases the deferred requests of a leader's replication streams.
 pub(crate) struct CommitAnnouncer {
-    application: Arc<dyn Application>,
+    application: Arc<dyn RaftApplication>,
     /// The release signal of each follower's stream.
-    streams: Mutex<BTreeMap<NodeId, Weak<Notify>>>,
+    release_signals: Mutex<BTreeMap<NodeId, Weak<Notify>>>,
 }
 
 impl fmt::Debug for CommitAnnouncer {
@@ -32,100 +32,108 @@ impl fmt::Debug for CommitAnnouncer {
 }
 
 impl CommitAnnouncer {
-    pub(crate) fn new(application: Arc<dyn Application>) -> Self {
-        Self { application, streams: Mutex::default() }
+    pub(crate) fn new(application: Arc<dyn RaftApplication>) -> Self {
+        Self { application, release_signals: Mutex::default() }
     }
 
     /// Releases the deferred request of each follower for which `is_waiting` holds. If it has none,
     /// its next one is not deferred.
     pub(crate) fn announce(&self, is_waiting: impl Fn(NodeId) -> bool) {
-        let streams = self.streams.lock();
+        let streams = self.release_signals.lock();
         let waiting = streams.iter().filter(|(follower, _)| is_waiting(**follower));
         waiting.filter_map(|(_, stream)| stream.upgrade()).for_each(|stream| stream.notify_one());
     }
 
     /// Registers a new replication stream to `follower`.
-    pub(super) fn open_stream(&self, follower: NodeId) -> CommitFilter {
-        let release = Arc::new(Notify::new());
-        let mut streams = self.streams.lock();
+    pub(super) fn register_stream(&self, follower: NodeId) -> CommitDeferralFilter {
+        let release_signal = Arc::new(Notify::new());
+        let mut streams = self.release_signals.lock();
         streams.retain(|_, stream| stream.strong_count() > 0);
-        streams.insert(follower, Arc::downgrade(&release));
-        CommitFilter { application: self.application.clone(), release, progress: None, held: None }
+        streams.insert(follower, Arc::downgrade(&release_signal));
+        CommitDeferralFilter {
+            application: self.application.clone(),
+            release_signal,
+            progress: None,
+            deferred_request: None,
+        }
     }
 }
 
 /// Decides which requests of one replication stream are deferred.
-pub(super) struct CommitFilter {
-    application: Arc<dyn Application>,
-    release: Arc<Notify>,
+pub(super) struct CommitDeferralFilter {
+    application: Arc<dyn RaftApplication>,
+    release_signal: Arc<Notify>,
     /// The commit indexes that the follower has received and needs; `None` before the first
     /// request.
-    progress: Option<Progress>,
+    progress: Option<FollowerCommitProgress>,
     /// The sender that keeps the deferred request pending. Dropping it supersedes that request.
-    held: Option<oneshot::Sender<()>>,
+    deferred_request: Option<oneshot::Sender<()>>,
 }
 
 /// The commit index that a follower was sent, and the one that it must learn without delay.
 #[derive(Clone, Copy)]
-struct Progress {
+struct FollowerCommitProgress {
     /// The commit index of the last request that was not deferred.
-    announced: Option<u64>,
+    announced_index: Option<u64>,
     /// The last entry whose commit the follower must learn at once.
-    urgent: Option<u64>,
+    urgent_index: Option<u64>,
 }
 
 /// A request that is sent only if it is released before it is superseded.
-pub(super) struct Deferral {
-    release: Arc<Notify>,
+pub(super) struct DeferredCommitNotification {
+    release_signal: Arc<Notify>,
     superseded: oneshot::Receiver<()>,
 }
 
-impl CommitFilter {
+impl CommitDeferralFilter {
     /// Takes the stream's next request, which supersedes a deferred one. Returns `None` if the
     /// request must be sent at once.
-    pub(super) fn defer(
+    pub(super) fn try_defer(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,
         may_defer: bool,
-    ) -> Option<Deferral> {
-        self.supersede();
-        let urgent = match self.progress {
-            Some(Progress { announced, urgent })
-                if may_defer && request.entries.is_empty() && urgent <= announced =>
+    ) -> Option<DeferredCommitNotification> {
+        self.cancel_deferred();
+        let urgent_index = match self.progress {
+            Some(FollowerCommitProgress { announced_index, urgent_index })
+                if may_defer && request.entries.is_empty() && urgent_index <= announced_index =>
             {
                 let (held, superseded) = oneshot::channel();
-                self.held = Some(held);
-                return Some(Deferral { release: self.release.clone(), superseded });
+                self.deferred_request = Some(held);
+                return Some(DeferredCommitNotification {
+                    release_signal: self.release_signal.clone(),
+                    superseded,
+                });
             }
-            Some(progress) => progress.urgent,
+            Some(progress) => progress.urgent_index,
             // The entries before this stream's first one are unknown.
             None => request.prev_log_id.map(|id| id.index),
         };
         let last_urgent = request.entries.iter().rfind(|entry| self.is_urgent(entry));
-        self.progress = Some(Progress {
-            announced: request.leader_commit.map(|id| id.index),
-            urgent: urgent.max(last_urgent.map(|entry| entry.log_id.index)),
+        self.progress = Some(FollowerCommitProgress {
+            announced_index: request.leader_commit.map(|id| id.index),
+            urgent_index: urgent_index.max(last_urgent.map(|entry| entry.log_id.index)),
         });
         None
     }
 
     /// Cancels the deferred request, if there is one.
-    pub(super) fn supersede(&mut self) {
-        self.held = None;
+    pub(super) fn cancel_deferred(&mut self) {
+        self.deferred_request = None;
     }
 
-    fn is_urgent(&self, entry: &Entry) -> bool {
-        !matches!(&entry.payload, EntryPayload::Normal(data) if self.application.may_defer_commit(&data.0))
+    fn is_urgent(&self, entry: &RaftEntry) -> bool {
+        !matches!(&entry.payload, EntryPayload::Normal(data) if self.application.may_defer_commit_notification(&data.0))
     }
 }
 
-impl Deferral {
+impl DeferredCommitNotification {
     /// Waits until the request is released (`true`) or superseded (`false`).
-    pub(super) async fn wait(self) -> bool {
+    pub(super) async fn wait_for_release(self) -> bool {
         tokio::select! {
             biased;
             _ = self.superseded => false,
-            () = self.release.notified() => true,
+            () = self.release_signal.notified() => true,
         }
     }
 }

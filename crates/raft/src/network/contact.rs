@@ -8,69 +8,69 @@ use std::time::Duration;
 
 /// The last contact with the leader.
 #[derive(Debug)]
-pub(crate) struct Contact(Mutex<ContactState>);
+pub(crate) struct LeaderContact(Mutex<LeaderContactState>);
 
 #[derive(Debug)]
-struct ContactState {
+struct LeaderContactState {
     leader: Option<NodeId>,
-    at: Instant,
+    last_contact_at: Instant,
     /// The time without any leader's message before this leader's first one.
-    silence_before: Duration,
+    silence_before_leader: Duration,
     /// The last term whose leader was detected to be down.
-    ended_term: Option<u64>,
+    failed_leader_term: Option<u64>,
 }
 
-impl Contact {
+impl LeaderContact {
     /// Creates the state as if a leader's message had just arrived.
     pub(crate) fn new() -> Self {
-        let silence_before = Duration::ZERO;
-        Self(Mutex::new(ContactState {
+        let silence_before_leader = Duration::ZERO;
+        Self(Mutex::new(LeaderContactState {
             leader: None,
-            at: Instant::now(),
-            silence_before,
-            ended_term: None,
+            last_contact_at: Instant::now(),
+            silence_before_leader,
+            failed_leader_term: None,
         }))
     }
 
     /// Records an accepted message from `leader`.
-    pub(crate) fn hear(&self, leader: NodeId) {
+    pub(crate) fn record_message_from(&self, leader: NodeId) {
         let mut state = self.0.lock();
         if state.leader != Some(leader) {
-            state.silence_before = state.at.elapsed();
+            state.silence_before_leader = state.last_contact_at.elapsed();
             state.leader = Some(leader);
         }
-        state.at = Instant::now();
+        state.last_contact_at = Instant::now();
     }
 
     /// Restarts the silence timer when this node becomes a follower, because the leader has had no
     /// time to send anything.
-    pub(crate) fn expect(&self) {
-        self.0.lock().at = Instant::now();
+    pub(crate) fn reset_silence_timer(&self) {
+        self.0.lock().last_contact_at = Instant::now();
     }
 
     /// Records that the leader of `term` is down.
-    pub(crate) fn end_term(&self, term: u64) {
-        self.0.lock().ended_term = Some(term);
+    pub(crate) fn mark_leader_down(&self, term: u64) {
+        self.0.lock().failed_leader_term = Some(term);
     }
 
     /// Returns whether the leader of `term` was detected to be down.
-    pub(crate) fn has_ended(&self, term: u64) -> bool {
-        self.0.lock().ended_term == Some(term)
+    pub(crate) fn is_leader_down(&self, term: u64) -> bool {
+        self.0.lock().failed_leader_term == Some(term)
     }
 
     /// Returns the time since the last message from a leader.
-    pub(crate) fn silence(&self) -> Duration {
-        self.0.lock().at.elapsed()
+    pub(crate) fn time_since_last_message(&self) -> Duration {
+        self.0.lock().last_contact_at.elapsed()
     }
 
     /// Returns how long no leader's message arrived before `leader` took over. Returns `None`
     /// before its first message, unless `is_local` says that this node is that leader.
-    pub(crate) fn silence_before(&self, leader: NodeId, is_local: bool) -> Option<Duration> {
+    pub(crate) fn silence_before_leader(&self, leader: NodeId, is_local: bool) -> Option<Duration> {
         let state = self.0.lock();
         if state.leader == Some(leader) {
-            Some(state.silence_before)
+            Some(state.silence_before_leader)
         } else {
-            is_local.then(|| state.at.elapsed())
+            is_local.then(|| state.last_contact_at.elapsed())
         }
     }
 }

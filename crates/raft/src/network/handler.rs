@@ -1,20 +1,25 @@
 //! The receiving side of Raft's network: handles other members' messages.
 
 use super::{
-    Contact, Probes,
-    message::{APPEND, COMPARE, HOLD, OFFER, PRE_VOTE, PROBE, PULL, TRANSFER, VOTE, decode_append},
-    wire::{AppendOutcome, VoteMessage, Wire},
+    HealthProber, LeaderContact,
+    message::{
+        APPEND_REQUEST_KIND, HEALTH_PROBE_KIND, LEADERSHIP_TRANSFER_KIND, LOG_COMPARISON_KIND,
+        LOG_HOLD_KIND, PRE_VOTE_REQUEST_KIND, SNAPSHOT_OFFER_KIND, STATE_PULL_KIND,
+        VOTE_REQUEST_KIND, decode_append_request,
+    },
+    wire::{RaftWireMessage, WireAppendResponse, WireVoteRequest},
 };
 use crate::{
-    Application, Handler, HandlerError, Plane, Spawner, StateTransfer,
-    codec::{decode, encode},
-    quarantine::{Quarantine, refusal},
+    PeerHandlerError, PeerRequestHandler, RaftApplication, StateTransferHandle, TaskSpawner,
+    TrafficPlane,
+    codec::{decode_postcard, encode_postcard},
+    quarantine::{SharedQuarantine, quarantine_error},
     runtime,
-    state_machine::StateMachine,
-    state_transfer::{offer::Offer, retention::Holds},
+    state_machine::StateMachineAdapter,
+    state_transfer::{offer::SnapshotOffer, retention::LogRetentionHolds},
     types::{SnapshotMeta, TypeConfig, Vote},
 };
-use blockraft_membership::{Admission, EntryId};
+use blockraft_membership::{LeaderMessageHandling, RaftEntryId};
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -23,165 +28,190 @@ use serde::Serialize;
 use std::{fmt::Display, future::ready, sync::Arc};
 
 /// Handles requests on Raft's planes and forwards the others to the node's handler.
-pub(crate) struct RaftHandler {
-    pub(crate) raft: Raft<TypeConfig, StateMachine>,
-    pub(crate) snapshots: Arc<SnapshotHandler>,
-    pub(crate) contact: Arc<Contact>,
-    pub(crate) probes: Arc<Probes>,
-    pub(crate) quarantine: Arc<Quarantine>,
-    pub(crate) data: Arc<dyn Handler>,
+pub(crate) struct RaftRequestHandler {
+    pub(crate) raft: Raft<TypeConfig, StateMachineAdapter>,
+    pub(crate) snapshot_handler: Arc<SnapshotRequestHandler>,
+    pub(crate) leader_contact: Arc<LeaderContact>,
+    pub(crate) prober: Arc<HealthProber>,
+    pub(crate) quarantine: Arc<SharedQuarantine>,
+    pub(crate) application_handler: Arc<dyn PeerRequestHandler>,
 }
 
-impl Handler for RaftHandler {
+impl PeerRequestHandler for RaftRequestHandler {
     fn handle(
         &self,
         peer: NodeId,
-        plane: Plane,
+        plane: TrafficPlane,
         kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
+    ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
         match plane {
-            Plane::Data | Plane::Execution => self.data.handle(peer, plane, kind, payload),
-            Plane::Control if kind == PROBE => {
-                ready(Ok(self.probes.respond(self.quarantine.is_active()))).boxed()
+            TrafficPlane::Data | TrafficPlane::Execution => {
+                self.application_handler.handle(peer, plane, kind, payload)
             }
-            Plane::Control if kind == COMPARE => {
-                let ids = decode::<Vec<EntryId>>(&payload);
-                ready(answer(ids.map(|ids| self.quarantine.compare(&ids)))).boxed()
+            TrafficPlane::Control if kind == HEALTH_PROBE_KIND => {
+                ready(Ok(self.prober.respond(self.quarantine.is_active()))).boxed()
             }
-            Plane::Control | Plane::Replication => {
+            TrafficPlane::Control if kind == LOG_COMPARISON_KIND => {
+                let ids = decode_postcard::<Vec<RaftEntryId>>(&payload);
+                ready(encode_postcard_response(
+                    ids.map(|ids| self.quarantine.compare_fingerprint(&ids)),
+                ))
+                .boxed()
+            }
+            TrafficPlane::Control | TrafficPlane::Replication => {
                 let raft = self.raft.clone();
-                let contact = Arc::clone(&self.contact);
+                let contact = Arc::clone(&self.leader_contact);
                 let quarantine = Arc::clone(&self.quarantine);
                 async move {
                     match kind {
-                        APPEND => append(&raft, &contact, &quarantine, payload).await,
-                        _ => election_request(&raft, &quarantine, peer, kind, payload).await,
+                        APPEND_REQUEST_KIND => {
+                            handle_append_request(&raft, &contact, &quarantine, payload).await
+                        }
+                        _ => handle_election_request(&raft, &quarantine, peer, kind, payload).await,
                     }
                 }
                 .boxed()
             }
-            Plane::Snapshot => {
+            TrafficPlane::Snapshot => {
                 let raft = self.raft.clone();
-                let handler = Arc::clone(&self.snapshots);
+                let handler = Arc::clone(&self.snapshot_handler);
                 async move { handler.respond(&raft, peer, kind, payload).await }.boxed()
             }
         }
     }
 }
 
-async fn append(
-    raft: &Raft<TypeConfig, StateMachine>,
-    contact: &Contact,
-    quarantine: &Quarantine,
+async fn handle_append_request(
+    raft: &Raft<TypeConfig, StateMachineAdapter>,
+    contact: &LeaderContact,
+    quarantine: &SharedQuarantine,
     payload: Bytes,
-) -> Result<Bytes, HandlerError> {
-    let mut request = decode_append(payload).map_err(refused)?;
+) -> Result<Bytes, PeerHandlerError> {
+    let mut request = decode_append_request(payload).map_err(to_handler_error)?;
     let entries = request.entries.iter().map(|entry| entry.log_id);
     let ids = request.prev_log_id.into_iter().chain(entries).chain(request.leader_commit);
-    let admission = quarantine.admit(&request.vote, ids);
+    let admission = quarantine.admit_leader_message(&request.vote, ids);
     match admission {
-        Admission::Follow => {}
-        Admission::Observe => {
+        LeaderMessageHandling::Accept => {}
+        LeaderMessageHandling::ObserveVoteOnly => {
             request.prev_log_id = None;
             request.leader_commit = None;
             request.entries.clear();
         }
-        Admission::Ignore => return Err(refusal()),
+        LeaderMessageHandling::Ignore => return Err(quarantine_error()),
     }
     let leader = request.vote.leader_id().voted_for;
-    let response = raft.append_entries(request).await.map(AppendOutcome::new);
-    if !matches!(response, Err(_) | Ok(AppendOutcome::HigherVote(_))) {
-        contact.hear(leader);
-        if admission == Admission::Observe {
-            return Err(refusal());
+    let response = raft.append_entries(request).await.map(WireAppendResponse::new);
+    if !matches!(response, Err(_) | Ok(WireAppendResponse::HigherVote(_))) {
+        contact.record_message_from(leader);
+        if admission == LeaderMessageHandling::ObserveVoteOnly {
+            return Err(quarantine_error());
         }
     }
-    respond(response)
+    encode_wire_response(response)
 }
 
-async fn election_request(
-    raft: &Raft<TypeConfig, StateMachine>,
-    quarantine: &Quarantine,
+async fn handle_election_request(
+    raft: &Raft<TypeConfig, StateMachineAdapter>,
+    quarantine: &SharedQuarantine,
     peer: NodeId,
     kind: u8,
     payload: Bytes,
-) -> Result<Bytes, HandlerError> {
+) -> Result<Bytes, PeerHandlerError> {
     match kind {
-        VOTE | PRE_VOTE if !quarantine.may_vote_for(peer) => Err(refusal()),
-        TRANSFER if quarantine.is_active() => Err(refusal()),
-        VOTE | PRE_VOTE => {
+        VOTE_REQUEST_KIND | PRE_VOTE_REQUEST_KIND if !quarantine.may_vote_for(peer) => {
+            Err(quarantine_error())
+        }
+        LEADERSHIP_TRANSFER_KIND if quarantine.is_active() => Err(quarantine_error()),
+        VOTE_REQUEST_KIND | PRE_VOTE_REQUEST_KIND => {
             let local_vote = raft.metrics().borrow_watched().vote;
-            let request =
-                VoteMessage::from_bytes(&payload).map_err(refused)?.into_request(local_vote);
-            if kind == VOTE {
-                respond(raft.vote(request).await)
+            let request = WireVoteRequest::from_bytes(&payload)
+                .map_err(to_handler_error)?
+                .into_request(local_vote);
+            if kind == VOTE_REQUEST_KIND {
+                encode_wire_response(raft.vote(request).await)
             } else {
-                respond(raft.pre_vote(request).await)
+                encode_wire_response(raft.pre_vote(request).await)
             }
         }
-        TRANSFER => {
-            respond(raft.handle_transfer_leader(Wire::from_bytes(&payload).map_err(refused)?).await)
-        }
-        unknown => Err(HandlerError(format!("unknown raft message {unknown}"))),
+        LEADERSHIP_TRANSFER_KIND => encode_wire_response(
+            raft.handle_transfer_leader(
+                RaftWireMessage::from_bytes(&payload).map_err(to_handler_error)?,
+            )
+            .await,
+        ),
+        unknown => Err(PeerHandlerError(format!("unknown raft message {unknown}"))),
     }
 }
 
 /// Handles the requests on the snapshot plane: snapshot offers, log holds and state pulls.
-pub(crate) struct SnapshotHandler {
-    pub(crate) application: Arc<dyn Application>,
-    pub(crate) transfer: StateTransfer,
-    pub(crate) holds: Arc<Holds>,
-    pub(crate) quarantine: Arc<Quarantine>,
-    pub(crate) spawner: Spawner,
+pub(crate) struct SnapshotRequestHandler {
+    pub(crate) application: Arc<dyn RaftApplication>,
+    pub(crate) state_transfer: StateTransferHandle,
+    pub(crate) log_holds: Arc<LogRetentionHolds>,
+    pub(crate) quarantine: Arc<SharedQuarantine>,
+    pub(crate) spawner: TaskSpawner,
 }
 
-impl SnapshotHandler {
+impl SnapshotRequestHandler {
     async fn respond(
         &self,
-        raft: &Raft<TypeConfig, StateMachine>,
+        raft: &Raft<TypeConfig, StateMachineAdapter>,
         peer: NodeId,
         kind: u8,
         payload: Bytes,
-    ) -> Result<Bytes, HandlerError> {
+    ) -> Result<Bytes, PeerHandlerError> {
         match kind {
-            OFFER => {
-                let offer: Offer = decode(&payload).map_err(refused)?;
-                self.admit(&offer.vote, &offer.meta)?;
-                answer(self.transfer.respond(raft, &*self.application, offer).await)
+            SNAPSHOT_OFFER_KIND => {
+                let offer: SnapshotOffer = decode_postcard(&payload).map_err(to_handler_error)?;
+                self.check_offer_against_quarantine(&offer.vote, &offer.meta)?;
+                encode_postcard_response(
+                    self.state_transfer.respond_to_offer(raft, &*self.application, offer).await,
+                )
             }
-            HOLD => {
-                self.holds.renew(peer, decode(&payload).map_err(refused)?);
+            LOG_HOLD_KIND => {
+                self.log_holds.renew(peer, decode_postcard(&payload).map_err(to_handler_error)?);
                 Ok(Bytes::new())
             }
-            PULL if self.quarantine.is_active() => Err(refusal()),
-            PULL => {
+            STATE_PULL_KIND if self.quarantine.is_active() => Err(quarantine_error()),
+            STATE_PULL_KIND => {
                 let application = Arc::clone(&self.application);
-                let serve = move || application.serve_transfer(peer, &payload);
-                runtime::run_blocking(&self.spawner.tasks, serve).await.map_err(refused)?
+                let serve = move || application.serve_state_transfer(peer, &payload);
+                runtime::run_blocking(&self.spawner.tasks, serve).await.map_err(to_handler_error)?
             }
-            unknown => Err(HandlerError(format!("unknown snapshot message {unknown}"))),
+            unknown => Err(PeerHandlerError(format!("unknown snapshot message {unknown}"))),
         }
     }
 
     /// Refuses a snapshot that contradicts this member's committed entries, and any snapshot during
     /// a quarantine.
-    fn admit(&self, vote: &Vote, meta: &SnapshotMeta) -> Result<(), HandlerError> {
-        match self.quarantine.admit(vote, meta.last_log_id.into_iter()) {
-            Admission::Follow => Ok(()),
-            Admission::Observe | Admission::Ignore => Err(refusal()),
+    fn check_offer_against_quarantine(
+        &self,
+        vote: &Vote,
+        meta: &SnapshotMeta,
+    ) -> Result<(), PeerHandlerError> {
+        match self.quarantine.admit_leader_message(vote, meta.last_log_id.into_iter()) {
+            LeaderMessageHandling::Accept => Ok(()),
+            LeaderMessageHandling::ObserveVoteOnly | LeaderMessageHandling::Ignore => {
+                Err(quarantine_error())
+            }
         }
     }
 }
 
-fn respond<E: Display>(result: Result<impl Wire, E>) -> Result<Bytes, HandlerError> {
-    result.map(Wire::into_bytes).map_err(refused)
+fn encode_wire_response<E: Display>(
+    result: Result<impl RaftWireMessage, E>,
+) -> Result<Bytes, PeerHandlerError> {
+    result.map(RaftWireMessage::into_bytes).map_err(to_handler_error)
 }
 
-fn answer<T: Serialize, E: Display>(result: Result<T, E>) -> Result<Bytes, HandlerError> {
-    result.map(|value| encode(&value).into()).map_err(refused)
+fn encode_postcard_response<T: Serialize, E: Display>(
+    result: Result<T, E>,
+) -> Result<Bytes, PeerHandlerError> {
+    result.map(|value| encode_postcard(&value).into()).map_err(to_handler_error)
 }
 
-fn refused(error: impl Display) -> HandlerError {
-    HandlerError(error.to_string())
+fn to_handler_error(error: impl Display) -> PeerHandlerError {
+    PeerHandlerError(error.to_string())
 }

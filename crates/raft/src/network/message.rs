@@ -1,7 +1,7 @@
 //! The kind bytes of Raft's messages, and the encoding of append requests.
 
 use crate::{
-    codec::{CodecError, decode, decode_entry, encode, put_entry},
+    codec::{RaftCodecError, decode_entry, decode_postcard, encode_entry_into, encode_postcard},
     types::{LogId, TypeConfig, Vote},
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -9,62 +9,65 @@ use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
 
 // Message kinds on the control and replication planes.
-pub(crate) const APPEND: u8 = 1;
-pub(crate) const VOTE: u8 = 2;
-pub(crate) const PRE_VOTE: u8 = 3;
-pub(super) const TRANSFER: u8 = 4;
-/// A health probe. The request is empty, and the response is a [`Report`](super::Report).
-pub(super) const PROBE: u8 = 16;
+pub(crate) const APPEND_REQUEST_KIND: u8 = 1;
+pub(crate) const VOTE_REQUEST_KIND: u8 = 2;
+pub(crate) const PRE_VOTE_REQUEST_KIND: u8 = 3;
+pub(super) const LEADERSHIP_TRANSFER_KIND: u8 = 4;
+/// A health probe. The request is empty, and the response is a
+/// [`HealthProbeResponse`](super::HealthProbeResponse).
+pub(super) const HEALTH_PROBE_KIND: u8 = 16;
 /// A log comparison. The request holds ids of committed entries, and the response is a
-/// [`LogMatch`](blockraft_membership::LogMatch). Release 0.2.0 refuses it.
-pub(crate) const COMPARE: u8 = 17;
+/// [`RaftLogComparison`](blockraft_membership::RaftLogComparison). Release 0.2.0 refuses it.
+pub(crate) const LOG_COMPARISON_KIND: u8 = 17;
 
 // Message kinds on the snapshot plane. 1 to 4 are reserved: releases 850412d and 86d84a7 sent
 // snapshot files with them.
-/// A leader's snapshot offer. The request is an [`Offer`](crate::state_transfer::offer::Offer).
-pub(crate) const OFFER: u8 = 5;
+/// A leader's snapshot offer. The request is an
+/// [`SnapshotOffer`](crate::state_transfer::offer::SnapshotOffer).
+pub(crate) const SNAPSHOT_OFFER_KIND: u8 = 5;
 /// A log hold. The request is the position after which the sender needs the log retained.
-pub(crate) const HOLD: u8 = 6;
+pub(crate) const LOG_HOLD_KIND: u8 = 6;
 /// A request for the application's state.
-pub(crate) const PULL: u8 = 7;
+pub(crate) const STATE_PULL_KIND: u8 = 7;
 
 /// An append request without its entries, which follow as `length u32, record`. Their indices count
 /// on from `prev_log_id`.
 #[derive(Serialize, Deserialize)]
-struct AppendHeader {
+struct AppendRequestHeader {
     vote: Vote,
     prev_log_id: Option<LogId>,
     leader_commit: Option<LogId>,
 }
 
-pub(crate) fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
-    let header = encode(&AppendHeader {
+pub(crate) fn encode_append_request(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
+    let header = encode_postcard(&AppendRequestHeader {
         vote: request.vote,
         prev_log_id: request.prev_log_id,
         leader_commit: request.leader_commit,
     });
-    let entries: usize = request.entries.iter().map(|e| 4 + crate::codec::entry_bytes(e)).sum();
+    let entries: usize =
+        request.entries.iter().map(|e| 4 + crate::codec::estimate_entry_bytes(e)).sum();
     let mut out = BytesMut::with_capacity(4 + header.len() + entries);
     out.put_u32(header.len() as u32);
     out.put_slice(&header);
     for entry in &request.entries {
         let at = out.len();
         out.put_u32(0);
-        put_entry(entry, &mut out);
+        encode_entry_into(entry, &mut out);
         let length = (out.len() - at - 4) as u32;
         out[at..at + 4].copy_from_slice(&length.to_be_bytes());
     }
     out.freeze()
 }
 
-pub(crate) fn decode_append(
+pub(crate) fn decode_append_request(
     mut bytes: Bytes,
-) -> Result<AppendEntriesRequest<TypeConfig>, CodecError> {
-    let header: AppendHeader = decode(&take_piece(&mut bytes)?)?;
+) -> Result<AppendEntriesRequest<TypeConfig>, RaftCodecError> {
+    let header: AppendRequestHeader = decode_postcard(&take_length_prefixed(&mut bytes)?)?;
     let mut index = header.prev_log_id.map_or(0, |id| id.index + 1);
     let mut entries = Vec::new();
     while !bytes.is_empty() {
-        entries.push(decode_entry(index, &take_piece(&mut bytes)?)?);
+        entries.push(decode_entry(index, &take_length_prefixed(&mut bytes)?)?);
         index += 1;
     }
     Ok(AppendEntriesRequest {
@@ -75,11 +78,11 @@ pub(crate) fn decode_append(
     })
 }
 
-fn take_piece(bytes: &mut Bytes) -> Result<Bytes, CodecError> {
+fn take_length_prefixed(bytes: &mut Bytes) -> Result<Bytes, RaftCodecError> {
     let got = bytes.len();
-    let length = bytes.try_get_u32().map_err(|_| CodecError::Short { got })? as usize;
+    let length = bytes.try_get_u32().map_err(|_| RaftCodecError::TooShort { got })? as usize;
     if length > bytes.len() {
-        return Err(CodecError::Short { got });
+        return Err(RaftCodecError::TooShort { got });
     }
     Ok(bytes.split_to(length))
 }
@@ -87,7 +90,7 @@ fn take_piece(bytes: &mut Bytes) -> Result<Bytes, CodecError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{CommittedLeaderId, Entry, EntryData, EntryPayload};
+    use crate::types::{CommittedLeaderId, EntryData, EntryPayload, RaftEntry};
     use alloy_primitives::hex;
 
     fn request() -> AppendEntriesRequest<TypeConfig> {
@@ -97,8 +100,8 @@ mod tests {
             vote: Vote::new_committed(2, 1),
             prev_log_id: Some(id(4)),
             entries: vec![
-                Entry { log_id: id(5), payload: data },
-                Entry { log_id: id(6), payload: EntryPayload::Blank },
+                RaftEntry { log_id: id(5), payload: data },
+                RaftEntry { log_id: id(6), payload: EntryPayload::Blank },
             ],
             leader_commit: Some(id(3)),
         }
@@ -106,7 +109,7 @@ mod tests {
 
     #[test]
     fn append_entries_round_trips_with_a_stable_encoding() {
-        let bytes = encode_append(&request());
+        let bytes = encode_append_request(&request());
         let golden = concat!(
             "0000000a",
             "02010101",
@@ -118,17 +121,20 @@ mod tests {
             "01000000000000000002",
         );
         assert_eq!(hex::encode(&bytes), golden);
-        assert_eq!(format!("{:?}", decode_append(bytes).unwrap()), format!("{:?}", request()));
+        assert_eq!(
+            format!("{:?}", decode_append_request(bytes).unwrap()),
+            format!("{:?}", request())
+        );
     }
 
     #[test]
     fn truncated_or_inflated_append_entries_is_rejected() {
-        let bytes = encode_append(&request());
+        let bytes = encode_append_request(&request());
         for length in (0..bytes.len()).filter(|length| ![14, 31].contains(length)) {
-            assert!(decode_append(bytes.slice(..length)).is_err(), "cut to {length}");
+            assert!(decode_append_request(bytes.slice(..length)).is_err(), "cut to {length}");
         }
         let mut inflated = bytes.to_vec();
         inflated[14] = 0xff;
-        assert!(decode_append(inflated.into()).is_err());
+        assert!(decode_append_request(inflated.into()).is_err());
     }
 }

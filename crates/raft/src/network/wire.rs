@@ -3,7 +3,7 @@
 //! of a vote and of a log id.
 
 use crate::{
-    codec::{CodecError, decode, encode},
+    codec::{RaftCodecError, decode_postcard, encode_postcard},
     types::{LogId, TypeConfig, Vote},
 };
 use blockraft_primitives::NodeId;
@@ -15,7 +15,7 @@ use openraft::raft::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// An openraft message that is sent as the postcard encoding of its wire form.
-pub(super) trait Wire: Sized {
+pub(super) trait RaftWireMessage: Sized {
     type Form: Serialize + DeserializeOwned;
 
     fn into_form(self) -> Self::Form;
@@ -23,24 +23,24 @@ pub(super) trait Wire: Sized {
     fn from_form(form: Self::Form) -> Self;
 
     fn into_bytes(self) -> Bytes {
-        encode(&self.into_form()).into()
+        encode_postcard(&self.into_form()).into()
     }
 
-    fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
-        decode(bytes).map(Self::from_form)
+    fn from_bytes(bytes: &[u8]) -> Result<Self, RaftCodecError> {
+        decode_postcard(bytes).map(Self::from_form)
     }
 }
 
 /// A request for a vote or a pre-vote.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct VoteMessage {
+pub(super) struct WireVoteRequest {
     vote: Vote,
     last_log_id: Option<LogId>,
     /// Whether the leader of the preceding term is transferring its leadership to the candidate.
     is_leadership_transfer: bool,
 }
 
-impl VoteMessage {
+impl WireVoteRequest {
     pub(super) fn new(request: &VoteRequest<TypeConfig>) -> Self {
         Self {
             vote: request.vote,
@@ -66,7 +66,7 @@ impl VoteMessage {
     }
 }
 
-impl Wire for VoteResponse<TypeConfig> {
+impl RaftWireMessage for VoteResponse<TypeConfig> {
     type Form = (Vote, bool, Option<LogId>);
 
     fn into_form(self) -> Self::Form {
@@ -79,7 +79,7 @@ impl Wire for VoteResponse<TypeConfig> {
     }
 }
 
-impl Wire for TransferLeaderRequest<TypeConfig> {
+impl RaftWireMessage for TransferLeaderRequest<TypeConfig> {
     type Form = (Vote, NodeId, Option<LogId>);
 
     fn into_form(self) -> Self::Form {
@@ -94,31 +94,31 @@ impl Wire for TransferLeaderRequest<TypeConfig> {
 
 /// The reason why a member refuses a leadership transfer, with the expected and the actual value.
 #[derive(Serialize, Deserialize)]
-pub(super) enum TransferRefusal {
+pub(super) enum LeadershipTransferRefusal {
     VoteChanged(Vote, Vote),
     LogNotFlushed(Option<LogId>, Option<LogId>),
 }
 
-impl Wire for TransferLeaderResponse<TypeConfig> {
-    type Form = Result<(), TransferRefusal>;
+impl RaftWireMessage for TransferLeaderResponse<TypeConfig> {
+    type Form = Result<(), LeadershipTransferRefusal>;
 
     fn into_form(self) -> Self::Form {
         self.map_err(|error| match error {
             TransferLeaderError::VoteChanged { expected, actual } => {
-                TransferRefusal::VoteChanged(expected, actual)
+                LeadershipTransferRefusal::VoteChanged(expected, actual)
             }
             TransferLeaderError::LogNotFlushed { expected, actual } => {
-                TransferRefusal::LogNotFlushed(expected, actual)
+                LeadershipTransferRefusal::LogNotFlushed(expected, actual)
             }
         })
     }
 
     fn from_form(form: Self::Form) -> Self {
         form.map_err(|refusal| match refusal {
-            TransferRefusal::VoteChanged(expected, actual) => {
+            LeadershipTransferRefusal::VoteChanged(expected, actual) => {
                 TransferLeaderError::VoteChanged { expected, actual }
             }
-            TransferRefusal::LogNotFlushed(expected, actual) => {
+            LeadershipTransferRefusal::LogNotFlushed(expected, actual) => {
                 TransferLeaderError::LogNotFlushed { expected, actual }
             }
         })
@@ -127,7 +127,7 @@ impl Wire for TransferLeaderResponse<TypeConfig> {
 
 /// The response to an append or a heartbeat. It omits the log ids that the request implies.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum AppendOutcome {
+pub(super) enum WireAppendResponse {
     Success,
     /// No member sends this, but it fixes the tags of the variants below.
     PartialSuccess(Option<LogId>),
@@ -135,7 +135,7 @@ pub(super) enum AppendOutcome {
     HigherVote(Vote),
 }
 
-impl AppendOutcome {
+impl WireAppendResponse {
     pub(super) fn new(result: AppendResult<TypeConfig>) -> Self {
         match result {
             Ok(_) => Self::Success,
@@ -160,10 +160,10 @@ impl AppendOutcome {
     }
 }
 
-/// Implements [`Wire`] for types that are their own wire form.
+/// Implements [`RaftWireMessage`] for types that are their own wire form.
 macro_rules! impl_wire_as_self {
     ($($message:ty),*) => {$(
-        impl Wire for $message {
+        impl RaftWireMessage for $message {
             type Form = Self;
 
             fn into_form(self) -> Self {
@@ -177,17 +177,17 @@ macro_rules! impl_wire_as_self {
     )*};
 }
 
-impl_wire_as_self!(VoteMessage, AppendOutcome);
+impl_wire_as_self!(WireVoteRequest, WireAppendResponse);
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{network::Report, types::CommittedLeaderId};
+    use crate::{network::HealthProbeResponse, types::CommittedLeaderId};
     use alloy_primitives::hex;
     use std::fmt::Debug;
 
     #[track_caller]
-    fn check<T: Wire + Debug>(message: T, golden: &str) {
+    fn check<T: RaftWireMessage + Debug>(message: T, golden: &str) {
         let text = format!("{message:?}");
         let bytes = message.into_bytes();
         assert_eq!(hex::encode(&bytes), golden);
@@ -200,8 +200,8 @@ mod tests {
         let last = Some(LogId::new(CommittedLeaderId::new(2), 9));
         let leadership_transfer_from = Some(Vote::new_committed(2, 1));
         let transfer = VoteRequest { vote, last_log_id: last, leadership_transfer_from };
-        check(VoteMessage::new(&transfer), "0301020001020901");
-        check(VoteMessage::new(&VoteRequest::new(vote, None)), "030102000000");
+        check(WireVoteRequest::new(&transfer), "0301020001020901");
+        check(WireVoteRequest::new(&VoteRequest::new(vote, None)), "030102000000");
         check(VoteResponse { vote, vote_granted: true, last_log_id: last }, "0301020001010209");
         check(TransferLeaderRequest::new(vote, 5, last), "0301020005010209");
         check(Ok(()), "00");
@@ -213,11 +213,11 @@ mod tests {
             Err(TransferLeaderError::LogNotFlushed { expected: last, actual: None }),
             "010101020900",
         );
-        check(AppendOutcome::new(Ok(last)), "00");
-        check(AppendOutcome::PartialSuccess(last), "01010209");
+        check(WireAppendResponse::new(Ok(last)), "00");
+        check(WireAppendResponse::PartialSuccess(last), "01010209");
         let conflict = AppendError::Conflict { log_id: last.unwrap(), hint: None };
-        check(AppendOutcome::new(Err(conflict)), "02");
-        check(AppendOutcome::new(Err(AppendError::HigherVote(vote))), "0303010200");
+        check(WireAppendResponse::new(Err(conflict)), "02");
+        check(WireAppendResponse::new(Err(AppendError::HigherVote(vote))), "0303010200");
     }
 
     #[test]
@@ -233,14 +233,15 @@ mod tests {
         for (leadership_transfer_from, local_vote, expected) in rows {
             let vote = Vote::new(3, 2);
             let sent = VoteRequest { vote, last_log_id: None, leadership_transfer_from };
-            let received = VoteMessage::new(&sent).into_request(local_vote);
+            let received = WireVoteRequest::new(&sent).into_request(local_vote);
             assert_eq!(received.leadership_transfer_from, expected, "{local_vote}");
         }
     }
 
     #[test]
     fn peer_report_encoding_is_stable() {
-        let report = Report { is_stalled: true, applied_index: Some(9), unreached: [5].into() };
-        assert_eq!(hex::encode(encode(&report)), "0101090105");
+        let report =
+            HealthProbeResponse { is_stalled: true, applied_index: Some(9), unreached: [5].into() };
+        assert_eq!(hex::encode(encode_postcard(&report)), "0101090105");
     }
 }

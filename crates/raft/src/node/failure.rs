@@ -6,20 +6,20 @@ use tokio::sync::watch;
 
 /// Stores Raft's first fatal error and wakes the tasks that wait for one.
 #[derive(Clone, Debug)]
-pub(crate) struct Failure {
-    first: Arc<watch::Sender<Option<Arc<RaftError>>>>,
+pub(crate) struct FatalErrorSlot {
+    first_error: Arc<watch::Sender<Option<Arc<RaftError>>>>,
 }
 
-impl Default for Failure {
+impl Default for FatalErrorSlot {
     fn default() -> Self {
-        Self { first: Arc::new(watch::Sender::new(None)) }
+        Self { first_error: Arc::new(watch::Sender::new(None)) }
     }
 }
 
-impl Failure {
+impl FatalErrorSlot {
     /// Records an error if it is the first; later ones are its consequences.
     pub(crate) fn report(&self, error: RaftError) {
-        self.first.send_if_modified(|first| {
+        self.first_error.send_if_modified(|first| {
             let is_first = first.is_none();
             if is_first {
                 *first = Some(Arc::new(error));
@@ -28,12 +28,12 @@ impl Failure {
         });
     }
 
-    pub(crate) fn first(&self) -> Option<Arc<RaftError>> {
-        self.first.borrow().clone()
+    pub(crate) fn first_error(&self) -> Option<Arc<RaftError>> {
+        self.first_error.borrow().clone()
     }
 
-    pub(super) async fn reported(&self) -> Arc<RaftError> {
-        let mut first = self.first.subscribe();
+    pub(super) async fn wait_for_error(&self) -> Arc<RaftError> {
+        let mut first = self.first_error.subscribe();
         let reported = first.wait_for(Option::is_some).await;
         let reported = reported.expect("the sender is part of self");
         Arc::clone(reported.as_ref().expect("that was waited for"))

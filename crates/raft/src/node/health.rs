@@ -6,9 +6,9 @@
 
 use super::RaftNode;
 use crate::{
-    RaftStatus, Stall, metric,
-    network::Report,
-    runtime::{Activity, sleep, timeout},
+    RaftStatus, WorkerStall, metric,
+    network::HealthProbeResponse,
+    runtime::{WorkerActivity, sleep, timeout},
 };
 use blockraft_primitives::{NodeId, node_number};
 use futures::future::{join, join_all};
@@ -16,61 +16,62 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// Interval between worker checks and between rounds of probes. Faults are timed by counting
 /// checks, so a pause of the whole process does not count as one.
-const INTERVAL: Duration = Duration::from_millis(500);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Consecutive checks that find the log writer busy with the same write before it counts as
 /// stalled.
-const LOG_STALL_LOOKS: u32 = 6;
+const LOG_STALL_CHECK_COUNT: u32 = 6;
 /// Consecutive checks that find the state machine busy with the same entries before it counts as
 /// stalled. Large blocks are slow.
-const APPLY_STALL_LOOKS: u32 = 10;
+const APPLY_STALL_CHECK_COUNT: u32 = 10;
 /// Consecutive checks that find a majority unable to dial the leader before it transfers
 /// leadership.
-const UNREACHED_LOOKS: u32 = 6;
+const UNREACHABLE_LEADER_CHECK_COUNT: u32 = 6;
 /// Checks or probe rounds between log messages about a persistent fault.
-const REMINDER_LOOKS: u32 = 120;
+const FAULT_REMINDER_CHECK_COUNT: u32 = 120;
 /// The timeout of a health probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const HEALTH_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The task that sends health probes, and watches the log writer and the state machine for stalls.
-pub(super) struct Health {
+pub(super) struct RaftHealthTask {
     pub(super) node: RaftNode,
-    pub(super) log_writer: Activity,
-    pub(super) state_machine: Activity,
+    pub(super) log_writer: WorkerActivity,
+    pub(super) state_machine: WorkerActivity,
 }
 
 /// A fault that makes a leader transfer its leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
-    Stall(Stall),
-    Unreached,
+enum LeaderHealthFault {
+    Stall(WorkerStall),
+    Unreachable,
 }
 
 /// Counts the consecutive checks that find a worker busy with the same job.
 #[derive(Default)]
-struct Stopwatch {
-    job: Option<u64>,
-    looks: u32,
+struct WorkerStallDetector {
+    last_job: Option<u64>,
+    check_count: u32,
 }
 
-impl Health {
+impl RaftHealthTask {
     /// Runs until it is dropped.
     pub(super) async fn run(self) {
-        join(self.probe_voters(), self.watch()).await;
+        join(self.probe_voters(), self.monitor_faults()).await;
     }
 
     /// Probes the other voters periodically. Probes also keep the control connections open, so an
     /// election waits for no handshake.
     async fn probe_voters(&self) {
-        let probes = &self.node.probes;
+        let probes = &self.node.prober;
         let config = &self.node.config;
         let mut warned_rounds = BTreeMap::<NodeId, u32>::new();
         for round in (0..=u32::MAX).cycle() {
-            let voters = other_voters(&self.node.status.borrow());
-            probes.retain(&voters);
-            warned_rounds.retain(|_, warned| round.wrapping_sub(*warned) < REMINDER_LOOKS);
-            join_all(voters.iter().map(|voter| probes.ask(*voter, PROBE_TIMEOUT))).await;
+            let voters = peer_voter_ids(&self.node.status.borrow());
+            probes.retain_peers(&voters);
+            warned_rounds
+                .retain(|_, warned| round.wrapping_sub(*warned) < FAULT_REMINDER_CHECK_COUNT);
+            join_all(voters.iter().map(|voter| probes.probe(*voter, HEALTH_PROBE_TIMEOUT))).await;
             for voter in voters {
-                if let Some(round_trip) = probes.round_trip(voter)
+                if let Some(round_trip) = probes.round_trip_time(voter)
                     && round_trip > config.round_trip_max()
                     && !warned_rounds.contains_key(&voter)
                 {
@@ -80,18 +81,18 @@ impl Health {
                     tracing::warn!(
                         "the round trip to node {node} takes {round_trip_ms} ms, too long for an election timeout of {} ms: \
                          start all members with --raft-election-ms {} or more",
-                        config.election_min_ms,
+                        config.election_timeout_min_ms,
                         (2 * round_trip_ms).next_multiple_of(100),
                     );
                 }
             }
-            sleep(INTERVAL).await;
+            sleep(HEALTH_CHECK_INTERVAL).await;
         }
     }
 
-    async fn watch(&self) {
-        let mut log_stall_detector = Stopwatch::default();
-        let mut apply_stall_detector = Stopwatch::default();
+    async fn monitor_faults(&self) {
+        let mut log_stall_detector = WorkerStallDetector::default();
+        let mut apply_stall_detector = WorkerStallDetector::default();
         let mut unreachable_checks = 0;
         let mut fault = None;
         let mut fault_checks = 0;
@@ -99,26 +100,28 @@ impl Health {
         // itself as leader.
         let mut transferred_term = None;
         loop {
-            sleep(INTERVAL).await;
+            sleep(HEALTH_CHECK_INTERVAL).await;
             let status = self.node.status.borrow().clone();
             let stall = match (
-                log_stall_detector.look(&self.log_writer),
-                apply_stall_detector.look(&self.state_machine),
+                log_stall_detector.observe(&self.log_writer),
+                apply_stall_detector.observe(&self.state_machine),
             ) {
-                (LOG_STALL_LOOKS.., _) => Some(Stall::Log),
-                (_, APPLY_STALL_LOOKS..) => Some(Stall::Apply),
+                (LOG_STALL_CHECK_COUNT.., _) => Some(WorkerStall::LogWriter),
+                (_, APPLY_STALL_CHECK_COUNT..) => Some(WorkerStall::StateMachine),
                 _ => None,
             };
-            self.node.probes.set_own(stall, status.applied_index);
-            metric::stalled(stall.is_some());
+            self.node.prober.set_local_health(stall, status.applied_index);
+            metric::record_stalled(stall.is_some());
             unreachable_checks =
-                if self.is_unreached_leader(&status) { unreachable_checks + 1 } else { 0 };
-            let unreached = (unreachable_checks >= UNREACHED_LOOKS).then_some(Fault::Unreached);
-            let found = stall.map(Fault::Stall).or(unreached);
-            if matches!((fault, found), (Some(Fault::Stall(_)), None)) {
+                if self.is_unreachable_leader(&status) { unreachable_checks + 1 } else { 0 };
+            let unreached = (unreachable_checks >= UNREACHABLE_LEADER_CHECK_COUNT)
+                .then_some(LeaderHealthFault::Unreachable);
+            let found = stall.map(LeaderHealthFault::Stall).or(unreached);
+            if matches!((fault, found), (Some(LeaderHealthFault::Stall(_)), None)) {
                 tracing::info!("Raft log processing has resumed");
             }
-            fault_checks = if found == fault { (fault_checks + 1) % REMINDER_LOOKS } else { 0 };
+            fault_checks =
+                if found == fault { (fault_checks + 1) % FAULT_REMINDER_CHECK_COUNT } else { 0 };
             fault = found;
             let Some(fault) = fault else { continue };
             if fault_checks == 0 {
@@ -132,54 +135,68 @@ impl Health {
                 tracing::warn!("transferring leadership to node {}: {fault}", node_number(target));
                 // Heartbeats end either way, so if the target does not take over, the others elect
                 // by their timers.
-                let _ = timeout(self.node.transfer_timeout(), self.node.hand_over_to(target)).await;
+                let _ = timeout(
+                    self.node.leadership_transfer_timeout(),
+                    self.node.transfer_leadership_to(target),
+                )
+                .await;
             }
         }
     }
 
     /// Whether this member leads, a majority responds to it, and no majority can dial it.
-    fn is_unreached_leader(&self, status: &RaftStatus) -> bool {
-        let others = other_voters(status);
-        let reports: Vec<_> = others.iter().filter_map(|id| self.node.probes.report(*id)).collect();
+    fn is_unreachable_leader(&self, status: &RaftStatus) -> bool {
+        let others = peer_voter_ids(status);
+        let reports: Vec<_> =
+            others.iter().filter_map(|id| self.node.prober.last_response(*id)).collect();
         let reaching = reports.iter().filter(|report| !report.unreached.contains(&status.id));
         status.is_leader()
-            && is_majority(reports.len(), status)
-            && !is_majority(reaching.count(), status)
+            && forms_majority_with(reports.len(), status)
+            && !forms_majority_with(reaching.count(), status)
     }
 
     /// Returns an electable member that does not share the fault. If there is none, this member
     /// remains leader.
-    async fn find_better_leader(&self, status: &RaftStatus, fault: Fault) -> Option<NodeId> {
-        let voters = other_voters(status);
-        let is_better = |target: NodeId, report: &Report| {
+    async fn find_better_leader(
+        &self,
+        status: &RaftStatus,
+        fault: LeaderHealthFault,
+    ) -> Option<NodeId> {
+        let voters = peer_voter_ids(status);
+        let is_better = |target: NodeId, report: &HealthProbeResponse| {
             let others = voters.iter().chain([&status.id]).filter(|id| **id != target);
-            let can_vote = |id: &&NodeId| **id != status.id || fault != Fault::Stall(Stall::Log);
+            let can_vote = |id: &&NodeId| {
+                **id != status.id || fault != LeaderHealthFault::Stall(WorkerStall::LogWriter)
+            };
             let reached = others.filter(can_vote).filter(|id| !report.unreached.contains(id));
             // Entries that take long on every member are no reason to change the leader.
             let is_ahead = report.applied_index > status.applied_index;
-            is_majority(reached.count(), status)
-                && (fault != Fault::Stall(Stall::Apply) || is_ahead)
+            forms_majority_with(reached.count(), status)
+                && (fault != LeaderHealthFault::Stall(WorkerStall::StateMachine) || is_ahead)
         };
         self.node.choose_successor(status, is_better).await
     }
 }
 
-impl Stopwatch {
+impl WorkerStallDetector {
     /// Returns the number of earlier checks that found the worker at its current job.
-    fn look(&mut self, worker: &Activity) -> u32 {
-        let job = worker.job();
-        self.looks =
-            if job.is_some() && job == self.job { self.looks.saturating_add(1) } else { 0 };
-        self.job = job;
-        self.looks
+    fn observe(&mut self, worker: &WorkerActivity) -> u32 {
+        let job = worker.current_job();
+        self.check_count = if job.is_some() && job == self.last_job {
+            self.check_count.saturating_add(1)
+        } else {
+            0
+        };
+        self.last_job = job;
+        self.check_count
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for LeaderHealthFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Stall(stall) => stall.fmt(f),
-            Self::Unreached => f.write_str(
+            Self::Unreachable => f.write_str(
                 "this member reaches the others, but they cannot dial it: check its firewall, and its address in \
                  `blockraft member list`",
             ),
@@ -188,13 +205,13 @@ impl fmt::Display for Fault {
 }
 
 /// Returns the voters other than this node, or none if this node is not a member.
-fn other_voters(status: &RaftStatus) -> Vec<NodeId> {
+fn peer_voter_ids(status: &RaftStatus) -> Vec<NodeId> {
     let is_member = status.members.iter().any(|member| member.id == status.id);
-    let voters = status.members.iter().filter(|member| is_member && member.voter);
+    let voters = status.members.iter().filter(|member| is_member && member.is_voter);
     voters.map(|member| member.id).filter(|id| *id != status.id).collect()
 }
 
 /// Returns whether one voter and `others` further voters form a majority.
-fn is_majority(others: usize, status: &RaftStatus) -> bool {
-    2 * (others + 1) > status.members.iter().filter(|member| member.voter).count()
+fn forms_majority_with(others: usize, status: &RaftStatus) -> bool {
+    2 * (others + 1) > status.members.iter().filter(|member| member.is_voter).count()
 }

@@ -1,7 +1,7 @@
 //! Leadership transfer.
 
 use super::RaftNode;
-use crate::{RaftStatus, TransferError, network::Report, runtime::timeout};
+use crate::{LeadershipTransferError, RaftStatus, network::HealthProbeResponse, runtime::timeout};
 use blockraft_primitives::NodeId;
 use futures::{StreamExt, stream::FuturesUnordered};
 use std::time::Duration;
@@ -11,18 +11,25 @@ impl RaftNode {
     /// sees another leader. The target must respond to a probe first, because proposals are refused
     /// once the transfer has started. If it does not take over, the cluster elects as it would
     /// without this call.
-    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
+    pub async fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+    ) -> Result<NodeId, LeadershipTransferError> {
         let mut status = self.status.borrow().clone();
         if !status.is_leader() {
-            return Err(TransferError::NotLeader { leader: status.leader });
+            return Err(LeadershipTransferError::NotLeader { leader: status.leader });
         }
-        status.members.retain(|m| m.voter && m.id != status.id && to.is_none_or(|to| to == m.id));
+        status
+            .members
+            .retain(|m| m.is_voter && m.id != status.id && to.is_none_or(|to| to == m.id));
         if let Some(to) = to.filter(|_| status.members.is_empty()) {
-            return Err(TransferError::NotVoter(to));
+            return Err(LeadershipTransferError::NotVoter(to));
         }
         match self.choose_successor(&status, |_, _| true).await {
-            Some(target) => self.hand_over_to(target).await,
-            None => Err(to.map_or(TransferError::NoTarget, TransferError::Unresponsive)),
+            Some(target) => self.transfer_leadership_to(target).await,
+            None => Err(
+                to.map_or(LeadershipTransferError::NoTarget, LeadershipTransferError::Unresponsive)
+            ),
         }
     }
 
@@ -31,13 +38,15 @@ impl RaftNode {
     pub(super) async fn choose_successor(
         &self,
         status: &RaftStatus,
-        is_suitable: impl Fn(NodeId, &Report) -> bool,
+        is_suitable: impl Fn(NodeId, &HealthProbeResponse) -> bool,
     ) -> Option<NodeId> {
         let probe_timeout = self.config.append_timeout();
-        let voters = status.members.iter().filter(|member| member.voter && member.id != status.id);
+        let voters =
+            status.members.iter().filter(|member| member.is_voter && member.id != status.id);
         let mut responses = FuturesUnordered::new();
         for voter in voters {
-            responses.push(async move { (voter, self.probes.ask(voter.id, probe_timeout).await) });
+            responses
+                .push(async move { (voter, self.prober.probe(voter.id, probe_timeout).await) });
         }
         let mut best = None;
         while let Some((voter, report)) = responses.next().await {
@@ -51,22 +60,32 @@ impl RaftNode {
         best.map(|(_, id)| id)
     }
 
-    pub(super) async fn hand_over_to(&self, target: NodeId) -> Result<NodeId, TransferError> {
-        self.raft.trigger().transfer_leader(target).await.map_err(|_| TransferError::Fatal)?;
+    pub(super) async fn transfer_leadership_to(
+        &self,
+        target: NodeId,
+    ) -> Result<NodeId, LeadershipTransferError> {
+        self.raft
+            .trigger()
+            .transfer_leader(target)
+            .await
+            .map_err(|_| LeadershipTransferError::Fatal)?;
         let mut changes = self.status.clone();
         let changed = changes.wait_for(|now| {
-            now.stopped.is_some() || now.leader.is_some_and(|leader| leader != now.id)
+            now.stop_reason.is_some() || now.leader.is_some_and(|leader| leader != now.id)
         });
-        match timeout(self.transfer_timeout(), changed).await {
-            Ok(Ok(now)) => now.leader.filter(|_| now.stopped.is_none()).ok_or(TransferError::Fatal),
-            Ok(Err(_)) => Err(TransferError::Fatal),
-            Err(_) => Err(TransferError::Timeout(target)),
+        match timeout(self.leadership_transfer_timeout(), changed).await {
+            Ok(Ok(now)) => now
+                .leader
+                .filter(|_| now.stop_reason.is_none())
+                .ok_or(LeadershipTransferError::Fatal),
+            Ok(Err(_)) => Err(LeadershipTransferError::Fatal),
+            Err(_) => Err(LeadershipTransferError::Timeout(target)),
         }
     }
 
     /// Returns the timeout of a leadership transfer. The target campaigns at once, but a lost
     /// message costs an ordinary election.
-    pub(super) fn transfer_timeout(&self) -> Duration {
-        Duration::from_millis(4 * self.config.election_max_ms)
+    pub(super) fn leadership_transfer_timeout(&self) -> Duration {
+        Duration::from_millis(4 * self.config.election_timeout_max_ms)
     }
 }

@@ -1,14 +1,15 @@
 //! Derives [`RaftStatus`], the peer addresses and the gauges from openraft's metrics, and logs each
 //! new leader.
 
-use super::Failure;
+use super::FatalErrorSlot;
 use crate::{
-    LeaderChange, RaftError, RaftStatus, Spawner, TransferStatus, Transport, metric,
-    network::{Contact, Probes},
-    quarantine::Quarantine,
+    LeaderChange, PeerTransport, RaftError, RaftStateTransferStatus, RaftStatus, TaskSpawner,
+    metric,
+    network::{HealthProber, LeaderContact},
+    quarantine::SharedQuarantine,
     runtime::{self, Instant, timeout},
-    state_machine::StateMachine,
-    state_transfer::Transfers,
+    state_machine::StateMachineAdapter,
+    state_transfer::StateTransferRegistry,
     types::TypeConfig,
 };
 use blockraft_primitives::node_number;
@@ -18,83 +19,88 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// Polling interval for detecting silence, which triggers no metrics update.
-const LISTENING_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of metrics changes that are published immediately within one [`BURST_WINDOW`]. After
-/// that, one is published per window until a window passes without a change. Every entry changes
-/// the metrics several times, and every publication wakes all watchers.
-const BURST_LEN_MAX: u32 = 16;
+const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of metrics changes that are published immediately within one [`STATUS_BURST_WINDOW`].
+/// After that, one is published per window until a window passes without a change. Every entry
+/// changes the metrics several times, and every publication wakes all watchers.
+const STATUS_BURST_LEN_MAX: u32 = 16;
 /// The longest time by which the published indexes lag under load. A change of vote, role or
 /// members never waits.
-const BURST_WINDOW: Duration = Duration::from_millis(25);
+const STATUS_BURST_WINDOW: Duration = Duration::from_millis(25);
 
 /// The sources of those status fields that openraft's metrics lack.
-pub(super) struct Sources {
-    pub(super) contact: Arc<Contact>,
-    pub(super) probes: Arc<Probes>,
-    pub(super) transfers: Arc<Transfers>,
-    pub(super) quarantine: Arc<Quarantine>,
+pub(super) struct RaftStatusSources {
+    pub(super) leader_contact: Arc<LeaderContact>,
+    pub(super) prober: Arc<HealthProber>,
+    pub(super) state_transfers: Arc<StateTransferRegistry>,
+    pub(super) quarantine: Arc<SharedQuarantine>,
 }
 
 /// Starts the task that publishes the status. It exits when Raft stops.
-pub(super) fn spawn(
-    raft: &Raft<TypeConfig, StateMachine>,
-    transport: Transport,
-    sources: Sources,
-    failure: Failure,
-    election_min: Duration,
-    spawner: &Spawner,
+pub(super) fn spawn_status_publisher(
+    raft: &Raft<TypeConfig, StateMachineAdapter>,
+    transport: PeerTransport,
+    sources: RaftStatusSources,
+    failure: FatalErrorSlot,
+    election_timeout_min: Duration,
+    spawner: &TaskSpawner,
 ) -> watch::Receiver<RaftStatus> {
-    let Sources { contact, probes, transfers, quarantine } = sources;
+    let RaftStatusSources { leader_contact, prober, state_transfers, quarantine } = sources;
     let mut metrics = raft.metrics();
     let mut roles = raft.server_metrics();
-    let mut first = RaftStatus::from_metrics(&metrics.borrow_watched(), contact.silence());
+    let mut first = RaftStatus::from_metrics(
+        &metrics.borrow_watched(),
+        leader_contact.time_since_last_message(),
+    );
     first.is_quarantined = quarantine.is_active();
-    learn_addresses(&transport, &first);
+    update_peer_addresses(&transport, &first);
     let (sender, status) = watch::channel(first);
-    let mut leader_changes = Leaders { last: None, election_min };
+    let mut leader_changes = LeaderChangeTracker { last_change: None, election_timeout_min };
     // The last time at which a majority acknowledged this node as leader.
     let mut quorum_acked_at: Option<Instant> = None;
-    let guard = spawner.guard("raft status task");
+    let guard = spawner.panic_guard("raft status task");
     runtime::spawn(&spawner.tasks, async move {
         let _guard = guard;
         let mut burst_started_at = Instant::now();
         let mut burst_len = 0;
         loop {
-            if burst_len >= BURST_LEN_MAX {
+            if burst_len >= STATUS_BURST_LEN_MAX {
                 // However the wait ends, the latest metrics are published next.
-                let _ = timeout(BURST_WINDOW, roles.changed()).await;
+                let _ = timeout(STATUS_BURST_WINDOW, roles.changed()).await;
             }
             let mut change = metrics.changed().now_or_never();
             if change.is_none() {
-                if burst_started_at.elapsed() >= BURST_WINDOW {
+                if burst_started_at.elapsed() >= STATUS_BURST_WINDOW {
                     burst_started_at = Instant::now();
                     burst_len = 0;
                 }
-                change = timeout(LISTENING_INTERVAL, metrics.changed()).await.ok();
+                change = timeout(SILENCE_POLL_INTERVAL, metrics.changed()).await.ok();
             }
-            burst_len = BURST_LEN_MAX.min(burst_len + 1);
+            burst_len = STATUS_BURST_LEN_MAX.min(burst_len + 1);
             let ended = matches!(change, Some(Err(_)));
             let (mut now, stopped) = {
                 let metrics = metrics.borrow_watched();
                 if sender.borrow().is_leader() && metrics.state != ServerState::Leader {
-                    contact.expect();
+                    leader_contact.reset_silence_timer();
                 }
                 if let Some(at) = metrics.last_quorum_acked.as_deref() {
                     quorum_acked_at = Some(Instant::now() - openraft::Instant::elapsed(at));
                 }
-                let now = RaftStatus::from_metrics(&metrics, contact.silence());
+                let now =
+                    RaftStatus::from_metrics(&metrics, leader_contact.time_since_last_message());
                 (now, metrics.running_state.clone().err())
             };
-            metric::status(&sender.borrow(), &now);
-            leader_changes.follow(&now, &contact, quorum_acked_at);
-            now.leader_change = leader_changes.last;
-            now.stall = probes.stall();
-            now.transfers = transfers.all();
-            let excluded = transport.excluded().into_iter();
-            now.transfers.extend(excluded.map(|id| (id, TransferStatus::NeedsUpgrade)));
+            metric::record_raft_status(&sender.borrow(), &now);
+            leader_changes.observe(&now, &leader_contact, quorum_acked_at);
+            now.last_leader_change = leader_changes.last_change;
+            now.stall = prober.local_stall();
+            now.state_transfers = state_transfers.statuses();
+            let excluded = transport.excluded_members().into_iter();
+            now.state_transfers
+                .extend(excluded.map(|id| (id, RaftStateTransferStatus::NeedsUpgrade)));
             now.is_quarantined = quarantine.is_active();
             now.contradicted_by = quarantine.contradicted_by();
-            learn_addresses(&transport, &now);
+            update_peer_addresses(&transport, &now);
             sender.send_if_modified(|before| {
                 let changed = *before != now;
                 *before = now;
@@ -113,35 +119,52 @@ pub(super) fn spawn(
 }
 
 /// Logs a new leader with its term, and the reason for the change.
-struct Leaders {
-    last: Option<LeaderChange>,
+struct LeaderChangeTracker {
+    last_change: Option<LeaderChange>,
     /// The minimum election timeout. A leader that was silent for less stepped down voluntarily.
-    election_min: Duration,
+    election_timeout_min: Duration,
 }
 
-impl Leaders {
+impl LeaderChangeTracker {
     /// Logs a change of leader, if there is one. `quorum_acked_at` is when a majority last
     /// acknowledged this node.
-    fn follow(&mut self, now: &RaftStatus, contact: &Contact, quorum_acked_at: Option<Instant>) {
-        let known = self.last.map(|last| (last.to, last.term));
+    fn observe(
+        &mut self,
+        now: &RaftStatus,
+        contact: &LeaderContact,
+        quorum_acked_at: Option<Instant>,
+    ) {
+        let known = self.last_change.map(|last| (last.new_leader, last.term));
         let Some(leader) = now.leader.filter(|leader| known != Some((*leader, now.term))) else {
             return;
         };
         // After a restart, openraft reports the previous leader until a new one is elected.
-        let Some(silence) = contact.silence_before(leader, now.is_leader()) else { return };
-        let before = known.map(|(before, _)| before);
-        let silence = match quorum_acked_at {
-            Some(at) if before == Some(now.id) => at.elapsed(),
-            _ => silence,
+        let Some(leaderless_duration) = contact.silence_before_leader(leader, now.is_leader())
+        else {
+            return;
         };
-        self.last = Some(LeaderChange { term: now.term, from: before, to: leader, silence });
+        let before = known.map(|(before, _)| before);
+        let leaderless_duration = match quorum_acked_at {
+            Some(at) if before == Some(now.id) => at.elapsed(),
+            _ => leaderless_duration,
+        };
+        self.last_change = Some(LeaderChange {
+            term: now.term,
+            previous_leader: before,
+            new_leader: leader,
+            leaderless_duration,
+        });
         let reason = match before.map(node_number) {
             None => "first leader seen since this node started".to_owned(),
-            Some(before) if known.is_some_and(|(_, term)| contact.has_ended(term)) => {
+            Some(before) if known.is_some_and(|(_, term)| contact.is_leader_down(term)) => {
                 format!("node {before} is down")
             }
-            Some(before) if silence < self.election_min => format!("node {before} handed over"),
-            Some(before) => format!("no message from node {before} for {} ms", silence.as_millis()),
+            Some(before) if leaderless_duration < self.election_timeout_min => {
+                format!("node {before} handed over")
+            }
+            Some(before) => {
+                format!("no message from node {before} for {} ms", leaderless_duration.as_millis())
+            }
         };
         tracing::info!(
             "node {} is the leader for term {}: {reason}",
@@ -151,8 +174,8 @@ impl Leaders {
     }
 }
 
-fn learn_addresses(transport: &Transport, status: &RaftStatus) {
+fn update_peer_addresses(transport: &PeerTransport, status: &RaftStatus) {
     for member in status.members.iter().filter(|member| member.id != status.id) {
-        transport.set_address(member.id, &member.member.raft_addr);
+        transport.set_address(member.id, &member.addresses.raft_addr);
     }
 }

@@ -1,14 +1,14 @@
 //! The task that persists the quarantine flag, and queries the voters to decide whether the
 //! quarantine may end.
 
-use super::Quarantine;
+use super::SharedQuarantine;
 use crate::{
-    LogDevice, Plane, RaftStatus, Spawner, Transport, TransportError,
-    codec::{decode, encode},
-    network::COMPARE,
+    LogDevice, PeerTransport, PeerTransportError, RaftStatus, TaskSpawner, TrafficPlane,
+    codec::{decode_postcard, encode_postcard},
+    network::LOG_COMPARISON_KIND,
     runtime::{self, Instant, sleep},
 };
-use blockraft_membership::LogMatch;
+use blockraft_membership::RaftLogComparison;
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -16,23 +16,23 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// The interval between rounds of log comparisons.
-const PAUSE: Duration = Duration::from_millis(250);
+const QUARANTINE_REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay after a failed write of the quarantine flag. It keeps a full disk from flooding the
 /// log with warnings.
-const STORE_RETRY_PAUSE: Duration = Duration::from_secs(5);
+const QUARANTINE_PERSIST_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The timeout of a log comparison request.
-const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
+const LOG_COMPARISON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The task that reviews a member's quarantine. It is idle until a leader contradicts the member.
-pub(crate) struct Review {
-    pub(crate) quarantine: Arc<Quarantine>,
+pub(crate) struct QuarantineReviewTask {
+    pub(crate) quarantine: Arc<SharedQuarantine>,
     pub(crate) log: Arc<dyn LogDevice>,
-    pub(crate) transport: Transport,
+    pub(crate) transport: PeerTransport,
     pub(crate) status: watch::Receiver<RaftStatus>,
-    pub(crate) spawner: Spawner,
+    pub(crate) spawner: TaskSpawner,
 }
 
-impl Review {
+impl QuarantineReviewTask {
     /// Runs until it is dropped.
     pub(crate) async fn run(self) {
         let mut stored = self.log.is_quarantined();
@@ -43,15 +43,15 @@ impl Review {
                 (state.is_active(), state.needs_review())
             };
             if is_active != stored && Instant::now() >= retry_at {
-                if self.store(is_active).await {
+                if self.persist_flag(is_active).await {
                     stored = is_active;
                 } else {
-                    retry_at = Instant::now() + STORE_RETRY_PAUSE;
+                    retry_at = Instant::now() + QUARANTINE_PERSIST_RETRY_DELAY;
                 }
             }
             if needs_review || stored {
-                self.decide(self.ask_voters().await);
-                sleep(PAUSE).await;
+                self.apply_responses(self.query_voters().await);
+                sleep(QUARANTINE_REVIEW_INTERVAL).await;
             } else {
                 self.quarantine.entered.notified().await;
             }
@@ -59,7 +59,7 @@ impl Review {
     }
 
     /// Writes the quarantine flag to disk, and returns whether that succeeded.
-    async fn store(&self, is_active: bool) -> bool {
+    async fn persist_flag(&self, is_active: bool) -> bool {
         let log = Arc::clone(&self.log);
         let write = move || log.set_quarantined(is_active);
         let written = runtime::run_blocking(&self.spawner.tasks, write).await;
@@ -74,29 +74,41 @@ impl Review {
     }
 
     /// Returns the responses of the other voters to this member's fingerprint.
-    async fn ask_voters(&self) -> BTreeMap<NodeId, LogMatch> {
+    async fn query_voters(&self) -> BTreeMap<NodeId, RaftLogComparison> {
         let status = self.status.borrow().clone();
-        let request = Bytes::from(encode(&self.quarantine.fingerprint()));
-        let voters = status.members.iter().filter(|member| member.voter && member.id != status.id);
-        let queries: Vec<_> = voters.map(|voter| self.ask(voter.id, request.clone())).collect();
+        let request = Bytes::from(encode_postcard(&self.quarantine.log_fingerprint()));
+        let voters =
+            status.members.iter().filter(|member| member.is_voter && member.id != status.id);
+        let queries: Vec<_> =
+            voters.map(|voter| self.query_voter(voter.id, request.clone())).collect();
         join_all(queries).await.into_iter().flatten().collect()
     }
 
-    async fn ask(&self, voter: NodeId, request: Bytes) -> Option<(NodeId, LogMatch)> {
-        let sent = self.transport.request(voter, Plane::Control, COMPARE, request, COMPARE_TIMEOUT);
+    async fn query_voter(
+        &self,
+        voter: NodeId,
+        request: Bytes,
+    ) -> Option<(NodeId, RaftLogComparison)> {
+        let sent = self.transport.request(
+            voter,
+            TrafficPlane::Control,
+            LOG_COMPARISON_KIND,
+            request,
+            LOG_COMPARISON_TIMEOUT,
+        );
         match sent.await {
-            Ok(response) => Some((voter, decode(&response).ok()?)),
+            Ok(response) => Some((voter, decode_postcard(&response).ok()?)),
             // Release 0.2.0 cannot compare logs, so its state decides.
-            Err(TransportError::Refused { .. }) => Some((voter, LogMatch::Purged)),
+            Err(PeerTransportError::Refused { .. }) => Some((voter, RaftLogComparison::Purged)),
             Err(_) => None,
         }
     }
 
-    fn decide(&self, responses: BTreeMap<NodeId, LogMatch>) {
+    fn apply_responses(&self, responses: BTreeMap<NodeId, RaftLogComparison>) {
         let status = self.status.borrow().clone();
         let mut state = self.quarantine.state.lock();
         let was_active = state.is_active();
-        state.review(&status.view(), &responses);
+        state.review(&status.membership_view(), &responses);
         match (was_active, state.is_active()) {
             (true, false) => tracing::info!(
                 "a majority has confirmed this member's log; voting and replication have resumed"

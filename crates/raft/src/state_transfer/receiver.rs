@@ -2,15 +2,16 @@
 //! that the application has pulled.
 
 use super::{
-    TransferStatus, Transfers,
-    offer::{Offer, OfferResponse},
+    RaftStateTransferStatus, StateTransferRegistry,
+    offer::{SnapshotOffer, SnapshotOfferResponse},
 };
 use crate::{
-    Application, ApplicationError, HandlerError, Plane, Transport, TransportError,
-    codec::encode,
-    network::{HOLD, PULL},
+    PeerHandlerError, PeerTransport, PeerTransportError, RaftApplication, StateMachineError,
+    TrafficPlane,
+    codec::encode_postcard,
+    network::{LOG_HOLD_KIND, STATE_PULL_KIND},
     runtime::{Instant, timeout},
-    state_machine::{SnapshotData, StateMachine, snapshot_meta},
+    state_machine::{SnapshotData, StateMachineAdapter, to_snapshot_meta},
     types::{Snapshot, TypeConfig},
 };
 use blockraft_primitives::{AppliedPosition, LogPosition, NodeId, node_number};
@@ -22,19 +23,21 @@ use std::{fmt, sync::Arc, time::Duration};
 use tokio::sync::{oneshot, watch};
 
 /// The timeout of a log hold request.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
+const LOG_HOLD_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks that delivered state is still usable.
-const DELIVERY_PAUSE: Duration = Duration::from_millis(100);
+const PULLED_STATE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends a state transfer request to the donor's [`Application::serve_transfer`]. It needs no
+/// Sends a state transfer request to the donor's [`Application::serve_state_transfer`]. It needs no
 /// running Raft on this side.
-pub async fn pull(
-    transport: &Transport,
+pub async fn pull_state_from(
+    transport: &PeerTransport,
     donor: NodeId,
     request: Bytes,
     request_timeout: Duration,
-) -> Result<Bytes, TransportError> {
-    transport.request(donor, Plane::Snapshot, PULL, request, request_timeout).await
+) -> Result<Bytes, PeerTransportError> {
+    transport
+        .request(donor, TrafficPlane::Snapshot, STATE_PULL_KIND, request, request_timeout)
+        .await
 }
 
 /// Another member's state, verified and on disk but not yet installed.
@@ -43,7 +46,7 @@ pub struct PulledState {
     pub applied: AppliedPosition,
     /// Durably replaces the application's state with the pulled state. It runs on the thread that
     /// applies entries.
-    pub install: Box<dyn FnOnce() -> Result<(), ApplicationError> + Send>,
+    pub install: Box<dyn FnOnce() -> Result<(), StateMachineError> + Send>,
 }
 
 impl fmt::Debug for PulledState {
@@ -54,40 +57,46 @@ impl fmt::Debug for PulledState {
 
 /// The application's handle for pulling state; cheap to clone.
 #[derive(Clone, Debug)]
-pub struct StateTransfer(Arc<Shared>);
+pub struct StateTransferHandle(Arc<StateTransferShared>);
 
 #[derive(Debug)]
-struct Shared {
-    transport: Transport,
-    transfers: Arc<Transfers>,
+struct StateTransferShared {
+    transport: PeerTransport,
+    state_transfers: Arc<StateTransferRegistry>,
     /// The time after which an offer expires unless it is repeated.
     offer_lifetime: Duration,
     /// The leader's last offer, until this member has responded to it with success.
-    need: watch::Sender<Option<Need>>,
-    ready: Mutex<Option<PulledState>>,
+    pending_offer: watch::Sender<Option<PendingSnapshotOffer>>,
+    staged_state: Mutex<Option<PulledState>>,
 }
 
 #[derive(Debug)]
-struct Need {
+struct PendingSnapshotOffer {
     offered_at: Instant,
-    cut: Option<u64>,
+    leader_purge_index: Option<u64>,
     donors: Vec<NodeId>,
 }
 
-impl StateTransfer {
+impl StateTransferHandle {
     pub(crate) fn new(
-        transport: Transport,
-        transfers: Arc<Transfers>,
+        transport: PeerTransport,
+        state_transfers: Arc<StateTransferRegistry>,
         offer_lifetime: Duration,
     ) -> Self {
         let pending_offer = watch::Sender::new(None);
-        let ready = Mutex::default();
-        Self(Arc::new(Shared { transport, transfers, offer_lifetime, need: pending_offer, ready }))
+        let staged_state = Mutex::default();
+        Self(Arc::new(StateTransferShared {
+            transport,
+            state_transfers,
+            offer_lifetime,
+            pending_offer,
+            staged_state,
+        }))
     }
 
     /// Waits until a leader needs this member to pull the state.
-    pub async fn needed(&self) {
-        let mut pending_offer = self.0.need.subscribe();
+    pub async fn wait_until_needed(&self) {
+        let mut pending_offer = self.0.pending_offer.subscribe();
         while !self.is_needed() {
             pending_offer.changed().await.expect("the sender is part of self");
         }
@@ -95,22 +104,28 @@ impl StateTransfer {
 
     /// Whether a leader waits for this member to pull the state.
     pub fn is_needed(&self) -> bool {
-        let is_recent =
-            |pending_offer: &Need| pending_offer.offered_at.elapsed() < self.0.offer_lifetime;
-        self.0.need.borrow().as_ref().is_some_and(is_recent)
+        let is_recent = |pending_offer: &PendingSnapshotOffer| {
+            pending_offer.offered_at.elapsed() < self.0.offer_lifetime
+        };
+        self.0.pending_offer.borrow().as_ref().is_some_and(is_recent)
     }
 
     /// Returns whether state at this position is needed, and the leader's log still has the entries
     /// after it.
-    pub fn is_of_use(&self, position: LogPosition) -> bool {
-        let cut = self.0.need.borrow().as_ref().and_then(|pending_offer| pending_offer.cut);
+    pub fn is_position_usable(&self, position: LogPosition) -> bool {
+        let cut = self
+            .0
+            .pending_offer
+            .borrow()
+            .as_ref()
+            .and_then(|pending_offer| pending_offer.leader_purge_index);
         self.is_needed() && cut <= Some(position.index)
     }
 
     /// Returns the members from which the state can be pulled, with the leader last.
     pub fn donors(&self) -> Vec<NodeId> {
         self.0
-            .need
+            .pending_offer
             .borrow()
             .as_ref()
             .map(|pending_offer| pending_offer.donors.clone())
@@ -119,25 +134,31 @@ impl StateTransfer {
 
     /// Requests that all members retain the log after `position`, since any of them may lead next.
     /// The hold expires after
-    /// [`crate::RaftConfig::hold_ms`]: call this about once a second.
-    pub async fn hold(&self, position: LogPosition) {
-        let payload = Bytes::from(encode(&position));
+    /// [`crate::RaftConfig::log_hold_lifetime_ms`]: call this about once a second.
+    pub async fn renew_log_hold(&self, position: LogPosition) {
+        let payload = Bytes::from(encode_postcard(&position));
         let send = |member| {
-            self.0.transport.request(member, Plane::Snapshot, HOLD, payload.clone(), HOLD_TIMEOUT)
+            self.0.transport.request(
+                member,
+                TrafficPlane::Snapshot,
+                LOG_HOLD_KIND,
+                payload.clone(),
+                LOG_HOLD_REQUEST_TIMEOUT,
+            )
         };
         // Failures are ignored: a member that is down receives the next renewal.
         join_all(self.donors().into_iter().map(send)).await;
     }
 
     /// Publishes the state transfer's progress, locally and on the leader. `None` marks its end.
-    pub fn report(&self, status: Option<TransferStatus>) {
-        self.0.transfers.set(self.0.transport.identity().node_id, status);
+    pub fn report_progress(&self, status: Option<RaftStateTransferStatus>) {
+        self.0.state_transfers.set_status(self.0.transport.identity().node_id, status);
     }
 
     /// Stages the state for installation with the next offer that it satisfies, and waits for that.
     /// Returns `false` if it was dropped instead: the leader's log does not continue it any more,
     /// or it is not needed.
-    pub async fn deliver(&self, state: PulledState) -> bool {
+    pub async fn deliver_pulled_state(&self, state: PulledState) -> bool {
         let Some(position) = state.applied.position else { return false };
         let (done, mut installed) = oneshot::channel();
         let install = Box::new(move || {
@@ -146,32 +167,32 @@ impl StateTransfer {
             let _ = done.send(());
             Ok(())
         });
-        *self.0.ready.lock() = Some(PulledState { applied: state.applied, install });
+        *self.0.staged_state.lock() = Some(PulledState { applied: state.applied, install });
         loop {
-            match timeout(DELIVERY_PAUSE, &mut installed).await {
+            match timeout(PULLED_STATE_CHECK_INTERVAL, &mut installed).await {
                 Ok(Ok(())) => {
                     // The response to the offer comes later, or never if its connection has ended.
-                    self.0.need.send_replace(None);
+                    self.0.pending_offer.send_replace(None);
                     return true;
                 }
                 Ok(Err(_)) => return false,
-                Err(_) if self.is_of_use(position) => {}
+                Err(_) if self.is_position_usable(position) => {}
                 // If the installation has already started, the loop waits for it.
-                Err(_) => *self.0.ready.lock() = None,
+                Err(_) => *self.0.staged_state.lock() = None,
             }
         }
     }
 
-    /// Responds to a leader's offer, in the form of [`OfferResponse::with_flag`].
-    pub(crate) async fn respond(
+    /// Responds to a leader's offer, in the form of [`OfferResponse::into_wire_form`].
+    pub(crate) async fn respond_to_offer(
         &self,
-        raft: &Raft<TypeConfig, StateMachine>,
-        application: &dyn Application,
-        offer: Offer,
-    ) -> Result<(OfferResponse, bool), HandlerError> {
+        raft: &Raft<TypeConfig, StateMachineAdapter>,
+        application: &dyn RaftApplication,
+        offer: SnapshotOffer,
+    ) -> Result<(SnapshotOfferResponse, bool), PeerHandlerError> {
         let term = offer.vote.leader_id.term;
         if term < raft.metrics().borrow_watched().current_term {
-            return Err(HandlerError(format!("term {term} has ended")));
+            return Err(PeerHandlerError(format!("term {term} has ended")));
         }
         let offered = offer.meta.last_log_id.map(|id| id.index);
         let reaches = |applied: &AppliedPosition| applied.position.map(|at| at.index) >= offered;
@@ -179,28 +200,29 @@ impl StateTransfer {
         let is_installable = |state: &mut PulledState| {
             reaches(&state.applied) && state.applied.position.is_some_and(|at| at.term <= term)
         };
-        let snapshot = if reaches(&application.applied()) {
+        let snapshot = if reaches(&application.applied_position()) {
             // openraft does not install a snapshot that is already committed here; it only
             // processes the vote.
             Snapshot { meta: offer.meta, snapshot: SnapshotData::Position { members: Vec::new() } }
         } else {
-            self.note(&offer);
-            let ready = self.0.ready.lock().take_if(is_installable);
+            self.record_offer(&offer);
+            let ready = self.0.staged_state.lock().take_if(is_installable);
             let Some(state) = ready else {
-                return Ok(OfferResponse::Busy(self.status()).with_flag());
+                return Ok(SnapshotOfferResponse::Busy(self.local_status()).into_wire_form());
             };
-            let meta = snapshot_meta(&state.applied).map_err(|e| HandlerError(e.to_string()))?;
+            let meta =
+                to_snapshot_meta(&state.applied).map_err(|e| PeerHandlerError(e.to_string()))?;
             Snapshot { meta, snapshot: SnapshotData::Pulled(state) }
         };
         let response = raft.install_full_snapshot(offer.vote, snapshot).await;
-        let response = response.map_err(|error| HandlerError(error.to_string()))?;
+        let response = response.map_err(|error| PeerHandlerError(error.to_string()))?;
         if response.vote == offer.vote {
-            self.0.need.send_replace(None);
+            self.0.pending_offer.send_replace(None);
         }
-        Ok(OfferResponse::Done(response).with_flag())
+        Ok(SnapshotOfferResponse::Done(response).into_wire_form())
     }
 
-    fn note(&self, offer: &Offer) {
+    fn record_offer(&self, offer: &SnapshotOffer) {
         let local_number = node_number(self.0.transport.identity().node_id);
         let mut donors = Vec::new();
         for (id, address) in offer.members.iter().filter(|(id, _)| node_number(*id) != local_number)
@@ -209,11 +231,16 @@ impl StateTransfer {
             donors.push(*id);
         }
         donors.sort_by_key(|id| *id == offer.vote.leader_id.voted_for);
-        self.0.need.send_replace(Some(Need { offered_at: Instant::now(), cut: offer.cut, donors }));
+        self.0.pending_offer.send_replace(Some(PendingSnapshotOffer {
+            offered_at: Instant::now(),
+            leader_purge_index: offer.cut,
+            donors,
+        }));
     }
 
-    fn status(&self) -> TransferStatus {
-        let reported = self.0.transfers.all().remove(&self.0.transport.identity().node_id);
-        reported.unwrap_or(TransferStatus::Running { percent: 0, seconds_left: None })
+    fn local_status(&self) -> RaftStateTransferStatus {
+        let reported =
+            self.0.state_transfers.statuses().remove(&self.0.transport.identity().node_id);
+        reported.unwrap_or(RaftStateTransferStatus::Running { percent: 0, seconds_left: None })
     }
 }

@@ -1,13 +1,13 @@
 //! Log compaction: purges entries that the application has persisted, but retains those that other
 //! members still need.
 //!
-//! **Invariant:** the log is purged only up to [`Application::persisted`], so it always reaches
-//! back to the database.
+//! **Invariant:** the log is purged only up to [`Application::persisted_position`], so it always
+//! reaches back to the database.
 
 use crate::{
-    Application, LogDevice, RaftConfig,
+    LogDevice, RaftApplication, RaftConfig,
     runtime::{Instant, sleep},
-    state_machine::StateMachine,
+    state_machine::StateMachineAdapter,
     types::TypeConfig,
 };
 use blockraft_primitives::{LogPosition, NodeId};
@@ -16,25 +16,25 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// Interval between compaction checks.
-const CUT_PAUSE: Duration = Duration::from_millis(250);
+const LOG_COMPACTION_INTERVAL: Duration = Duration::from_millis(250);
 /// Time after startup in which nothing is purged, so that other members can renew their holds.
-const START_GRACE: Duration = Duration::from_secs(2);
+const STARTUP_PURGE_DELAY: Duration = Duration::from_secs(2);
 
 /// The positions after which other members need the log retained. They are kept only in memory.
 #[derive(Debug)]
-pub(crate) struct Holds {
+pub(crate) struct LogRetentionHolds {
     lifetime: Duration,
-    state: Mutex<HoldState>,
+    state: Mutex<LogRetentionState>,
 }
 
 #[derive(Debug, Default)]
-struct HoldState {
+struct LogRetentionState {
     holds: BTreeMap<NodeId, (LogPosition, Instant)>,
     /// The index of the last entry that is purged, or about to be.
-    cut: Option<u64>,
+    purge_index: Option<u64>,
 }
 
-impl Holds {
+impl LogRetentionHolds {
     pub(crate) fn new(lifetime: Duration) -> Self {
         Self { lifetime, state: Mutex::default() }
     }
@@ -45,58 +45,65 @@ impl Holds {
     }
 
     /// Returns the index of the last entry that is purged, or about to be.
-    pub(crate) fn cut(&self) -> Option<u64> {
-        self.state.lock().cut
+    pub(crate) fn purge_index(&self) -> Option<u64> {
+        self.state.lock().purge_index
     }
 
     /// Returns the lowest held position whose following entries are still in the log.
-    pub(crate) fn lowest(&self) -> Option<LogPosition> {
-        self.state.lock().lowest(self.lifetime)
+    pub(crate) fn lowest_held_position(&self) -> Option<LogPosition> {
+        self.state.lock().lowest_held_position(self.lifetime)
     }
 }
 
-impl HoldState {
-    fn lowest(&mut self, lifetime: Duration) -> Option<LogPosition> {
+impl LogRetentionState {
+    fn lowest_held_position(&mut self, lifetime: Duration) -> Option<LogPosition> {
         self.holds.retain(|_, (_, renewed_at)| renewed_at.elapsed() < lifetime);
         let positions = self.holds.values().map(|(position, _)| *position);
-        positions.filter(|position| Some(position.index) >= self.cut).min()
+        positions.filter(|position| Some(position.index) >= self.purge_index).min()
     }
 }
 
 /// The inputs of a compaction decision. Each is an entry index; a purge drops that entry and all
 /// before it.
 #[derive(Clone, Copy, Debug, Default)]
-struct Marks {
-    cut: Option<u64>,
-    persisted: u64,
+struct LogCompactionInputs {
+    purge_index: Option<u64>,
+    persisted_index: u64,
     /// The purge index that the log's size limit requires.
-    oversize: Option<u64>,
+    size_limit_index: Option<u64>,
     /// The lowest index among the log holds and the followers' matched entries.
-    needed: Option<u64>,
+    lowest_needed_index: Option<u64>,
     /// The purge index that is forced regardless of holds, because the disk would otherwise fill.
-    forced: Option<u64>,
+    forced_purge_index: Option<u64>,
 }
 
 /// Returns the index up to which the log should be purged next, if a compaction is due.
-fn next_cut(config: &RaftConfig, inputs: Marks) -> Option<u64> {
-    let length = (inputs.persisted + 1).saturating_sub(inputs.cut.map_or(0, |cut| cut + 1));
-    let is_long = length >= config.snapshot_entry_interval.saturating_add(config.log_entries_kept);
-    let by_count = inputs.persisted.checked_sub(config.log_entries_kept).filter(|_| is_long);
-    let wanted = by_count.max(inputs.oversize).max(config.has_unlogged_state.then_some(0))?;
-    let allowed = inputs.needed.map_or(u64::MAX, |needed| needed.max(inputs.forced.unwrap_or(0)));
-    Some(wanted.min(allowed).min(inputs.persisted)).filter(|cut| Some(*cut) > inputs.cut)
+fn next_purge_index(config: &RaftConfig, inputs: LogCompactionInputs) -> Option<u64> {
+    let length =
+        (inputs.persisted_index + 1).saturating_sub(inputs.purge_index.map_or(0, |cut| cut + 1));
+    let is_long =
+        length >= config.snapshot_entry_interval.saturating_add(config.log_entries_retained);
+    let by_count =
+        inputs.persisted_index.checked_sub(config.log_entries_retained).filter(|_| is_long);
+    let wanted =
+        by_count.max(inputs.size_limit_index).max(config.has_unlogged_state.then_some(0))?;
+    let allowed = inputs
+        .lowest_needed_index
+        .map_or(u64::MAX, |needed| needed.max(inputs.forced_purge_index.unwrap_or(0)));
+    Some(wanted.min(allowed).min(inputs.persisted_index))
+        .filter(|cut| Some(*cut) > inputs.purge_index)
 }
 
 /// The task that periodically compacts the log.
-pub(crate) struct Retention {
-    pub(crate) raft: Raft<TypeConfig, StateMachine>,
-    pub(crate) application: Arc<dyn Application>,
+pub(crate) struct LogCompactionTask {
+    pub(crate) raft: Raft<TypeConfig, StateMachineAdapter>,
+    pub(crate) application: Arc<dyn RaftApplication>,
     pub(crate) log: Arc<dyn LogDevice>,
-    pub(crate) holds: Arc<Holds>,
+    pub(crate) log_holds: Arc<LogRetentionHolds>,
     pub(crate) config: RaftConfig,
 }
 
-impl Retention {
+impl LogCompactionTask {
     /// Runs for as long as it is polled.
     pub(crate) async fn run(self) {
         let started_at = Instant::now();
@@ -109,39 +116,49 @@ impl Retention {
             };
             {
                 // Installing a snapshot purges the log, too.
-                let mut state = self.holds.state.lock();
-                state.cut = state.cut.max(purged);
+                let mut state = self.log_holds.state.lock();
+                state.purge_index = state.purge_index.max(purged);
             }
-            if is_single_member || started_at.elapsed() >= START_GRACE {
-                self.decide();
+            if is_single_member || started_at.elapsed() >= STARTUP_PURGE_DELAY {
+                self.advance_purge_index();
             }
             // If Raft has stopped, its status reports why.
             let _ = self.purge(purged).await;
-            sleep(CUT_PAUSE).await;
+            sleep(LOG_COMPACTION_INTERVAL).await;
         }
     }
 
-    /// Advances the purge index ([`Holds::cut`]) if a compaction is due.
-    fn decide(&self) {
-        let Some(persisted) = self.application.persisted().position else { return };
+    /// Advances the purge index ([`Holds::purge_index`]) if a compaction is due.
+    fn advance_purge_index(&self) {
+        let Some(persisted) = self.application.persisted_position().position else { return };
         let size = self.log.size_bytes();
-        let purge_index_for_size = |bytes| self.log.start_of_last(bytes)?.checked_sub(1);
+        let purge_index_for_size = |bytes| self.log.first_index_within_bytes(bytes)?.checked_sub(1);
         let bytes_max = self.config.log_bytes_max;
-        let held_max = self.config.log_held_bytes_max;
-        let oversize = (size > bytes_max).then(|| purge_index_for_size(bytes_max / 2)).flatten();
-        let forced = (size > held_max).then(|| purge_index_for_size(held_max)).flatten();
-        let followers = self.followers();
+        let held_max = self.config.forced_purge_log_bytes;
+        let size_limit_index =
+            (size > bytes_max).then(|| purge_index_for_size(bytes_max / 2)).flatten();
+        let forced_purge_index =
+            (size > held_max).then(|| purge_index_for_size(held_max)).flatten();
+        let followers = self.follower_matched_indexes();
 
-        let mut state = self.holds.state.lock();
-        let held = state.lowest(self.holds.lifetime).map(|position| position.index);
-        let followers = followers.into_iter().filter(|matched| Some(*matched) >= state.cut);
-        let needed = followers.chain(held).min();
-        let inputs = Marks { cut: state.cut, persisted: persisted.index, oversize, needed, forced };
+        let mut state = self.log_holds.state.lock();
+        let held =
+            state.lowest_held_position(self.log_holds.lifetime).map(|position| position.index);
+        let followers = followers.into_iter().filter(|matched| Some(*matched) >= state.purge_index);
+        let lowest_needed_index = followers.chain(held).min();
+        let inputs = LogCompactionInputs {
+            purge_index: state.purge_index,
+            persisted_index: persisted.index,
+            size_limit_index,
+            lowest_needed_index,
+            forced_purge_index,
+        };
         let unlogged = self.application.has_unlogged_state().then_some(0);
-        let cut = next_cut(&self.config, inputs).max(unlogged.filter(|_| state.cut.is_none()));
+        let cut = next_purge_index(&self.config, inputs)
+            .max(unlogged.filter(|_| state.purge_index.is_none()));
         let Some(cut) = cut else { return };
-        state.cut = Some(cut);
-        if needed.is_some_and(|needed| needed < cut) {
+        state.purge_index = Some(cut);
+        if lowest_needed_index.is_some_and(|lowest_needed_index| lowest_needed_index < cut) {
             tracing::warn!(
                 bytes = size,
                 "compacting Raft log entries that a lagging member still needs, because the log uses too much \
@@ -152,14 +169,14 @@ impl Retention {
 
     /// Returns the matched index of each follower that has responded within the lifetime of a hold.
     /// It is empty unless this member leads.
-    fn followers(&self) -> Vec<u64> {
+    fn follower_matched_indexes(&self) -> Vec<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let Some(heartbeats) = &metrics.heartbeat else { return Vec::new() };
         let Some(matched) = &metrics.replication else { return Vec::new() };
         let is_responsive = |id: &NodeId| {
             let at = heartbeats.get(id).and_then(|at| at.as_deref());
-            at.is_some_and(|at| openraft::Instant::elapsed(at) < self.holds.lifetime)
+            at.is_some_and(|at| openraft::Instant::elapsed(at) < self.log_holds.lifetime)
         };
         let followers = matched.iter().filter(|(id, _)| **id != metrics.id && is_responsive(id));
         followers.filter_map(|(_, matched)| matched.map(|id| id.index)).collect()
@@ -169,9 +186,11 @@ impl Retention {
     /// which here is just a position; if that has not advanced in time, the next round purges the
     /// rest.
     async fn purge(&self, purged: Option<u64>) -> Result<(), Fatal<TypeConfig>> {
-        let Some(cut) = self.holds.cut().filter(|cut| Some(*cut) > purged) else { return Ok(()) };
+        let Some(cut) = self.log_holds.purge_index().filter(|cut| Some(*cut) > purged) else {
+            return Ok(());
+        };
         self.raft.trigger().snapshot().await?;
-        let wait = self.raft.wait(Some(CUT_PAUSE));
+        let wait = self.raft.wait(Some(LOG_COMPACTION_INTERVAL));
         let _ = wait.metrics(|now| now.snapshot.map(|id| id.index) >= Some(cut), "snapshot").await;
         self.raft.trigger().purge_log(cut).await
     }
@@ -185,26 +204,43 @@ mod tests {
     fn log_compaction_by_count_or_size_keeps_entries_needed_by_database_or_members() {
         let config = RaftConfig {
             snapshot_entry_interval: 100,
-            log_entries_kept: 50,
+            log_entries_retained: 50,
             ..RaftConfig::default()
         };
-        let at = |persisted| Marks { cut: Some(1000), persisted, ..Marks::default() };
+        let at = |persisted_index| LogCompactionInputs {
+            purge_index: Some(1000),
+            persisted_index,
+            ..LogCompactionInputs::default()
+        };
         for (inputs, expected) in [
-            (Marks { cut: None, ..at(148) }, None),
-            (Marks { cut: None, ..at(149) }, Some(99)),
+            (LogCompactionInputs { purge_index: None, ..at(148) }, None),
+            (LogCompactionInputs { purge_index: None, ..at(149) }, Some(99)),
             (at(1149), None),
             (at(1150), Some(1100)),
-            (Marks { oversize: Some(1010), ..at(1020) }, Some(1010)),
-            (Marks { oversize: Some(1030), ..at(1020) }, Some(1020)),
-            (Marks { needed: Some(1070), ..at(1500) }, Some(1070)),
-            (Marks { needed: Some(1000), ..at(1500) }, None),
-            (Marks { needed: Some(1000), forced: Some(1200), ..at(1500) }, Some(1200)),
-            (Marks { needed: Some(1490), ..at(1500) }, Some(1450)),
+            (LogCompactionInputs { size_limit_index: Some(1010), ..at(1020) }, Some(1010)),
+            (LogCompactionInputs { size_limit_index: Some(1030), ..at(1020) }, Some(1020)),
+            (LogCompactionInputs { lowest_needed_index: Some(1070), ..at(1500) }, Some(1070)),
+            (LogCompactionInputs { lowest_needed_index: Some(1000), ..at(1500) }, None),
+            (
+                LogCompactionInputs {
+                    lowest_needed_index: Some(1000),
+                    forced_purge_index: Some(1200),
+                    ..at(1500)
+                },
+                Some(1200),
+            ),
+            (LogCompactionInputs { lowest_needed_index: Some(1490), ..at(1500) }, Some(1450)),
         ] {
-            assert_eq!(next_cut(&config, inputs), expected, "{inputs:?}");
+            assert_eq!(next_purge_index(&config, inputs), expected, "{inputs:?}");
         }
         let imported = RaftConfig { has_unlogged_state: true, ..config };
-        assert_eq!(next_cut(&imported, Marks { cut: None, ..at(2) }), Some(0));
-        assert_eq!(next_cut(&imported, Marks { cut: Some(0), ..at(3) }), None);
+        assert_eq!(
+            next_purge_index(&imported, LogCompactionInputs { purge_index: None, ..at(2) }),
+            Some(0)
+        );
+        assert_eq!(
+            next_purge_index(&imported, LogCompactionInputs { purge_index: Some(0), ..at(3) }),
+            None
+        );
     }
 }

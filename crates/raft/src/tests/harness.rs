@@ -2,12 +2,14 @@
 
 use super::memory::MemoryApplication;
 use crate::{
-    Application as _, Handler, HandlerError, Member, Plane, RaftConfig, RaftNode, RaftStatus,
-    Spawner, Survivor, Transport, TransportConfig, go_alone, pull, runtime::TcpListener, survey,
+    MemberAddresses, MemberLogSummary, PeerHandlerError, PeerRequestHandler, PeerTransport,
+    PeerTransportConfig, RaftApplication as _, RaftConfig, RaftNode, RaftStatus, TaskSpawner,
+    TrafficPlane, force_single_member_cluster, pull_state_from, runtime::TcpListener,
+    summarize_member_log,
 };
 use alloy_primitives::B256;
-use blockraft_primitives::{ClusterGenesis, NodeId, node_number, raft_id};
-use blockraft_storage::{Identity, RaftLog, StorageError, Store, StoreOptions};
+use blockraft_primitives::{ClusterGenesis, NodeId, generate_raft_id, node_number};
+use blockraft_storage::{NodeIdentity, RaftLog, StorageError, Store, StoreOptions};
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
@@ -16,9 +18,9 @@ use tokio::time::timeout;
 
 /// The timeout of waits in tests. It is long enough for two busy cores, and only a failing test
 /// reaches it.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) const CLUSTER: B256 = B256::repeat_byte(0xc1);
+pub(super) const TEST_CLUSTER_ID: B256 = B256::repeat_byte(0xc1);
 
 /// Opens the Raft log of a data directory, and initialises the directory if necessary.
 pub(super) fn open_log(dir: &Path) -> RaftLog {
@@ -27,15 +29,15 @@ pub(super) fn open_log(dir: &Path) -> RaftLog {
         "istanbulBlock":0,"berlinBlock":0,"londonBlock":0},
         "gasLimit":"0x1c9c380","difficulty":"0x0","alloc":{}}"#;
     let genesis = ClusterGenesis::from_json(genesis).unwrap();
-    let identity = Identity { cluster_id: CLUSTER, node_id: 1 };
+    let identity = NodeIdentity { cluster_id: TEST_CLUSTER_ID, node_id: 1 };
     let options = StoreOptions { map_bytes_max: 1 << 30, ..StoreOptions::default() };
     for _ in 0..10_000_000 {
-        let opened = blockraft_storage::init(dir, &genesis, &identity)
-            .and_then(|()| Store::open_with(dir, options));
+        let opened = blockraft_storage::init_datadir(dir, &genesis, &identity)
+            .and_then(|()| Store::open_with_options(dir, options));
         match opened {
             Ok(store) => return store.raft_log(),
             // The tasks of the node that just stopped are about to release the lock.
-            Err(StorageError::Locked { .. }) => std::thread::yield_now(),
+            Err(StorageError::DataDirLocked { .. }) => std::thread::yield_now(),
             Err(error) => panic!("{error}"),
         }
     }
@@ -43,42 +45,42 @@ pub(super) fn open_log(dir: &Path) -> RaftLog {
 }
 
 /// Responds to each request with its own payload, and refuses requests of kind 0.
-pub(super) struct Echo;
+pub(super) struct EchoHandler;
 
-impl Handler for Echo {
+impl PeerRequestHandler for EchoHandler {
     fn handle(
         &self,
         _peer: NodeId,
-        _plane: Plane,
+        _plane: TrafficPlane,
         kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
+    ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
         let refused = kind == 0;
-        async move { if refused { Err(HandlerError("no".to_owned())) } else { Ok(payload) } }
+        async move { if refused { Err(PeerHandlerError("no".to_owned())) } else { Ok(payload) } }
             .boxed()
     }
 }
 
 /// Returns the Raft configuration of tests, whose timers are short but tolerate a loaded machine.
-pub(super) fn config() -> RaftConfig {
+pub(super) fn test_config() -> RaftConfig {
     RaftConfig { snapshot_entry_interval: 100_000, ..RaftConfig::default() }
 }
 
 /// A running member, with the data directory and the application state that survive its crash.
-pub(super) struct TestNode {
+pub(super) struct RaftTestNode {
     pub(super) id: NodeId,
     pub(super) address: String,
     pub(super) application: Arc<MemoryApplication>,
     pub(super) raft: RaftNode,
-    pub(super) transport: Transport,
-    spawner: Spawner,
+    pub(super) transport: PeerTransport,
+    spawner: TaskSpawner,
     config: RaftConfig,
     dir: TempDir,
 }
 
-impl TestNode {
+impl RaftTestNode {
     pub(super) async fn start(id: NodeId, config: RaftConfig) -> Self {
-        let listener = Transport::bind("127.0.0.1:0").await.unwrap();
+        let listener = PeerTransport::bind("127.0.0.1:0").await.unwrap();
         let application = Arc::new(MemoryApplication::new());
         Self::run(id, config, listener, application, tempfile::tempdir().unwrap()).await
     }
@@ -90,9 +92,10 @@ impl TestNode {
         application: Arc<MemoryApplication>,
         dir: TempDir,
     ) -> Self {
-        let spawner = Spawner::default();
-        let identity = Identity { cluster_id: CLUSTER, node_id: id };
-        let transport = Transport::new(identity, TransportConfig::default(), spawner.clone());
+        let spawner = TaskSpawner::default();
+        let identity = NodeIdentity { cluster_id: TEST_CLUSTER_ID, node_id: id };
+        let transport =
+            PeerTransport::new(identity, PeerTransportConfig::default(), spawner.clone());
         let log = Arc::new(open_log(dir.path()));
         let raft = RaftNode::start(
             config.clone(),
@@ -103,16 +106,24 @@ impl TestNode {
         )
         .await
         .unwrap();
-        let address = transport.serve(listener, raft.handler(Arc::new(Echo))).unwrap().to_string();
+        let address = transport
+            .serve(listener, raft.request_handler(Arc::new(EchoHandler)))
+            .unwrap()
+            .to_string();
         let transfer = raft.state_transfer();
         let to = application.clone();
         let from = transport.clone();
         spawner.spawn_critical("receiver", async move {
             loop {
-                transfer.needed().await;
+                transfer.wait_until_needed().await;
                 let leader = *transfer.donors().last().unwrap();
-                if let Ok(state) = pull(&from, leader, Bytes::new(), PATIENCE).await {
-                    transfer.deliver(to.pulled(postcard::from_bytes(&state).unwrap())).await;
+                if let Ok(state) = pull_state_from(&from, leader, Bytes::new(), TEST_TIMEOUT).await
+                {
+                    transfer
+                        .deliver_pulled_state(
+                            to.prepare_install(postcard::from_bytes(&state).unwrap()),
+                        )
+                        .await;
                 }
             }
         });
@@ -120,32 +131,35 @@ impl TestNode {
     }
 
     /// Simulates a power failure: leadership is not transferred, and unpersisted state is lost.
-    pub(super) async fn crash(self) -> StoppedNode {
-        self.spawner.stop.cancel();
+    pub(super) async fn crash(self) -> StoppedTestNode {
+        self.spawner.shutdown.cancel();
         self.raft.shutdown().await.unwrap();
         let Self { id, address, application, raft, transport, spawner, config, dir } = self;
         drop((raft, transport));
         spawner.tasks.close();
-        timeout(PATIENCE, spawner.tasks.wait()).await.expect("all tasks end");
+        timeout(TEST_TIMEOUT, spawner.tasks.wait()).await.expect("all tasks end");
         let application = Arc::new(application.restarted());
-        StoppedNode { id, address, application, config, dir }
+        StoppedTestNode { id, address, application, config, dir }
     }
 
-    pub(super) fn member(&self) -> Member {
-        Member { raft_addr: self.address.clone(), rpc_addr: format!("rpc-of-{}", self.id) }
+    pub(super) fn member(&self) -> MemberAddresses {
+        MemberAddresses { raft_addr: self.address.clone(), rpc_addr: format!("rpc-of-{}", self.id) }
     }
 
     /// Waits until the status satisfies `condition`, and returns it.
-    pub(super) async fn until(&self, condition: impl FnMut(&RaftStatus) -> bool) -> RaftStatus {
+    pub(super) async fn wait_for_status(
+        &self,
+        condition: impl FnMut(&RaftStatus) -> bool,
+    ) -> RaftStatus {
         let mut status = self.raft.status();
-        let reached = timeout(PATIENCE, status.wait_for(condition)).await;
+        let reached = timeout(TEST_TIMEOUT, status.wait_for(condition)).await;
         let reached = reached.map(|status| status.expect("the node runs").clone());
         reached.unwrap_or_else(|_| panic!("not reached, it is {:?}", self.raft.status().borrow()))
     }
 }
 
 /// A member that is down.
-pub(super) struct StoppedNode {
+pub(super) struct StoppedTestNode {
     pub(super) id: NodeId,
     address: String,
     application: Arc<MemoryApplication>,
@@ -153,62 +167,69 @@ pub(super) struct StoppedNode {
     dir: TempDir,
 }
 
-impl StoppedNode {
+impl StoppedTestNode {
     /// Returns the machine with an empty disk, and therefore with a new id.
-    pub(super) fn without_disk(self) -> Self {
+    pub(super) fn with_empty_disk(self) -> Self {
         let application = Arc::new(MemoryApplication::new());
-        let id = raft_id(node_number(self.id), 1).unwrap();
+        let id = generate_raft_id(node_number(self.id), 1).unwrap();
         Self { id, application, dir: tempfile::tempdir().unwrap(), ..self }
     }
 
     /// Forces a cluster of only this member, and returns the summary of its log before the change.
-    pub(super) fn go_alone(&self) -> Survivor {
+    pub(super) fn force_single_member(&self) -> MemberLogSummary {
         let log = open_log(self.dir.path());
-        let applied = self.application.applied();
-        let survivor = survey(&log, &applied).unwrap();
-        go_alone(&log, &applied, self.id, survivor.members[&self.id].clone()).unwrap();
+        let applied = self.application.applied_position();
+        let survivor = summarize_member_log(&log, &applied).unwrap();
+        force_single_member_cluster(&log, &applied, self.id, survivor.members[&self.id].clone())
+            .unwrap();
         survivor
     }
 
-    pub(super) async fn restart(self) -> TestNode {
+    pub(super) async fn restart(self) -> RaftTestNode {
         let Self { id, address, application, config, dir } = self;
-        let listener = Transport::bind(&address).await.unwrap();
-        TestNode::run(id, config, listener, application, dir).await
+        let listener = PeerTransport::bind(&address).await.unwrap();
+        RaftTestNode::run(id, config, listener, application, dir).await
     }
 }
 
 /// Starts `count` members and bootstraps a cluster of them.
-pub(super) async fn cluster(count: u64, config: RaftConfig) -> BTreeMap<NodeId, TestNode> {
+pub(super) async fn start_cluster(
+    count: u64,
+    config: RaftConfig,
+) -> BTreeMap<NodeId, RaftTestNode> {
     let mut nodes = BTreeMap::new();
     for id in 1..=count {
-        nodes.insert(id, TestNode::start(id, config.clone()).await);
+        nodes.insert(id, RaftTestNode::start(id, config.clone()).await);
     }
-    nodes[&1].raft.initialize(members(&nodes)).await.unwrap();
+    nodes[&1].raft.initialize(membership_of(&nodes)).await.unwrap();
     nodes
 }
 
 /// Returns the membership entries of the nodes.
-pub(super) fn members(nodes: &BTreeMap<NodeId, TestNode>) -> BTreeMap<NodeId, Member> {
+pub(super) fn membership_of(
+    nodes: &BTreeMap<NodeId, RaftTestNode>,
+) -> BTreeMap<NodeId, MemberAddresses> {
     nodes.values().map(|node| (node.id, node.member())).collect()
 }
 
 /// Waits until all nodes agree on a leader that has passed a read barrier, and returns its id.
-pub(super) async fn leader(nodes: &BTreeMap<NodeId, TestNode>) -> NodeId {
-    timeout(PATIENCE, async {
+pub(super) async fn wait_for_leader(nodes: &BTreeMap<NodeId, RaftTestNode>) -> NodeId {
+    timeout(TEST_TIMEOUT, async {
         loop {
             let first = nodes.values().next().unwrap();
-            let leader = first.until(|status| status.leader.is_some()).await.leader.unwrap();
+            let leader =
+                first.wait_for_status(|status| status.leader.is_some()).await.leader.unwrap();
             let Some(node) = nodes.get(&leader) else {
                 // The reported leader has crashed, and this node has not noticed yet.
-                first.until(|status| status.leader != Some(leader)).await;
+                first.wait_for_status(|status| status.leader != Some(leader)).await;
                 continue;
             };
-            if node.raft.barrier().await.is_err() {
+            if node.raft.read_barrier().await.is_err() {
                 tokio::task::yield_now().await;
                 continue;
             }
             for node in nodes.values() {
-                node.until(|status| status.leader == Some(leader)).await;
+                node.wait_for_status(|status| status.leader == Some(leader)).await;
             }
             return leader;
         }
@@ -218,13 +239,13 @@ pub(super) async fn leader(nodes: &BTreeMap<NodeId, TestNode>) -> NodeId {
 }
 
 /// Waits until all nodes have applied `index`.
-pub(super) async fn applied(nodes: &BTreeMap<NodeId, TestNode>, index: u64) {
+pub(super) async fn wait_until_applied(nodes: &BTreeMap<NodeId, RaftTestNode>, index: u64) {
     for node in nodes.values() {
-        node.until(|status| status.applied_index >= Some(index)).await;
+        node.wait_for_status(|status| status.applied_index >= Some(index)).await;
     }
 }
 
 /// The n-th test entry.
-pub(super) fn item(n: u64) -> Bytes {
+pub(super) fn test_item(n: u64) -> Bytes {
     Bytes::from(format!("item {n}"))
 }

@@ -1,11 +1,11 @@
 //! A correct in-memory application, and a log device with fault injection.
 
 use crate::{
-    Application, ApplicationError, AppliedEntry, HandlerError, LogDevice, Output, Payload,
-    PulledState,
+    ApplyResponse, CommittedEntry, CommittedPayload, LogDevice, PeerHandlerError, PulledState,
+    RaftApplication, StateMachineError,
 };
 use blockraft_primitives::{AppliedPosition, NodeId};
-use blockraft_storage::{LogBounds, LogRecord, StorageError};
+use blockraft_storage::{RaftLogBounds, RaftLogRecord, StorageError};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
@@ -18,10 +18,10 @@ use std::{
 };
 
 /// How many entries are applied in memory before they reach the "disk".
-const WRITE_BEHIND: u64 = 7;
+const PERSIST_ENTRY_INTERVAL: u64 = 7;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct State {
+pub(super) struct MemoryApplicationState {
     pub(super) applied: AppliedPosition,
     pub(super) items: Vec<Bytes>,
 }
@@ -30,48 +30,48 @@ pub(super) struct State {
 /// a delay, so a restart loses the last few entries.
 #[derive(Debug)]
 pub(super) struct MemoryApplication {
-    live: Mutex<State>,
-    disk: Arc<Mutex<State>>,
+    live: Mutex<MemoryApplicationState>,
+    disk: Arc<Mutex<MemoryApplicationState>>,
     /// The number of pulled states installed since startup.
-    pub(super) installed: AtomicU64,
+    pub(super) install_count: AtomicU64,
     /// Whether applying entries fails.
-    pub(super) broken: AtomicBool,
+    pub(super) is_broken: AtomicBool,
     /// Whether entries may have gaps and are persisted at once. openraft's suite needs both,
     /// although the contract rules out gaps.
-    gaps: bool,
+    allows_gaps: bool,
 }
 
 impl MemoryApplication {
     pub(super) fn new() -> Self {
-        Self::over(Arc::default())
+        Self::from_disk(Arc::default())
     }
 
     pub(super) fn with_gaps() -> Self {
-        Self { gaps: true, ..Self::new() }
+        Self { allows_gaps: true, ..Self::new() }
     }
 
-    fn over(disk: Arc<Mutex<State>>) -> Self {
+    fn from_disk(disk: Arc<Mutex<MemoryApplicationState>>) -> Self {
         let live = Mutex::new(disk.lock().clone());
-        let installed = AtomicU64::default();
-        let broken = AtomicBool::default();
-        Self { live, disk, installed, broken, gaps: false }
+        let install_count = AtomicU64::default();
+        let is_broken = AtomicBool::default();
+        Self { live, disk, install_count, is_broken, allows_gaps: false }
     }
 
     /// Returns the application as it restarts from the same disk after a crash.
     pub(super) fn restarted(&self) -> Self {
-        Self::over(Arc::clone(&self.disk))
+        Self::from_disk(Arc::clone(&self.disk))
     }
 
     pub(super) fn items(&self) -> Vec<Bytes> {
         self.live.lock().items.clone()
     }
 
-    pub(super) fn state(&self) -> State {
+    pub(super) fn state(&self) -> MemoryApplicationState {
         self.live.lock().clone()
     }
 
     /// Another member's state, ready to be installed here.
-    pub(super) fn pulled(self: &Arc<Self>, state: State) -> PulledState {
+    pub(super) fn prepare_install(self: &Arc<Self>, state: MemoryApplicationState) -> PulledState {
         let application = Arc::clone(self);
         let applied = state.applied.clone();
         let install = Box::new(move || {
@@ -81,54 +81,58 @@ impl MemoryApplication {
         PulledState { applied, install }
     }
 
-    fn install(&self, state: State) {
+    fn install(&self, state: MemoryApplicationState) {
         *self.disk.lock() = state.clone();
         *self.live.lock() = state;
-        self.installed.fetch_add(1, Ordering::Relaxed);
+        self.install_count.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-impl Application for MemoryApplication {
-    fn applied(&self) -> AppliedPosition {
+impl RaftApplication for MemoryApplication {
+    fn applied_position(&self) -> AppliedPosition {
         self.live.lock().applied.clone()
     }
 
-    fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<Output>, ApplicationError> {
-        if self.broken.load(Ordering::Relaxed) {
-            return Err(ApplicationError::new("apply", "broken on purpose"));
+    fn apply(&self, entries: Vec<CommittedEntry>) -> Result<Vec<ApplyResponse>, StateMachineError> {
+        if self.is_broken.load(Ordering::Relaxed) {
+            return Err(StateMachineError::new("apply", "broken on purpose"));
         }
         let mut live = self.live.lock();
         let mut responses = Vec::new();
         for entry in entries {
-            if let Some(before) = live.applied.position.filter(|_| !self.gaps) {
+            if let Some(before) = live.applied.position.filter(|_| !self.allows_gaps) {
                 assert_eq!(entry.position.index, before.index + 1, "entries are contiguous");
             }
             live.applied.position = Some(entry.position);
             responses.push(match entry.payload {
-                Payload::Blank => Output::default(),
-                Payload::Membership(bytes) => {
+                CommittedPayload::Blank => ApplyResponse::default(),
+                CommittedPayload::Membership(bytes) => {
                     live.applied.membership = bytes;
-                    Output::default()
+                    ApplyResponse::default()
                 }
-                Payload::Entry(bytes) => {
+                CommittedPayload::ApplicationData(bytes) => {
                     live.items.push(bytes.clone());
-                    Output::new(bytes)
+                    ApplyResponse::new(bytes)
                 }
             });
-            if self.gaps || entry.position.index % WRITE_BEHIND == 0 {
+            if self.allows_gaps || entry.position.index % PERSIST_ENTRY_INTERVAL == 0 {
                 *self.disk.lock() = live.clone();
             }
         }
         Ok(responses)
     }
 
-    fn persisted(&self) -> AppliedPosition {
+    fn persisted_position(&self) -> AppliedPosition {
         self.disk.lock().applied.clone()
     }
 
-    fn serve_transfer(&self, _peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
+    fn serve_state_transfer(
+        &self,
+        _peer: NodeId,
+        request: &[u8],
+    ) -> Result<Bytes, PeerHandlerError> {
         if !request.is_empty() {
-            return Err(HandlerError("the only request is the empty one".to_owned()));
+            return Err(PeerHandlerError("the only request is the empty one".to_owned()));
         }
         Ok(postcard::to_stdvec(&self.state()).unwrap().into())
     }
@@ -137,31 +141,31 @@ impl Application for MemoryApplication {
 /// An in-memory log device that records each write, and can block or fail writes.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryLog {
-    records: Mutex<Vec<LogRecord>>,
+    records: Mutex<Vec<RaftLogRecord>>,
     vote: Mutex<Option<Vec<u8>>>,
-    needed: Mutex<Option<u64>>,
-    installing: Mutex<Option<u64>>,
+    catch_up_index: Mutex<Option<u64>>,
+    installing_snapshot_index: Mutex<Option<u64>>,
     is_quarantined: AtomicBool,
     /// A description of each write, in order.
     pub(super) writes: Mutex<Vec<String>>,
-    held: Mutex<bool>,
-    released: Condvar,
+    is_blocked: Mutex<bool>,
+    unblocked: Condvar,
     /// Whether appends fail.
-    pub(super) broken: AtomicBool,
+    pub(super) is_broken: AtomicBool,
     /// The number of writes that find the disk full.
-    pub(super) full_count: AtomicU64,
+    pub(super) disk_full_write_count: AtomicU64,
     /// Whether the device reports that its writes do not wait for a disk.
     is_volatile: bool,
 }
 
 /// Returns the total size of these records, for [`LogDevice::size_bytes`].
-pub(super) fn size_bytes(records: &[LogRecord]) -> u64 {
+pub(super) fn total_record_bytes(records: &[RaftLogRecord]) -> u64 {
     records.iter().map(|record| record.bytes.len() as u64).sum()
 }
 
 /// Returns the first index of the longest suffix that fits into `bytes`, for
-/// [`LogDevice::start_of_last`].
-pub(super) fn start_of_last(records: &[LogRecord], bytes: u64) -> Option<u64> {
+/// [`LogDevice::first_index_within_bytes`].
+pub(super) fn first_index_within_bytes(records: &[RaftLogRecord], bytes: u64) -> Option<u64> {
     let mut total = 0;
     let fitting = records.iter().rev().take_while(|record| {
         total += record.bytes.len() as u64;
@@ -175,23 +179,23 @@ impl MemoryLog {
         Self { is_volatile: true, ..Self::default() }
     }
 
-    /// Blocks all writes until [`Self::release`].
-    pub(super) fn hold(&self) {
-        *self.held.lock() = true;
+    /// Blocks all writes until [`Self::unblock_writes`].
+    pub(super) fn block_writes(&self) {
+        *self.is_blocked.lock() = true;
     }
 
-    pub(super) fn release(&self) {
-        *self.held.lock() = false;
-        self.released.notify_all();
+    pub(super) fn unblock_writes(&self) {
+        *self.is_blocked.lock() = false;
+        self.unblocked.notify_all();
     }
 
-    fn note(&self, write: String) -> Result<(), StorageError> {
-        let mut held = self.held.lock();
-        self.released.wait_while(&mut held, |held| *held);
+    fn record_write(&self, write: String) -> Result<(), StorageError> {
+        let mut held = self.is_blocked.lock();
+        self.unblocked.wait_while(&mut held, |held| *held);
         drop(held);
-        let is_full = self.full_count.load(Ordering::Relaxed) > 0;
+        let is_full = self.disk_full_write_count.load(Ordering::Relaxed) > 0;
         if is_full {
-            self.full_count.fetch_sub(1, Ordering::Relaxed);
+            self.disk_full_write_count.fetch_sub(1, Ordering::Relaxed);
             self.writes.lock().push(format!("no room to {write}"));
             return Err(StorageError::DiskFull { path: "test log".into() });
         }
@@ -201,12 +205,12 @@ impl MemoryLog {
 }
 
 impl LogDevice for MemoryLog {
-    fn append(&self, records: &[LogRecord]) -> Result<(), StorageError> {
+    fn append(&self, records: &[RaftLogRecord]) -> Result<(), StorageError> {
         let indices: Vec<u64> = records.iter().map(|record| record.index).collect();
-        self.note(format!("append {indices:?}"))?;
-        if self.broken.load(Ordering::Relaxed) {
+        self.record_write(format!("append {indices:?}"))?;
+        if self.is_broken.load(Ordering::Relaxed) {
             return Err(StorageError::Corrupt {
-                place: "test log".to_owned(),
+                location: "test log".to_owned(),
                 problem: "broken on purpose".to_owned(),
             });
         }
@@ -214,25 +218,29 @@ impl LogDevice for MemoryLog {
         Ok(())
     }
 
-    fn read(&self, range: Range<u64>, _bytes_max: usize) -> Result<Vec<LogRecord>, StorageError> {
+    fn read(
+        &self,
+        range: Range<u64>,
+        _bytes_max: usize,
+    ) -> Result<Vec<RaftLogRecord>, StorageError> {
         let records = self.records.lock();
         Ok(records.iter().filter(|record| range.contains(&record.index)).cloned().collect())
     }
 
-    fn bounds(&self) -> Result<LogBounds, StorageError> {
+    fn bounds(&self) -> Result<RaftLogBounds, StorageError> {
         let records = self.records.lock();
-        let index = |record: &LogRecord| record.index;
-        Ok(LogBounds { first: records.first().map(index), last: records.last().map(index) })
+        let index = |record: &RaftLogRecord| record.index;
+        Ok(RaftLogBounds { first: records.first().map(index), last: records.last().map(index) })
     }
 
     fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
-        self.note(format!("truncate from {index}"))?;
+        self.record_write(format!("truncate from {index}"))?;
         self.records.lock().retain(|record| record.index < index);
         Ok(())
     }
 
     fn purge_to(&self, index: u64, _mark: &[u8]) -> Result<(), StorageError> {
-        self.note(format!("purge to {index}"))?;
+        self.record_write(format!("purge to {index}"))?;
         self.records.lock().retain(|record| record.index > index);
         Ok(())
     }
@@ -242,19 +250,19 @@ impl LogDevice for MemoryLog {
     }
 
     fn size_bytes(&self) -> u64 {
-        size_bytes(&self.records.lock())
+        total_record_bytes(&self.records.lock())
     }
 
-    fn start_of_last(&self, bytes: u64) -> Option<u64> {
-        start_of_last(&self.records.lock(), bytes)
+    fn first_index_within_bytes(&self, bytes: u64) -> Option<u64> {
+        first_index_within_bytes(&self.records.lock(), bytes)
     }
 
-    fn purged(&self) -> Option<Vec<u8>> {
+    fn last_purged_id(&self) -> Option<Vec<u8>> {
         None
     }
 
     fn save_vote(&self, vote: &[u8]) -> Result<(), StorageError> {
-        self.note("vote".to_owned())?;
+        self.record_write("vote".to_owned())?;
         *self.vote.lock() = Some(vote.to_vec());
         Ok(())
     }
@@ -271,22 +279,22 @@ impl LogDevice for MemoryLog {
         None
     }
 
-    fn save_needed(&self, index: u64) -> Result<(), StorageError> {
-        *self.needed.lock() = Some(index);
+    fn save_catch_up_index(&self, index: u64) -> Result<(), StorageError> {
+        *self.catch_up_index.lock() = Some(index);
         Ok(())
     }
 
-    fn read_needed(&self) -> Option<u64> {
-        *self.needed.lock()
+    fn read_catch_up_index(&self) -> Option<u64> {
+        *self.catch_up_index.lock()
     }
 
-    fn begin_install(&self, index: u64) -> Result<(), StorageError> {
-        *self.installing.lock() = Some(index);
+    fn start_snapshot_install(&self, index: u64) -> Result<(), StorageError> {
+        *self.installing_snapshot_index.lock() = Some(index);
         Ok(())
     }
 
-    fn installing(&self) -> Option<u64> {
-        *self.installing.lock()
+    fn installing_snapshot_index(&self) -> Option<u64> {
+        *self.installing_snapshot_index.lock()
     }
 
     fn set_quarantined(&self, is_quarantined: bool) -> Result<(), StorageError> {

@@ -4,7 +4,7 @@
 mod streams;
 mod time;
 
-pub(crate) use streams::{TcpListener, TcpStream, configure};
+pub(crate) use streams::{TcpListener, TcpStream, configure_peer_socket};
 pub(crate) use time::{Instant, sleep, timeout, timeout_at};
 
 use super::sim::{
@@ -12,7 +12,7 @@ use super::sim::{
     executor::{self, is_simulated},
     rng,
 };
-use crate::runtime::{Activity, system};
+use crate::runtime::{WorkerActivity, system};
 use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use openraft::{AsyncRuntime, OptionalSend, rt::deterministic_rng::DeterministicRng};
 use std::{
@@ -49,18 +49,18 @@ pub(crate) fn spawn_worker<J: Send + 'static>(
     tasks: &TaskTracker,
     mut jobs: mpsc::Receiver<J>,
     mut step: impl FnMut(J, &mut mpsc::Receiver<J>) -> ControlFlow<()> + Send + 'static,
-) -> Activity {
+) -> WorkerActivity {
     if !is_simulated() {
         return system::spawn_worker(tasks, jobs, step);
     }
-    let activity = Activity::default();
+    let activity = WorkerActivity::default();
     let worker_activity = activity.clone();
     let worker = disk::next_worker();
     executor::spawn(async move {
         while let Some(job) = jobs.recv().await {
-            worker_activity.toggle();
-            sleep(disk::latency().max(disk::hang_of(worker))).await;
-            worker_activity.toggle();
+            worker_activity.toggle_busy();
+            sleep(disk::latency().max(disk::remaining_hang(worker))).await;
+            worker_activity.toggle_busy();
             if step(job, &mut jobs).is_break() {
                 return;
             }
@@ -79,10 +79,10 @@ type SeededRuntime = DeterministicRng<system::Runtime>;
 impl AsyncRuntime for Runtime {
     type JoinError = io::Error;
     type JoinHandle<T: OptionalSend + 'static> = BoxFuture<'static, io::Result<T>>;
-    type Sleep = time::Sleep;
+    type Sleep = time::SleepFuture;
     type Instant = Instant;
     type TimeoutError = io::Error;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = time::Timeout<T>;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = time::TimeoutFuture<T>;
     type ThreadLocalRng = <SeededRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <system::Runtime as AsyncRuntime>::Mpsc;
     type Watch = <system::Runtime as AsyncRuntime>::Watch;

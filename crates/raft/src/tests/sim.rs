@@ -28,13 +28,13 @@ use std::{
 };
 
 /// The node number of a simulated machine.
-type Host = u64;
+type SimHostId = u64;
 
-const HOSTS: RangeInclusive<Host> = 1..=5;
+const HOSTS: RangeInclusive<SimHostId> = 1..=5;
 
 /// A bug that is planted in the code around this crate, and that the simulator must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mutant {
+enum RaftMutant {
     /// A machine that lost its log comes back under its old id and votes.
     OldIdWithoutLog,
     /// A machine that lost its log comes back under its old id. It waits for the log before it
@@ -54,24 +54,27 @@ enum Mutant {
 
 /// The result of one simulation run.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Outcome {
+struct RaftSimOutcome {
     /// The first invariant that was violated, and how.
     violation: Option<(&'static str, String)>,
     /// One line for each event: microseconds, machine, kind, detail.
     trace: Vec<String>,
     /// The number of events of each kind.
-    counts: BTreeMap<&'static str, u64>,
+    event_counts: BTreeMap<&'static str, u64>,
 }
 
 /// Simulates `scenario` until it ends or an invariant is violated.
-fn run<F: Future<Output = ()> + 'static>(
+fn run_simulation<F: Future<Output = ()> + 'static>(
     seed: u64,
     scenario: impl FnOnce() -> F + Send,
-) -> Outcome {
-    thread::scope(|scope| scope.spawn(|| play(seed, scenario())).join().unwrap())
+) -> RaftSimOutcome {
+    thread::scope(|scope| scope.spawn(|| simulate_on_this_thread(seed, scenario())).join().unwrap())
 }
 
-fn play(seed: u64, scenario: impl Future<Output = ()> + 'static) -> Outcome {
+fn simulate_on_this_thread(
+    seed: u64,
+    scenario: impl Future<Output = ()> + 'static,
+) -> RaftSimOutcome {
     rng::seed(seed);
     executor::start();
     let has_ended = Rc::new(Cell::new(false));
@@ -84,7 +87,7 @@ fn play(seed: u64, scenario: impl Future<Output = ()> + 'static) -> Outcome {
         if let Err(panic) = catch_unwind(executor::step) {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-            history::violate("no_member_fails", text.unwrap_or("a panic").to_owned());
+            history::record_violation("no_member_fails", text.unwrap_or("a panic").to_owned());
         }
     }
     HOSTS.chain([0]).for_each(executor::kill);

@@ -2,15 +2,15 @@
 
 use super::{
     harness::open_log,
-    memory::{MemoryApplication, State},
+    memory::{MemoryApplication, MemoryApplicationState},
 };
 use crate::{
-    Spawner,
+    TaskSpawner,
     log::LogStore,
-    node::Failure,
-    state_machine::{SnapshotBuilder, SnapshotData, StateMachine},
-    state_transfer::retention::Holds,
-    types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, position},
+    node::FatalErrorSlot,
+    state_machine::{PositionSnapshotBuilder, SnapshotData, StateMachineAdapter},
+    state_transfer::retention::LogRetentionHolds,
+    types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, to_log_position},
 };
 use blockraft_primitives::AppliedPosition;
 use futures::Stream;
@@ -22,29 +22,32 @@ use openraft::{
 use std::{io, sync::Arc, time::Duration};
 use tempfile::TempDir;
 
-struct Builder;
+struct SuiteStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, Pulling, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, Pulling), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, PullingStateMachine, TempDir> for SuiteStoreBuilder {
+    async fn build(
+        &self,
+    ) -> Result<(TempDir, LogStore, PullingStateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let log = Arc::new(open_log(dir.path()));
-        let spawner = Spawner::default();
-        let failure = Failure::default();
+        let spawner = TaskSpawner::default();
+        let failure = FatalErrorSlot::default();
         let store = LogStore::open(log.clone(), spawner.clone(), failure.clone(), false).unwrap();
         let application = Arc::new(MemoryApplication::with_gaps());
-        let holds = Arc::new(Holds::new(Duration::ZERO));
-        let machine = StateMachine::start(application.clone(), log, holds, &spawner, failure);
-        Ok((dir, store, Pulling(machine, application)))
+        let holds = Arc::new(LogRetentionHolds::new(Duration::ZERO));
+        let machine =
+            StateMachineAdapter::start(application.clone(), log, holds, &spawner, failure);
+        Ok((dir, store, PullingStateMachine(machine, application)))
     }
 }
 
 /// Wraps the state machine to pull the state before each snapshot installation, a step that
 /// openraft's suite does not know.
-struct Pulling(StateMachine, Arc<MemoryApplication>);
+struct PullingStateMachine(StateMachineAdapter, Arc<MemoryApplication>);
 
-impl RaftStateMachine<TypeConfig> for Pulling {
+impl RaftStateMachine<TypeConfig> for PullingStateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = SnapshotBuilder;
+    type SnapshotBuilder = PositionSnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         self.0.applied_state().await
@@ -57,17 +60,17 @@ impl RaftStateMachine<TypeConfig> for Pulling {
         self.0.apply(entries).await
     }
 
-    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+    async fn get_snapshot_builder(&mut self) -> PositionSnapshotBuilder {
         self.0.get_snapshot_builder().await
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, _: SnapshotData) -> io::Result<()> {
         let applied = AppliedPosition {
-            position: meta.last_log_id.as_ref().map(position),
-            membership: crate::codec::encode(&meta.last_membership),
+            position: meta.last_log_id.as_ref().map(to_log_position),
+            membership: crate::codec::encode_postcard(&meta.last_membership),
             ..AppliedPosition::default()
         };
-        let pulled = self.1.pulled(State { applied, items: Vec::new() });
+        let pulled = self.1.prepare_install(MemoryApplicationState { applied, items: Vec::new() });
         self.0.install_snapshot(meta, SnapshotData::Pulled(pulled)).await
     }
 
@@ -78,5 +81,5 @@ impl RaftStateMachine<TypeConfig> for Pulling {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn on_disk_log_passes_the_openraft_storage_suite() {
-    Suite::test_all(Builder).await.unwrap();
+    Suite::test_all(SuiteStoreBuilder).await.unwrap();
 }

@@ -2,10 +2,10 @@
 
 use super::memory::MemoryLog;
 use crate::{
-    LogDevice, Spawner,
+    LogDevice, TaskSpawner,
     log::LogStore,
-    node::Failure,
-    types::{CommittedLeaderId, Entry, EntryData, EntryPayload, LogId, TypeConfig, Vote},
+    node::FatalErrorSlot,
+    types::{CommittedLeaderId, EntryData, EntryPayload, LogId, RaftEntry, TypeConfig, Vote},
 };
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -18,19 +18,19 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-fn entries(range: Range<u64>) -> Vec<Entry> {
+fn entries(range: Range<u64>) -> Vec<RaftEntry> {
     range
-        .map(|index| Entry {
+        .map(|index| RaftEntry {
             log_id: LogId::new(CommittedLeaderId::new(1), index),
             payload: EntryPayload::Normal(EntryData(Bytes::from(vec![index as u8]))),
         })
         .collect()
 }
 
-fn open(log: &Arc<MemoryLog>) -> (LogStore, Failure) {
-    let failure = Failure::default();
+fn open(log: &Arc<MemoryLog>) -> (LogStore, FatalErrorSlot) {
+    let failure = FatalErrorSlot::default();
     let device = Arc::clone(log) as Arc<_>;
-    let store = LogStore::open(device, Spawner::default(), failure.clone(), false).unwrap();
+    let store = LogStore::open(device, TaskSpawner::default(), failure.clone(), false).unwrap();
     (store, failure)
 }
 
@@ -49,7 +49,7 @@ async fn queued_appends_are_coalesced_and_readable_before_the_write() {
     let log = Arc::new(MemoryLog::default());
     let (mut store, _) = open(&log);
     append(&mut store, 0..1).await.await.unwrap();
-    log.hold();
+    log.block_writes();
     let mut flushed = vec![append(&mut store, 1..2).await];
     for n in 2..10 {
         flushed.push(append(&mut store, n..n + 1).await);
@@ -59,7 +59,7 @@ async fn queued_appends_are_coalesced_and_readable_before_the_write() {
     for flushed in &mut flushed {
         assert!(flushed.now_or_never().is_none(), "durable before it was written");
     }
-    log.release();
+    log.unblock_writes();
     for flushed in flushed {
         flushed.await.unwrap();
     }
@@ -99,10 +99,10 @@ async fn failed_write_is_reported_and_stops_the_log_writer() {
     let log = Arc::new(MemoryLog::default());
     let (mut store, failure) = open(&log);
     append(&mut store, 0..1).await.await.unwrap();
-    log.broken.store(true, Ordering::Relaxed);
+    log.is_broken.store(true, Ordering::Relaxed);
     append(&mut store, 1..2).await.await.unwrap_err();
     store.save_vote(&Vote::new_committed(2, 1)).await.unwrap_err();
-    let reported = failure.first().expect("the failure is on record");
+    let reported = failure.first_error().expect("the failure is on record");
     assert_eq!(reported.to_string(), "cannot read or write the raft log");
     assert_eq!(*log.writes.lock(), ["append [0]", "append [1]"]);
 }
@@ -111,11 +111,11 @@ async fn failed_write_is_reported_and_stops_the_log_writer() {
 async fn full_disk_blocks_writes_until_space_is_freed() {
     let log = Arc::new(MemoryLog::default());
     let (mut store, failure) = open(&log);
-    log.full_count.store(1, Ordering::Relaxed);
+    log.disk_full_write_count.store(1, Ordering::Relaxed);
     append(&mut store, 0..2).await.await.unwrap();
-    log.full_count.store(1, Ordering::Relaxed);
+    log.disk_full_write_count.store(1, Ordering::Relaxed);
     store.save_vote(&Vote::new_committed(2, 1)).await.unwrap();
-    assert!(failure.first().is_none());
+    assert!(failure.first_error().is_none());
     let expected = ["no room to append [0, 1]", "append [0, 1]", "no room to vote", "vote"];
     assert_eq!(*log.writes.lock(), expected);
 }
@@ -125,7 +125,7 @@ async fn log_without_fsync_is_written_inline_until_a_write_fails() {
     let log = Arc::new(MemoryLog::volatile());
     let (mut store, _) = open(&log);
     append(&mut store, 0..2).await.now_or_never().expect("no other thread takes part").unwrap();
-    log.full_count.store(1, Ordering::Relaxed);
+    log.disk_full_write_count.store(1, Ordering::Relaxed);
     let flushed = [append(&mut store, 2..3).await, append(&mut store, 3..4).await];
     futures::future::try_join_all(flushed).await.unwrap();
     let indices: Vec<u64> = log.read(0..9, usize::MAX).unwrap().iter().map(|r| r.index).collect();
@@ -135,15 +135,16 @@ async fn log_without_fsync_is_written_inline_until_a_write_fails() {
 #[tokio::test(flavor = "multi_thread")]
 async fn synchronous_log_flush_runs_on_the_calling_thread_and_is_not_retried_after_failure() {
     let log = Arc::new(MemoryLog::default());
-    let failure = Failure::default();
-    let mut store = LogStore::open(log.clone(), Spawner::default(), failure.clone(), true).unwrap();
+    let failure = FatalErrorSlot::default();
+    let mut store =
+        LogStore::open(log.clone(), TaskSpawner::default(), failure.clone(), true).unwrap();
     append(&mut store, 0..2).await.now_or_never().expect("no other thread takes part").unwrap();
-    log.full_count.store(1, Ordering::Relaxed);
+    log.disk_full_write_count.store(1, Ordering::Relaxed);
     append(&mut store, 2..3).await.await.unwrap();
-    log.broken.store(true, Ordering::Relaxed);
+    log.is_broken.store(true, Ordering::Relaxed);
     append(&mut store, 3..4).await.now_or_never().expect("as above").unwrap_err();
     assert_eq!(
-        failure.first().expect("the failure is on record").to_string(),
+        failure.first_error().expect("the failure is on record").to_string(),
         "cannot read or write the raft log"
     );
     assert_eq!(

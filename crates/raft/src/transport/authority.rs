@@ -16,12 +16,12 @@ use x509_parser::time::ASN1Time;
 
 /// Verifies that a certificate is signed by the cluster's CA, regardless of which member it names.
 #[derive(Debug)]
-pub(super) struct Authority {
+pub(super) struct ClusterCaVerifier {
     pub(super) roots: Arc<RootCertStore>,
     pub(super) provider: Arc<CryptoProvider>,
 }
 
-impl Authority {
+impl ClusterCaVerifier {
     pub(super) fn verify(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -40,7 +40,7 @@ impl Authority {
     }
 }
 
-impl ServerCertVerifier for Authority {
+impl ServerCertVerifier for ClusterCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -76,19 +76,19 @@ impl ServerCertVerifier for Authority {
 }
 
 /// The host name in the certificate of the member with this number.
-pub(super) fn member_name(number: u64) -> String {
+pub(super) fn member_certificate_name(number: u64) -> String {
     format!("node-{number}")
 }
 
 /// Whether a certificate names the member with this number.
-pub(super) fn is_named(cert: &CertificateDer<'_>, number: u64) -> bool {
+pub(super) fn is_issued_for_member(cert: &CertificateDer<'_>, number: u64) -> bool {
     let cert = ParsedCertificate::try_from(cert);
-    let name = ServerName::try_from(member_name(number));
+    let name = ServerName::try_from(member_certificate_name(number));
     matches!((cert, name), (Ok(cert), Ok(name)) if verify_server_name(&cert, &name).is_ok())
 }
 
 /// Describes a certificate error, as text that follows the words "the certificate".
-pub(super) fn describe_certificate(error: &CertificateError) -> String {
+pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
     let date = |time: &UnixTime| {
         let date = ASN1Time::from_timestamp(time.as_secs().cast_signed());
         date.map_or_else(|_| time.as_secs().to_string(), |date| date.to_string())
@@ -113,11 +113,11 @@ pub(super) fn describe_certificate(error: &CertificateError) -> String {
 }
 
 /// Describes why TLS failed. Returns `None` for an error of the underlying connection.
-pub(super) fn describe_tls(error: &io::Error) -> Option<String> {
+pub(super) fn describe_tls_error(error: &io::Error) -> Option<String> {
     let refusal = |cause| format!("the peer refuses this node's certificate: {cause}");
     Some(match error.get_ref()?.downcast_ref::<Error>()? {
         Error::InvalidCertificate(error) => {
-            format!("the peer's certificate {}", describe_certificate(error))
+            format!("the peer's certificate {}", describe_certificate_error(error))
         }
         Error::NoCertificatesPresented => "the peer has no certificate".to_owned(),
         Error::AlertReceived(AlertDescription::CertificateExpired) => {

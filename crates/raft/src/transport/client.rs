@@ -1,20 +1,21 @@
 //! The transport's client API for sending requests to other members.
 
 use super::{
-    Handler, Plane, Rejection, Spawner, TransportConfig, TransportError,
-    frame::PAYLOAD_BYTES_MAX,
-    handshake_error::HandshakeError,
+    HandshakeRejection, PeerRequestHandler, PeerTransportConfig, PeerTransportError, TaskSpawner,
+    TrafficPlane,
+    frame::FRAME_PAYLOAD_BYTES_MAX,
+    handshake_error::PeerHandshakeError,
     hello,
-    link::{self, Request},
-    outages::Outages,
-    server::{self, Callers},
+    link::{self, QueuedPeerRequest},
+    outages::PeerOutageTracker,
+    server::{self, InboundPeerTracker},
 };
 use crate::{
     metric,
     runtime::{self, Instant, TcpListener, timeout, timeout_at},
 };
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_storage::Identity;
+use blockraft_storage::NodeIdentity;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::{
@@ -31,70 +32,81 @@ const LINK_QUEUE_LEN_MAX: usize = 1024;
 
 /// Sends requests to other members and serves theirs, over framed TCP; cheap to clone.
 #[derive(Clone)]
-pub struct Transport {
-    inner: Arc<TransportState>,
+pub struct PeerTransport {
+    inner: Arc<PeerTransportState>,
 }
 
-struct TransportState {
+struct PeerTransportState {
     /// The runtime of the links. A link carries Raft's messages, even if a task of the RPC server
     /// has started it.
-    home: Option<tokio::runtime::Handle>,
-    identity: Identity,
-    config: TransportConfig,
-    spawner: Spawner,
-    peers: Mutex<Peers>,
-    callers: Arc<Callers>,
-    outages: Arc<Outages>,
+    link_runtime: Option<tokio::runtime::Handle>,
+    identity: NodeIdentity,
+    config: PeerTransportConfig,
+    spawner: TaskSpawner,
+    peers: Mutex<PeerAddressBook>,
+    inbound_peers: Arc<InboundPeerTracker>,
+    outages: Arc<PeerOutageTracker>,
 }
 
 #[derive(Default)]
-struct Peers {
+struct PeerAddressBook {
     addresses: BTreeMap<NodeId, String>,
     /// Fallback addresses that the operator configured, by node number.
-    hints: BTreeMap<u64, String>,
-    links: BTreeMap<(NodeId, Plane), Link>,
-    /// The members that get no Raft traffic. See [`Transport::set_excluded`].
+    fallback_addresses: BTreeMap<u64, String>,
+    links: BTreeMap<(NodeId, TrafficPlane), OutboundLinkHandle>,
+    /// The members that get no Raft traffic. See [`Transport::set_excluded_members`].
     excluded: BTreeSet<NodeId>,
 }
 
 /// A handle to the task of an outbound link.
 #[derive(Clone)]
-struct Link {
+struct OutboundLinkHandle {
     addresses: Vec<String>,
-    requests: mpsc::Sender<Request>,
+    requests: mpsc::Sender<QueuedPeerRequest>,
 }
 
-impl Peers {
+impl PeerAddressBook {
     /// Returns the addresses to dial: the membership's first, then the hint. The hint helps if
     /// machines were moved while none was running; the handshake verifies that the right node
     /// responds.
-    fn addresses_of(&self, peer: NodeId) -> Vec<String> {
+    fn dial_addresses(&self, peer: NodeId) -> Vec<String> {
         let known = self.addresses.get(&peer);
-        let hint = self.hints.get(&node_number(peer)).filter(|hint| known != Some(*hint));
+        let hint =
+            self.fallback_addresses.get(&node_number(peer)).filter(|hint| known != Some(*hint));
         known.into_iter().chain(hint).cloned().collect()
     }
 }
 
-impl fmt::Debug for Transport {
+impl fmt::Debug for PeerTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Transport").field("identity", &self.inner.identity).finish_non_exhaustive()
+        f.debug_struct("PeerTransport")
+            .field("identity", &self.inner.identity)
+            .finish_non_exhaustive()
     }
 }
 
-impl Transport {
+impl PeerTransport {
     /// Creates a transport without peers or connections.
-    pub fn new(identity: Identity, config: TransportConfig, spawner: Spawner) -> Self {
-        config.security.report(identity.node_id);
+    pub fn new(identity: NodeIdentity, config: PeerTransportConfig, spawner: TaskSpawner) -> Self {
+        config.security.report_tls_status(identity.node_id);
         let peers = Mutex::default();
-        let callers = Arc::default();
+        let inbound_peers = Arc::default();
         let outages = Arc::default();
-        let home = tokio::runtime::Handle::try_current().ok();
-        let inner = TransportState { home, identity, config, spawner, peers, callers, outages };
+        let link_runtime = tokio::runtime::Handle::try_current().ok();
+        let inner = PeerTransportState {
+            link_runtime,
+            identity,
+            config,
+            spawner,
+            peers,
+            inbound_peers,
+            outages,
+        };
         Self { inner: Arc::new(inner) }
     }
 
     /// This node's identity.
-    pub fn identity(&self) -> Identity {
+    pub fn identity(&self) -> NodeIdentity {
         self.inner.identity
     }
 
@@ -107,16 +119,16 @@ impl Transport {
     pub fn serve(
         &self,
         listener: TcpListener,
-        handler: Arc<dyn Handler>,
+        handler: Arc<dyn PeerRequestHandler>,
     ) -> io::Result<SocketAddr> {
         let address = listener.local_addr()?;
-        let TransportState { identity, config, spawner, callers, .. } = &*self.inner;
-        server::spawn(
+        let PeerTransportState { identity, config, spawner, inbound_peers, .. } = &*self.inner;
+        server::spawn_peer_server(
             listener,
             *identity,
             config.clone(),
             handler,
-            callers.clone(),
+            inbound_peers.clone(),
             spawner.clone(),
         );
         Ok(address)
@@ -124,8 +136,8 @@ impl Transport {
 
     /// Sets a fallback address for the node with this number. It is dialled if the membership's
     /// address is out of date.
-    pub fn hint_address(&self, number: u64, address: &str) {
-        self.inner.peers.lock().hints.insert(number, address.to_owned());
+    pub fn set_fallback_address(&self, number: u64, address: &str) {
+        self.inner.peers.lock().fallback_addresses.insert(number, address.to_owned());
     }
 
     /// Sets a peer's address from the cluster's membership. Links to its previous address are
@@ -142,12 +154,12 @@ impl Transport {
     /// Sets the members whose release is too old for this cluster. They get no entries, heartbeats,
     /// snapshots or vote requests, and no leadership transfer chooses them; the application's
     /// planes stay open.
-    pub fn set_excluded(&self, excluded: BTreeSet<NodeId>) {
+    pub fn set_excluded_members(&self, excluded: BTreeSet<NodeId>) {
         self.inner.peers.lock().excluded = excluded;
     }
 
-    /// Returns the members that [`Self::set_excluded`] has excluded from Raft traffic.
-    pub(crate) fn excluded(&self) -> BTreeSet<NodeId> {
+    /// Returns the members that [`Self::set_excluded_members`] has excluded from Raft traffic.
+    pub(crate) fn excluded_members(&self) -> BTreeSet<NodeId> {
         self.inner.peers.lock().excluded.clone()
     }
 
@@ -156,35 +168,38 @@ impl Transport {
     ///
     /// # Errors
     /// No member of this cluster listens there; the message describes the listener that was found.
-    pub async fn identify(&self, address: &str) -> io::Result<NodeId> {
-        let TransportState { identity, config, .. } = &*self.inner;
+    pub async fn identify_node_at(&self, address: &str) -> io::Result<NodeId> {
+        let PeerTransportState { identity, config, .. } = &*self.inner;
         let handshake = |address| async move {
             let attempt = async {
                 let mut stream = config.security.dial(address).await?;
-                hello::greet(&mut stream, *identity, Plane::Data).await
+                hello::initiate_handshake(&mut stream, *identity, TrafficPlane::Data).await
             };
             match timeout(config.handshake_timeout, attempt).await {
-                Ok(Err(HandshakeError::Rejected(Rejection::SameNode(id)))) => Ok(id),
+                Ok(Err(PeerHandshakeError::Rejected(HandshakeRejection::SameNodeId(id)))) => Ok(id),
                 Ok(result) => result,
-                Err(_) => Err(HandshakeError::Io(std::io::ErrorKind::TimedOut.into())),
+                Err(_) => Err(PeerHandshakeError::Io(std::io::ErrorKind::TimedOut.into())),
             }
         };
         let found = config.resolver.dial(address, config.handshake_timeout, handshake).await;
         found.map_err(|error| match error {
-            HandshakeError::Rejected(rejection) => io::Error::other(rejection),
-            HandshakeError::Io(error) => error,
+            PeerHandshakeError::Rejected(rejection) => io::Error::other(rejection),
+            PeerHandshakeError::Io(error) => error,
         })
     }
 
     /// Returns the time since the last inbound connection from a member for which `is_relevant`
     /// holds.
-    pub fn silence_of_callers(&self, is_relevant: impl Fn(NodeId) -> bool) -> Option<Duration> {
-        self.inner.callers.silence(is_relevant)
+    pub fn time_since_inbound_connection(
+        &self,
+        is_relevant: impl Fn(NodeId) -> bool,
+    ) -> Option<Duration> {
+        self.inner.inbound_peers.time_since_connection(is_relevant)
     }
 
     /// Subscribes to the ids of members whose inbound control connection closes.
-    pub(crate) fn hang_ups(&self) -> broadcast::Receiver<NodeId> {
-        self.inner.callers.hang_ups.subscribe()
+    pub(crate) fn subscribe_disconnects(&self) -> broadcast::Receiver<NodeId> {
+        self.inner.inbound_peers.disconnects.subscribe()
     }
 
     /// Sends a request to `peer`, connecting if necessary. One caller's requests to one peer and
@@ -192,49 +207,65 @@ impl Transport {
     pub async fn request(
         &self,
         peer: NodeId,
-        plane: Plane,
+        plane: TrafficPlane,
         kind: u8,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<Bytes, TransportError> {
-        if payload.len() > PAYLOAD_BYTES_MAX {
-            return Err(TransportError::TooLong { got: payload.len(), max: PAYLOAD_BYTES_MAX });
+    ) -> Result<Bytes, PeerTransportError> {
+        if payload.len() > FRAME_PAYLOAD_BYTES_MAX {
+            return Err(PeerTransportError::PayloadTooLarge {
+                got: payload.len(),
+                max: FRAME_PAYLOAD_BYTES_MAX,
+            });
         }
-        let requests = self.link(peer, plane)?;
+        let requests = self.link_queue(peer, plane)?;
         let started_at = Instant::now();
         let deadline = started_at + request_timeout;
         let (response_sender, response) = oneshot::channel();
-        let request = Request { kind, payload, until: deadline, answer: response_sender };
+        let request = QueuedPeerRequest { kind, payload, deadline, response_sender };
         match timeout_at(deadline, requests.send(request)).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(TransportError::Stopped),
-            Err(_) => return Err(TransportError::Timeout { peer, after: request_timeout }),
+            Ok(Err(_)) => return Err(PeerTransportError::Stopped),
+            Err(_) => return Err(PeerTransportError::Timeout { peer, after: request_timeout }),
         }
         match timeout_at(deadline, response).await {
             Ok(Ok(result)) => {
-                metric::round_trip(peer, started_at.elapsed());
+                metric::record_peer_round_trip(peer, started_at.elapsed());
                 result
             }
-            Ok(Err(_)) => Err(TransportError::Disconnected { peer }),
-            Err(_) => Err(TransportError::Timeout { peer, after: request_timeout }),
+            Ok(Err(_)) => Err(PeerTransportError::Disconnected { peer }),
+            Err(_) => Err(PeerTransportError::Timeout { peer, after: request_timeout }),
         }
     }
 
     /// Returns the queue of the link to `peer`, and starts the link if necessary.
-    fn link(&self, peer: NodeId, plane: Plane) -> Result<mpsc::Sender<Request>, TransportError> {
-        let TransportState { home, identity, config, spawner, peers, callers, outages } =
-            &*self.inner;
-        if spawner.stop.is_cancelled() {
-            return Err(TransportError::Stopped);
+    fn link_queue(
+        &self,
+        peer: NodeId,
+        plane: TrafficPlane,
+    ) -> Result<mpsc::Sender<QueuedPeerRequest>, PeerTransportError> {
+        let PeerTransportState {
+            link_runtime,
+            identity,
+            config,
+            spawner,
+            peers,
+            inbound_peers,
+            outages,
+        } = &*self.inner;
+        if spawner.shutdown.is_cancelled() {
+            return Err(PeerTransportError::Stopped);
         }
         let mut peers = peers.lock();
-        if !matches!(plane, Plane::Data | Plane::Execution) && peers.excluded.contains(&peer) {
+        if !matches!(plane, TrafficPlane::Data | TrafficPlane::Execution)
+            && peers.excluded.contains(&peer)
+        {
             let reason = "its program is too old for this cluster".to_owned();
-            return Err(TransportError::Unreachable { peer, reason });
+            return Err(PeerTransportError::Unreachable { peer, reason });
         }
-        let addresses = peers.addresses_of(peer);
+        let addresses = peers.dial_addresses(peer);
         if addresses.is_empty() {
-            return Err(TransportError::UnknownPeer(peer));
+            return Err(PeerTransportError::UnknownPeer(peer));
         }
         if let Some(link) = peers.links.get(&(peer, plane))
             && link.addresses == addresses
@@ -242,23 +273,25 @@ impl Transport {
             return Ok(link.requests.clone());
         }
         let (requests, queue) = mpsc::channel(LINK_QUEUE_LEN_MAX);
-        let task = link::Link {
+        let task = link::OutboundLinkTask {
             identity: *identity,
             peer,
             plane,
             addresses: addresses.clone(),
             config: config.clone(),
             outages: Arc::clone(outages),
-            callers: Arc::clone(callers),
-            stop: spawner.stop.clone(),
+            inbound_peers: Arc::clone(inbound_peers),
+            shutdown: spawner.shutdown.clone(),
         };
-        let guard = spawner.guard("connection to another node");
-        let _context = home.as_ref().map(tokio::runtime::Handle::enter);
+        let guard = spawner.panic_guard("connection to another node");
+        let _context = link_runtime.as_ref().map(tokio::runtime::Handle::enter);
         runtime::spawn(&spawner.tasks, async move {
             let _guard = guard;
             task.run(queue).await;
         });
-        peers.links.insert((peer, plane), Link { addresses, requests: requests.clone() });
+        peers
+            .links
+            .insert((peer, plane), OutboundLinkHandle { addresses, requests: requests.clone() });
         Ok(requests)
     }
 }
@@ -269,10 +302,11 @@ mod tests {
 
     #[test]
     fn membership_address_takes_precedence_over_the_configured_address() {
-        let identity = Identity { cluster_id: Default::default(), node_id: 1 };
-        let transport = Transport::new(identity, TransportConfig::default(), Spawner::default());
-        let addresses = || transport.inner.peers.lock().addresses_of(2);
-        transport.hint_address(2, "hint:1");
+        let identity = NodeIdentity { cluster_id: Default::default(), node_id: 1 };
+        let transport =
+            PeerTransport::new(identity, PeerTransportConfig::default(), TaskSpawner::default());
+        let addresses = || transport.inner.peers.lock().dial_addresses(2);
+        transport.set_fallback_address(2, "hint:1");
         assert_eq!(addresses(), ["hint:1"]);
         transport.set_address(2, "known:1");
         assert_eq!(addresses(), ["known:1", "hint:1"]);

@@ -1,16 +1,16 @@
 //! Configuration of the transport between members.
 
-use super::{resolver::Resolver, secure::Security};
+use super::{resolver::CachingDnsResolver, secure::TransportSecurity};
 use blockraft_primitives::limits;
 use std::time::Duration;
 
 /// TLS settings, timeouts and limits of the transport between members.
 #[derive(Clone, Debug)]
-pub struct TransportConfig {
+pub struct PeerTransportConfig {
     /// The TLS configuration.
-    pub security: Security,
+    pub security: TransportSecurity,
     /// The resolver for host names.
-    pub resolver: Resolver,
+    pub resolver: CachingDnsResolver,
     /// The timeout for connecting and exchanging hellos, on either side. The first lookup of a name
     /// may take as long again.
     pub handshake_timeout: Duration,
@@ -26,11 +26,11 @@ pub struct TransportConfig {
     pub request_count_max: usize,
 }
 
-impl Default for TransportConfig {
+impl Default for PeerTransportConfig {
     fn default() -> Self {
         Self {
-            security: Security::default(),
-            resolver: Resolver::default(),
+            security: TransportSecurity::default(),
+            resolver: CachingDnsResolver::default(),
             handshake_timeout: Duration::from_secs(3),
             backoff_min: Duration::from_millis(25),
             backoff_max: Duration::from_secs(1),

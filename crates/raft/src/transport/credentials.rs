@@ -6,7 +6,9 @@
 //! certificate to keep: the member logs the error and runs, since the files or the clock may be
 //! fixed later.
 
-use super::authority::{Authority, describe_certificate, is_named, member_name};
+use super::authority::{
+    ClusterCaVerifier, describe_certificate_error, is_issued_for_member, member_certificate_name,
+};
 use crate::metric;
 use blockraft_primitives::decode_text;
 use parking_lot::Mutex;
@@ -27,17 +29,17 @@ use tokio_rustls::rustls::{
 };
 use x509_parser::{parse_x509_certificate, time::ASN1Time};
 
-const DAY_SECONDS: u64 = 24 * 3600;
+const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// The number of days before the certificate expires from which a warning is logged daily.
-const WARNING_DAYS: u64 = 28;
+const CERTIFICATE_EXPIRY_WARNING_DAYS: u64 = 28;
 /// Seconds between two log messages about a certificate that peers refuse.
-const REMINDER_SECONDS: u64 = 60;
+const INVALID_CERTIFICATE_REMINDER_SECONDS: u64 = 60;
 /// Seconds for which a valid certificate is not verified again, unless it expires.
-const VERIFICATION_SECONDS: u64 = 60;
+const CERTIFICATE_VERIFICATION_INTERVAL_SECONDS: u64 = 60;
 
 /// The paths of a member's TLS files, and whether peers must have certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsOptions {
+pub struct PeerTlsOptions {
     /// Certificate of the cluster's authority, PEM.
     pub ca: PathBuf,
     /// This member's certificate, PEM.
@@ -46,49 +48,49 @@ pub struct TlsOptions {
     pub key: PathBuf,
     /// Whether peers without a certificate are accepted, unencrypted. This lets a running cluster
     /// switch to TLS.
-    pub optional: bool,
+    pub allows_plaintext: bool,
 }
 
 /// Holds the credentials in use and reloads them from their files.
 #[derive(Debug)]
-pub(super) struct Keeper {
-    pub(super) options: TlsOptions,
-    held: Mutex<Arc<Credentials>>,
-    logged: Mutex<Logged>,
+pub(super) struct TlsCredentialReloader {
+    pub(super) options: PeerTlsOptions,
+    current: Mutex<Arc<PeerTlsCredentials>>,
+    logged: Mutex<LoggedCertificateWarnings>,
     /// The time of the last successful verification, in seconds since 1970.
     verified_at: Mutex<Option<u64>>,
 }
 
 /// The most recently logged messages, so that each check does not repeat them.
 #[derive(Debug, Default)]
-struct Logged {
-    refusal: Option<String>,
-    fault_at: Option<u64>,
+struct LoggedCertificateWarnings {
+    renewal_error: Option<String>,
+    invalid_logged_at: Option<u64>,
     days_left: Option<u64>,
 }
 
 /// The parsed CA, certificate and key files, with the TLS configurations built from them.
 #[derive(Debug)]
-pub(super) struct Credentials {
-    pub(super) client: Arc<ClientConfig>,
-    pub(super) server: Arc<ServerConfig>,
-    authorities: Vec<CertificateDer<'static>>,
+pub(super) struct PeerTlsCredentials {
+    pub(super) client_config: Arc<ClientConfig>,
+    pub(super) server_config: Arc<ServerConfig>,
+    ca_certificates: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     chain: Vec<CertificateDer<'static>>,
     /// The earliest expiry of a certificate in `chain`.
-    expires: ASN1Time,
-    server_verifier: Arc<Authority>,
+    expires_at: ASN1Time,
+    server_verifier: Arc<ClusterCaVerifier>,
     client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
-impl Keeper {
-    pub(super) fn read(options: TlsOptions) -> io::Result<Self> {
-        let current = Mutex::new(Arc::new(Credentials::read(&options)?));
-        Ok(Self { options, held: current, logged: Mutex::default(), verified_at: Mutex::default() })
+impl TlsCredentialReloader {
+    pub(super) fn load(options: PeerTlsOptions) -> io::Result<Self> {
+        let current = Mutex::new(Arc::new(PeerTlsCredentials::load(&options)?));
+        Ok(Self { options, current, logged: Mutex::default(), verified_at: Mutex::default() })
     }
 
-    pub(super) fn credentials(&self) -> Arc<Credentials> {
-        Arc::clone(&self.held.lock())
+    pub(super) fn credentials(&self) -> Arc<PeerTlsCredentials> {
+        Arc::clone(&self.current.lock())
     }
 
     /// Reloads the files, and uses them if they have changed and peers will accept them. `number`
@@ -96,23 +98,28 @@ impl Keeper {
     ///
     /// # Errors
     /// Returns the reason why the old credentials are kept.
-    pub(super) fn renew(&self, number: u64, now: UnixTime) -> Result<(), String> {
+    pub(super) fn reload_if_changed(&self, number: u64, now: UnixTime) -> Result<(), String> {
         let current = self.credentials();
         if current.matches_files(&self.options) {
             return Ok(());
         }
-        let reloaded = Credentials::read(&self.options).map_err(|error| error.to_string())?;
-        if (&reloaded.authorities, &reloaded.chain) == (&current.authorities, &current.chain) {
+        let reloaded =
+            PeerTlsCredentials::load(&self.options).map_err(|error| error.to_string())?;
+        if (&reloaded.ca_certificates, &reloaded.chain)
+            == (&current.ca_certificates, &current.chain)
+        {
             return Ok(());
         }
         let ca = self.options.ca.display();
         let cert = self.options.cert.display();
-        reloaded.check(number, now).map_err(|fault| format!("{cert} {fault}"))?;
+        reloaded
+            .validate_local_certificate(number, now)
+            .map_err(|fault| format!("{cert} {fault}"))?;
         // The peers that are connected now trust the old CA. One of the two sets must
         // accept the other's certificate.
-        if current.check(number, now).is_ok()
-            && current.verify(&reloaded.chain, now).is_err()
-            && reloaded.verify(&current.chain, now).is_err()
+        if current.validate_local_certificate(number, now).is_ok()
+            && current.verify_chain(&reloaded.chain, now).is_err()
+            && reloaded.verify_chain(&current.chain, now).is_err()
         {
             return Err(format!(
                 "{ca} and {cert} both belong to another authority, which the other members may not trust: first add \
@@ -122,14 +129,15 @@ impl Keeper {
         tracing::info!(
             "the certificate files have changed: a renewed certificate is used for new connections to other members"
         );
-        *self.held.lock() = Arc::new(reloaded);
+        *self.current.lock() = Arc::new(reloaded);
         Ok(())
     }
 
     /// Attempts a renewal and reports the result in the log and the metrics.
-    pub(super) fn look(&self, number: u64, now: UnixTime) {
-        let renewal_error = self.renew(number, now).err();
-        let before = std::mem::replace(&mut self.logged.lock().refusal, renewal_error.clone());
+    pub(super) fn reload_and_report(&self, number: u64, now: UnixTime) {
+        let renewal_error = self.reload_if_changed(number, now).err();
+        let before =
+            std::mem::replace(&mut self.logged.lock().renewal_error, renewal_error.clone());
         if let Some(error) = renewal_error.filter(|error| Some(error) != before.as_ref()) {
             tracing::warn!(
                 %error,
@@ -137,49 +145,55 @@ impl Keeper {
                  the old one until the files are corrected"
             );
         }
-        self.report(number, now);
+        self.report_validity(number, now);
     }
 
     /// Validates the credentials in use, unless that has succeeded recently: it takes several
     /// signature verifications.
-    fn check_periodically(
+    fn validate_unless_recent(
         &self,
-        current: &Credentials,
+        current: &PeerTlsCredentials,
         number: u64,
         now: UnixTime,
     ) -> Result<(), String> {
         let seconds = now.as_secs();
         let mut verified_at = self.verified_at.lock();
-        let is_recent =
-            verified_at.is_some_and(|at| (at..at + VERIFICATION_SECONDS).contains(&seconds));
-        if is_recent && seconds.cast_signed() < current.expires.timestamp() {
+        let is_recent = verified_at.is_some_and(|at| {
+            (at..at + CERTIFICATE_VERIFICATION_INTERVAL_SECONDS).contains(&seconds)
+        });
+        if is_recent && seconds.cast_signed() < current.expires_at.timestamp() {
             return Ok(());
         }
-        let checked = current.check(number, now);
+        let checked = current.validate_local_certificate(number, now);
         *verified_at = checked.is_ok().then_some(seconds);
         checked
     }
 
     /// Reports the validity and expiry of the current certificate in the log and the metrics.
-    pub(super) fn report(&self, number: u64, now: UnixTime) {
+    pub(super) fn report_validity(&self, number: u64, now: UnixTime) {
         let current = self.credentials();
         let cert = self.options.cert.display();
-        let checked = self.check_periodically(&current, number, now);
-        let expires = current.expires;
-        metric::certificate(expires.timestamp(), checked.is_ok());
+        let checked = self.validate_unless_recent(&current, number, now);
+        let expires = current.expires_at;
+        metric::record_certificate_status(expires.timestamp(), checked.is_ok());
         let mut logged = self.logged.lock();
         let days_left = current.days_left(now);
         match checked {
             Err(fault) => {
-                if logged.fault_at.is_none_or(|at| at.abs_diff(now.as_secs()) >= REMINDER_SECONDS) {
-                    logged.fault_at = Some(now.as_secs());
+                if logged.invalid_logged_at.is_none_or(|at| {
+                    at.abs_diff(now.as_secs()) >= INVALID_CERTIFICATE_REMINDER_SECONDS
+                }) {
+                    logged.invalid_logged_at = Some(now.as_secs());
                     tracing::error!(
                         "other members refuse this member's certificate: {cert} {fault}. Issue a new one with \
                          `blockraft cluster cert --node-id {number}` and replace the files"
                     );
                 }
             }
-            Ok(()) if days_left < WARNING_DAYS && logged.days_left != Some(days_left) => {
+            Ok(())
+                if days_left < CERTIFICATE_EXPIRY_WARNING_DAYS
+                    && logged.days_left != Some(days_left) =>
+            {
                 logged.days_left = Some(days_left);
                 tracing::warn!(
                     days_left,
@@ -192,21 +206,22 @@ impl Keeper {
     }
 }
 
-impl Credentials {
-    fn read(options: &TlsOptions) -> io::Result<Self> {
-        let TlsOptions { ca, cert, key, .. } = options;
-        let authorities = certificates(ca)?;
-        let chain = certificates(cert)?;
+impl PeerTlsCredentials {
+    fn load(options: &PeerTlsOptions) -> io::Result<Self> {
+        let PeerTlsOptions { ca, cert, key, .. } = options;
+        let ca_certificates = read_certificates(ca)?;
+        let chain = read_certificates(cert)?;
         let mut roots = RootCertStore::empty();
-        for root in &authorities {
-            roots.add(root.clone()).map_err(|error| unusable(ca, &error))?;
+        for root in &ca_certificates {
+            roots.add(root.clone()).map_err(|error| invalid_file_error(ca, &error))?;
         }
-        let key_der = private_key(key)?;
+        let key_der = read_private_key(key)?;
         let expiries =
             chain.iter().map(|der| Ok(parse_x509_certificate(der)?.1.validity().not_after));
         let expiries: Result<Vec<_>, x509_parser::error::X509Error> = expiries.collect();
-        let expires = expiries.map_err(|error| unusable(cert, &error))?.into_iter().min();
-        let expires = expires.expect("a chain has a certificate");
+        let expires_at =
+            expiries.map_err(|error| invalid_file_error(cert, &error))?.into_iter().min();
+        let expires_at = expires_at.expect("a chain has a certificate");
 
         let mut provider = crypto::ring::default_provider();
         // Prefer the fastest cipher suite, which is as strong as the certificates' keys.
@@ -215,114 +230,117 @@ impl Credentials {
         let provider = Arc::new(provider);
         let client_verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let client_verifier = client_verifier.build().map_err(|error| unusable(ca, &error))?;
-        let server_verifier = Arc::new(Authority { roots, provider: provider.clone() });
+        let client_verifier =
+            client_verifier.build().map_err(|error| invalid_file_error(ca, &error))?;
+        let server_verifier = Arc::new(ClusterCaVerifier { roots, provider: provider.clone() });
         let unusable_pair = |error| match error {
-            Error::InconsistentKeys(_) => unusable(
+            Error::InconsistentKeys(_) => invalid_file_error(
                 cert,
                 &format!("the key in {} does not match this certificate", key.display()),
             ),
-            error => unusable(key, &error),
+            error => invalid_file_error(key, &error),
         };
-        let mut server = ServerConfig::builder_with_provider(provider.clone())
+        let mut server_config = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])
             .map_err(io::Error::other)?
             .with_client_cert_verifier(client_verifier.clone())
             .with_single_cert(chain.clone(), key_der.clone_key())
             .map_err(unusable_pair)?;
-        let mut client = ClientConfig::builder_with_provider(provider)
+        let mut client_config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .map_err(io::Error::other)?
             .dangerous()
             .with_custom_certificate_verifier(server_verifier.clone())
             .with_client_auth_cert(chain.clone(), key_der.clone_key())
             .map_err(unusable_pair)?;
-        client.enable_sni = false;
+        client_config.enable_sni = false;
         // Disable session resumption, so that every connection verifies the certificate: it may
         // have expired, or its CA may have been replaced.
-        client.resumption = Resumption::disabled();
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.send_tls13_tickets = 0;
-        let client = Arc::new(client);
-        let server = Arc::new(server);
+        client_config.resumption = Resumption::disabled();
+        server_config.session_storage = Arc::new(NoServerSessionStorage {});
+        server_config.send_tls13_tickets = 0;
+        let client_config = Arc::new(client_config);
+        let server_config = Arc::new(server_config);
         Ok(Self {
-            client,
-            server,
-            authorities,
+            client_config,
+            server_config,
+            ca_certificates,
             key: key_der,
             chain,
-            expires,
+            expires_at,
             server_verifier,
             client_verifier,
         })
     }
 
     /// Returns whether the files still hold these credentials.
-    fn matches_files(&self, options: &TlsOptions) -> bool {
-        certificates(&options.ca).is_ok_and(|read| read == self.authorities)
-            && certificates(&options.cert).is_ok_and(|read| read == self.chain)
-            && private_key(&options.key).is_ok_and(|read| read == self.key)
+    fn matches_files(&self, options: &PeerTlsOptions) -> bool {
+        read_certificates(&options.ca).is_ok_and(|read| read == self.ca_certificates)
+            && read_certificates(&options.cert).is_ok_and(|read| read == self.chain)
+            && read_private_key(&options.key).is_ok_and(|read| read == self.key)
     }
 
     /// Validates this member's certificate as a peer with the same CAs would. The error text
     /// follows the words "the certificate".
-    fn check(&self, number: u64, now: UnixTime) -> Result<(), String> {
-        self.verify(&self.chain, now).map_err(|error| match error {
-            Error::InvalidCertificate(error) => describe_certificate(&error),
+    fn validate_local_certificate(&self, number: u64, now: UnixTime) -> Result<(), String> {
+        self.verify_chain(&self.chain, now).map_err(|error| match error {
+            Error::InvalidCertificate(error) => describe_certificate_error(&error),
             error => format!("cannot be used: {error}"),
         })?;
-        if is_named(&self.chain[0], number) {
+        if is_issued_for_member(&self.chain[0], number) {
             Ok(())
         } else {
-            Err(format!("was not issued for `{}`", member_name(number)))
+            Err(format!("was not issued for `{}`", member_certificate_name(number)))
         }
     }
 
     /// Verifies the issuer, validity period and key usage of a certificate chain, both as a
     /// server's and as a client's.
-    fn verify(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
+    fn verify_chain(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
         self.server_verifier.verify(&chain[0], &chain[1..], now)?;
         self.client_verifier.verify_client_cert(&chain[0], &chain[1..], now).map(drop)
     }
 
     fn days_left(&self, now: UnixTime) -> u64 {
-        self.expires.timestamp().max(0).cast_unsigned().saturating_sub(now.as_secs()) / DAY_SECONDS
+        self.expires_at.timestamp().max(0).cast_unsigned().saturating_sub(now.as_secs())
+            / SECONDS_PER_DAY
     }
 }
 
 /// An I/O error with the file that it concerns.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {source}", path.display())]
-struct UnreadableFile {
+struct UnreadableFileError {
     path: PathBuf,
     source: io::Error,
 }
 
-fn private_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
-    PrivateKeyDer::from_pem_slice(read_pem(path)?.as_bytes())
-        .map_err(|error| unusable(path, &format!("no private key found in the file: {error}")))
+fn read_private_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
+    PrivateKeyDer::from_pem_slice(read_pem(path)?.as_bytes()).map_err(|error| {
+        invalid_file_error(path, &format!("no private key found in the file: {error}"))
+    })
 }
 
 /// Reads a PEM file. Concatenated files may have a byte-order mark before each part.
 fn read_pem(path: &Path) -> io::Result<String> {
     let bytes = fs::read(path).map_err(|source| {
-        io::Error::new(source.kind(), UnreadableFile { path: path.to_owned(), source })
+        io::Error::new(source.kind(), UnreadableFileError { path: path.to_owned(), source })
     })?;
     let text = decode_text(&bytes)
-        .map_err(|error| unusable(path, &format!("not a valid PEM file: {error}")))?;
+        .map_err(|error| invalid_file_error(path, &format!("not a valid PEM file: {error}")))?;
     Ok(text.replace('\u{feff}', ""))
 }
 
-fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+fn read_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let read: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(read_pem(path)?.as_bytes()).collect();
-    let read = read.map_err(|error| unusable(path, &error))?;
+    let read = read.map_err(|error| invalid_file_error(path, &error))?;
     if read.is_empty() {
-        return Err(unusable(path, &"no certificate found in the file"));
+        return Err(invalid_file_error(path, &"no certificate found in the file"));
     }
     Ok(read)
 }
 
-fn unusable(path: &Path, problem: &dyn Display) -> io::Error {
+fn invalid_file_error(path: &Path, problem: &dyn Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}", path.display()))
 }

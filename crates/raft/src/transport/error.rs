@@ -1,12 +1,12 @@
 //! The error type of requests to other members.
 
-use super::Rejection;
+use super::HandshakeRejection;
 use blockraft_primitives::{NodeId, node_number};
 use std::time::Duration;
 
 /// The reason why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TransportError {
+pub enum PeerTransportError {
     /// No address is known for the peer.
     #[error("no address is known for node {}", node_number(*.0))]
     UnknownPeer(NodeId),
@@ -20,11 +20,11 @@ pub enum TransportError {
     },
     /// The handshake was rejected. Nothing was sent.
     #[error("no connection to node {}: {rejection}", node_number(*peer))]
-    Rejected {
+    HandshakeRejected {
         /// The Raft id of the peer.
         peer: NodeId,
         /// The reason for the rejection.
-        rejection: Rejection,
+        rejection: HandshakeRejection,
     },
     /// The request timed out; it may have been executed.
     #[error("node {} did not answer within {after:?}", node_number(*peer))]
@@ -50,7 +50,7 @@ pub enum TransportError {
     },
     /// The payload exceeds the frame limit. Nothing was sent.
     #[error("request of {got} bytes, at most {max} fit into a frame")]
-    TooLong {
+    PayloadTooLarge {
         /// The payload size, in bytes.
         got: usize,
         /// The maximum payload size, in bytes.

@@ -1,19 +1,19 @@
 //! Errors of the connection handshake, and their descriptions for operators.
 
-use super::authority::describe_tls;
+use super::authority::describe_tls_error;
 use alloy_primitives::B256;
 use blockraft_primitives::{NodeId, node_number};
 use std::{io, time::Duration};
 
 /// The first byte of a TLS connection. A plaintext hello starts with a different byte.
-pub(super) const TLS_HANDSHAKE: u8 = 0x16;
+pub(super) const TLS_HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 
 /// The reason why a handshake was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Rejection {
+pub enum HandshakeRejection {
     /// The peer's first bytes are not the magic of a hello.
-    #[error("{}", describe_opening(got))]
-    Magic {
+    #[error("{}", describe_invalid_magic(got))]
+    InvalidMagic {
         /// The first bytes that the peer sent.
         got: [u8; 8],
     },
@@ -21,7 +21,7 @@ pub enum Rejection {
     #[error(
         "the peer speaks wire protocol version {got}, but this node speaks {expected}: upgrade the older one"
     )]
-    Version {
+    VersionMismatch {
         /// The peer's version.
         got: u16,
         /// This node's version.
@@ -33,7 +33,7 @@ pub enum Rejection {
          --cluster-name, from their first start on; a node that began with another needs an empty data directory (back up its current one first). If the file has \
          gained transitions, a new member needs the original: genesis.json in another member's data directory"
     )]
-    Cluster {
+    ClusterMismatch {
         /// The peer's cluster id.
         got: B256,
         /// This node's cluster id.
@@ -41,8 +41,8 @@ pub enum Rejection {
     },
     /// The address belongs to a node other than the one that was dialled, or that node has lost its
     /// log.
-    #[error("{}", describe_other(*got, *expected))]
-    Node {
+    #[error("{}", describe_unexpected_node(*got, *expected))]
+    UnexpectedNode {
         /// The peer's id.
         got: NodeId,
         /// The id of the node that was dialled.
@@ -50,10 +50,10 @@ pub enum Rejection {
     },
     /// The peer has the same id as this node.
     #[error("the peer has this node's own id {}: give each member a unique --node-id", node_number(*.0))]
-    SameNode(NodeId),
+    SameNodeId(NodeId),
     /// The peer requested a plane that this release does not know.
     #[error("the peer requested an unknown connection type (plane {got})")]
-    Plane {
+    UnknownPlane {
         /// The plane byte that was received.
         got: u8,
     },
@@ -65,19 +65,19 @@ pub enum Rejection {
     NoCertificate,
     /// The peer's certificate was issued for another member.
     #[error("the peer's certificate was not issued for `{name}`")]
-    CertificateOfAnother {
+    CertificateNameMismatch {
         /// The name that the certificate should contain.
         name: String,
     },
     /// The peer refused the connection with this verdict code.
-    #[error("{}", describe_refusal(*.0))]
-    Refused(u8),
+    #[error("{}", describe_verdict_code(*.0))]
+    RefusedByPeer(u8),
     /// The peer's hello did not arrive in time.
     #[error("the peer did not complete the handshake within {0:?}")]
-    Deadline(Duration),
+    Timeout(Duration),
 }
 
-fn describe_other(got: NodeId, expected: NodeId) -> String {
+fn describe_unexpected_node(got: NodeId, expected: NodeId) -> String {
     let got = node_number(got);
     let expected = node_number(expected);
     if got == expected {
@@ -88,10 +88,10 @@ fn describe_other(got: NodeId, expected: NodeId) -> String {
     format!("node {got} listens at the address of node {expected}")
 }
 
-fn describe_opening(bytes: &[u8; 8]) -> String {
+fn describe_invalid_magic(bytes: &[u8; 8]) -> String {
     const TLS_ALERT: u8 = 0x15;
     match bytes {
-        [TLS_HANDSHAKE | TLS_ALERT, 3, ..] => {
+        [TLS_HANDSHAKE_RECORD_TYPE | TLS_ALERT, 3, ..] => {
             "the peer speaks TLS, and this node has no certificate: give it --raft-tls-ca, --raft-tls-cert and --raft-tls-key"
                 .to_owned()
         }
@@ -102,7 +102,7 @@ fn describe_opening(bytes: &[u8; 8]) -> String {
     }
 }
 
-fn describe_refusal(code: u8) -> String {
+fn describe_verdict_code(code: u8) -> String {
     match code {
         8 => "the peer asks for a certificate: start this node with --raft-tls-cert, --raft-tls-key and --raft-tls-ca".to_owned(),
         9 => "the peer says that this node's certificate is another member's".to_owned(),
@@ -110,35 +110,35 @@ fn describe_refusal(code: u8) -> String {
     }
 }
 
-impl Rejection {
+impl HandshakeRejection {
     /// Returns the verdict byte that is sent to the peer.
-    pub(super) fn verdict(&self) -> u8 {
+    pub(super) fn verdict_code(&self) -> u8 {
         match self {
-            Self::Magic { .. } => 1,
-            Self::Version { .. } => 2,
-            Self::Cluster { .. } => 3,
-            Self::Node { .. } => 4,
-            Self::SameNode(_) => 5,
-            Self::Plane { .. } => 6,
-            Self::Refused(_) | Self::Deadline(_) | Self::Tls(_) => 7,
+            Self::InvalidMagic { .. } => 1,
+            Self::VersionMismatch { .. } => 2,
+            Self::ClusterMismatch { .. } => 3,
+            Self::UnexpectedNode { .. } => 4,
+            Self::SameNodeId(_) => 5,
+            Self::UnknownPlane { .. } => 6,
+            Self::RefusedByPeer(_) | Self::Timeout(_) | Self::Tls(_) => 7,
             Self::NoCertificate => 8,
-            Self::CertificateOfAnother { .. } => 9,
+            Self::CertificateNameMismatch { .. } => 9,
         }
     }
 }
 
 /// A failed handshake.
 #[derive(Debug)]
-pub(super) enum HandshakeError {
-    Rejected(Rejection),
+pub(super) enum PeerHandshakeError {
+    Rejected(HandshakeRejection),
     Io(io::Error),
 }
 
-impl From<io::Error> for HandshakeError {
+impl From<io::Error> for PeerHandshakeError {
     /// In TLS 1.3 the dialling side learns that its certificate is refused only when it reads the
     /// hello.
     fn from(error: io::Error) -> Self {
-        describe_tls(&error)
-            .map_or(Self::Io(error), |reason| Self::Rejected(Rejection::Tls(reason)))
+        describe_tls_error(&error)
+            .map_or(Self::Io(error), |reason| Self::Rejected(HandshakeRejection::Tls(reason)))
     }
 }

@@ -5,27 +5,27 @@
 //! with its own hello and a verdict, and closes the connection unless the verdict is 0.
 
 use super::{
-    handshake_error::{HandshakeError, Rejection},
-    secure::Channel,
+    handshake_error::{HandshakeRejection, PeerHandshakeError},
+    secure::MaybeTlsStream,
 };
 use crate::runtime::timeout;
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
-use blockraft_storage::Identity;
+use blockraft_storage::NodeIdentity;
 use std::{fmt, time::Duration};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// The version of the wire format. Both sides of a connection must use the same version.
-pub const PROTOCOL_VERSION: u16 = 1;
+pub const PEER_PROTOCOL_VERSION: u16 = 1;
 
-const MAGIC: [u8; 8] = *b"BLKRAFT\n";
+const HELLO_MAGIC: [u8; 8] = *b"BLKRAFT\n";
 const HELLO_BYTES: usize = 52;
-const ACCEPTED: u8 = 0;
+const VERDICT_ACCEPTED: u8 = 0;
 
 /// The traffic class of a connection. Each plane has its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum Plane {
+pub enum TrafficPlane {
     /// Votes, heartbeats, transfer of leadership: short messages that must not wait.
     Control = 1,
     /// Append requests that carry log entries.
@@ -38,7 +38,7 @@ pub enum Plane {
     Execution = 5,
 }
 
-impl Plane {
+impl TrafficPlane {
     fn from_byte(byte: u8) -> Option<Self> {
         [Self::Control, Self::Replication, Self::Snapshot, Self::Data, Self::Execution]
             .into_iter()
@@ -46,7 +46,7 @@ impl Plane {
     }
 }
 
-impl fmt::Display for Plane {
+impl fmt::Display for TrafficPlane {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Control => "control",
@@ -58,17 +58,17 @@ impl fmt::Display for Plane {
     }
 }
 
-struct Hello {
+struct HandshakeHello {
     magic: [u8; 8],
     version: u16,
-    identity: Identity,
+    identity: NodeIdentity,
     plane: u8,
     verdict: u8,
 }
 
-impl Hello {
-    fn ours(identity: Identity, plane: u8, verdict: u8) -> Self {
-        Self { magic: MAGIC, version: PROTOCOL_VERSION, identity, plane, verdict }
+impl HandshakeHello {
+    fn new(identity: NodeIdentity, plane: u8, verdict: u8) -> Self {
+        Self { magic: HELLO_MAGIC, version: PEER_PROTOCOL_VERSION, identity, plane, verdict }
     }
 
     fn encode(&self) -> [u8; HELLO_BYTES] {
@@ -89,7 +89,7 @@ impl Hello {
         Self {
             magic: array(0),
             version: u16::from_be_bytes([bytes[8], bytes[9]]),
-            identity: Identity {
+            identity: NodeIdentity {
                 cluster_id: B256::from_slice(&bytes[10..42]),
                 node_id: NodeId::from_be_bytes(array(42)),
             },
@@ -99,88 +99,100 @@ impl Hello {
     }
 
     /// Verifies the magic, protocol version and cluster id of the peer's hello. Both sides call it.
-    fn check(&self, local_identity: Identity) -> Result<(), Rejection> {
-        if self.magic != MAGIC {
-            return Err(Rejection::Magic { got: self.magic });
+    fn verify_compatible(&self, local_identity: NodeIdentity) -> Result<(), HandshakeRejection> {
+        if self.magic != HELLO_MAGIC {
+            return Err(HandshakeRejection::InvalidMagic { got: self.magic });
         }
-        if self.version != PROTOCOL_VERSION {
-            return Err(Rejection::Version { got: self.version, expected: PROTOCOL_VERSION });
+        if self.version != PEER_PROTOCOL_VERSION {
+            return Err(HandshakeRejection::VersionMismatch {
+                got: self.version,
+                expected: PEER_PROTOCOL_VERSION,
+            });
         }
         let got = self.identity.cluster_id;
         let expected = local_identity.cluster_id;
         if got != expected {
-            return Err(Rejection::Cluster { got, expected });
+            return Err(HandshakeRejection::ClusterMismatch { got, expected });
         }
         Ok(())
     }
 }
 
 /// Performs the dialling side of the handshake. `expected` is the node that should respond.
-pub(super) async fn dial(
-    stream: &mut Channel,
-    local_identity: Identity,
+pub(super) async fn initiate_handshake_with(
+    stream: &mut MaybeTlsStream,
+    local_identity: NodeIdentity,
     expected: NodeId,
-    plane: Plane,
-) -> Result<(), HandshakeError> {
-    let got = greet(stream, local_identity, plane).await?;
+    plane: TrafficPlane,
+) -> Result<(), PeerHandshakeError> {
+    let got = initiate_handshake(stream, local_identity, plane).await?;
     if got != expected {
-        return Err(HandshakeError::Rejected(Rejection::Node { got, expected }));
+        return Err(PeerHandshakeError::Rejected(HandshakeRejection::UnexpectedNode {
+            got,
+            expected,
+        }));
     }
     Ok(())
 }
 
 /// Performs the dialling side of the handshake with any node and returns its id.
-pub(super) async fn greet(
-    stream: &mut Channel,
-    local_identity: Identity,
-    plane: Plane,
-) -> Result<NodeId, HandshakeError> {
-    stream.write_all(&Hello::ours(local_identity, plane as u8, ACCEPTED).encode()).await?;
+pub(super) async fn initiate_handshake(
+    stream: &mut MaybeTlsStream,
+    local_identity: NodeIdentity,
+    plane: TrafficPlane,
+) -> Result<NodeId, PeerHandshakeError> {
+    stream
+        .write_all(&HandshakeHello::new(local_identity, plane as u8, VERDICT_ACCEPTED).encode())
+        .await?;
     let peer_hello = read_hello(stream).await?;
-    peer_hello.check(local_identity).map_err(HandshakeError::Rejected)?;
+    peer_hello.verify_compatible(local_identity).map_err(PeerHandshakeError::Rejected)?;
     let got = peer_hello.identity.node_id;
-    stream.check(got).map_err(HandshakeError::Rejected)?;
+    stream.verify_peer_identity(got).map_err(PeerHandshakeError::Rejected)?;
     match peer_hello.verdict {
-        ACCEPTED => Ok(got),
-        5 => Err(HandshakeError::Rejected(Rejection::SameNode(got))),
-        code => Err(HandshakeError::Rejected(Rejection::Refused(code))),
+        VERDICT_ACCEPTED => Ok(got),
+        5 => Err(PeerHandshakeError::Rejected(HandshakeRejection::SameNodeId(got))),
+        code => Err(PeerHandshakeError::Rejected(HandshakeRejection::RefusedByPeer(code))),
     }
 }
 
 /// Performs the accepting side of the handshake, and returns the peer's id and the requested plane.
-pub(super) async fn accept(
-    stream: &mut Channel,
-    local_identity: Identity,
+pub(super) async fn accept_handshake(
+    stream: &mut MaybeTlsStream,
+    local_identity: NodeIdentity,
     hello_timeout: Duration,
-) -> Result<(NodeId, Plane), HandshakeError> {
+) -> Result<(NodeId, TrafficPlane), PeerHandshakeError> {
     let peer_hello = match timeout(hello_timeout, read_hello(stream)).await {
         Ok(peer_hello) => peer_hello?,
-        Err(_) => return Err(HandshakeError::Rejected(Rejection::Deadline(hello_timeout))),
-    };
-    let is_member = || stream.check(peer_hello.identity.node_id);
-    let verdict = peer_hello.check(local_identity).and_then(|()| is_member()).and_then(|()| {
-        if peer_hello.identity.node_id == local_identity.node_id {
-            return Err(Rejection::SameNode(local_identity.node_id));
+        Err(_) => {
+            return Err(PeerHandshakeError::Rejected(HandshakeRejection::Timeout(hello_timeout)));
         }
-        Plane::from_byte(peer_hello.plane).ok_or(Rejection::Plane { got: peer_hello.plane })
-    });
-    let code = verdict.as_ref().err().map_or(ACCEPTED, Rejection::verdict);
-    stream.write_all(&Hello::ours(local_identity, peer_hello.plane, code).encode()).await?;
+    };
+    let is_member = || stream.verify_peer_identity(peer_hello.identity.node_id);
+    let verdict =
+        peer_hello.verify_compatible(local_identity).and_then(|()| is_member()).and_then(|()| {
+            if peer_hello.identity.node_id == local_identity.node_id {
+                return Err(HandshakeRejection::SameNodeId(local_identity.node_id));
+            }
+            TrafficPlane::from_byte(peer_hello.plane)
+                .ok_or(HandshakeRejection::UnknownPlane { got: peer_hello.plane })
+        });
+    let code = verdict.as_ref().err().map_or(VERDICT_ACCEPTED, HandshakeRejection::verdict_code);
+    stream.write_all(&HandshakeHello::new(local_identity, peer_hello.plane, code).encode()).await?;
     match verdict {
         Ok(plane) => Ok((peer_hello.identity.node_id, plane)),
-        Err(rejection) => Err(HandshakeError::Rejected(rejection)),
+        Err(rejection) => Err(PeerHandshakeError::Rejected(rejection)),
     }
 }
 
 /// Reads the peer's hello. The magic is checked first, so that garbage shorter than a hello is
 /// reported as such.
-async fn read_hello(stream: &mut Channel) -> Result<Hello, HandshakeError> {
+async fn read_hello(stream: &mut MaybeTlsStream) -> Result<HandshakeHello, PeerHandshakeError> {
     let mut bytes = [0; HELLO_BYTES];
     stream.read_exact(&mut bytes[..8]).await?;
     let magic: [u8; 8] = bytes[..8].try_into().expect("eight bytes of a longer array");
-    if magic != MAGIC {
-        return Err(HandshakeError::Rejected(Rejection::Magic { got: magic }));
+    if magic != HELLO_MAGIC {
+        return Err(PeerHandshakeError::Rejected(HandshakeRejection::InvalidMagic { got: magic }));
     }
     stream.read_exact(&mut bytes[8..]).await?;
-    Ok(Hello::decode(&bytes))
+    Ok(HandshakeHello::decode(&bytes))
 }

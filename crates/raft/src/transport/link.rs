@@ -2,17 +2,17 @@
 //! requests, and delivers responses. It exits when its queue is dropped or the node stops.
 
 use super::{
-    Plane, Rejection, TransportConfig, TransportError,
-    frame::{Frame, Outcome, frames, write_frame},
-    handshake_error::HandshakeError,
+    HandshakeRejection, PeerTransportConfig, PeerTransportError, TrafficPlane,
+    frame::{FrameResponseStatus, PeerMessageFrame, read_frames, write_frame},
+    handshake_error::PeerHandshakeError,
     hello,
-    outages::Outages,
+    outages::PeerOutageTracker,
     secure,
-    server::Callers,
+    server::InboundPeerTracker,
 };
 use crate::runtime::{Instant, sleep, timeout};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_storage::Identity;
+use blockraft_storage::NodeIdentity;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
@@ -24,59 +24,59 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 /// A request that is queued on an outbound link.
-pub(super) struct Request {
+pub(super) struct QueuedPeerRequest {
     pub(super) kind: u8,
     pub(super) payload: Bytes,
-    pub(super) until: Instant,
-    pub(super) answer: oneshot::Sender<Result<Bytes, TransportError>>,
+    pub(super) deadline: Instant,
+    pub(super) response_sender: oneshot::Sender<Result<Bytes, PeerTransportError>>,
 }
 
 /// The task that owns the outbound connection to one peer on one plane.
-pub(super) struct Link {
-    pub(super) identity: Identity,
+pub(super) struct OutboundLinkTask {
+    pub(super) identity: NodeIdentity,
     pub(super) peer: NodeId,
-    pub(super) plane: Plane,
+    pub(super) plane: TrafficPlane,
     /// The peer's candidate addresses, the most likely first.
     pub(super) addresses: Vec<String>,
-    pub(super) config: TransportConfig,
-    pub(super) outages: Arc<Outages>,
-    pub(super) callers: Arc<Callers>,
-    pub(super) stop: CancellationToken,
+    pub(super) config: PeerTransportConfig,
+    pub(super) outages: Arc<PeerOutageTracker>,
+    pub(super) inbound_peers: Arc<InboundPeerTracker>,
+    pub(super) shutdown: CancellationToken,
 }
 
 /// The requests that were sent on a connection and have no response yet.
-struct PendingRequests {
-    requests: BTreeMap<u64, Waiter>,
-    heard_at: Instant,
+struct InFlightPeerRequests {
+    requests: BTreeMap<u64, ResponseWaiter>,
+    last_response_at: Instant,
 }
 
-struct Waiter {
-    until: Instant,
-    answer: oneshot::Sender<Result<Bytes, TransportError>>,
+struct ResponseWaiter {
+    deadline: Instant,
+    response_sender: oneshot::Sender<Result<Bytes, PeerTransportError>>,
 }
 
-impl Link {
+impl OutboundLinkTask {
     /// Runs the link until its queue closes or the node stops.
-    pub(super) async fn run(self, mut queue: mpsc::Receiver<Request>) {
-        let stop = self.stop.clone();
+    pub(super) async fn run(self, mut queue: mpsc::Receiver<QueuedPeerRequest>) {
+        let stop = self.shutdown.clone();
         // The remaining callers see their sender dropped.
         let _ = stop.run_until_cancelled(self.serve(&mut queue)).await;
     }
 
-    async fn serve(&self, queue: &mut mpsc::Receiver<Request>) {
+    async fn serve(&self, queue: &mut mpsc::Receiver<QueuedPeerRequest>) {
         let mut backoff = self.config.backoff_min;
         while let Some(first) = queue.recv().await {
             match self.connect().await {
                 Ok(stream) => {
-                    self.outages.reached(self.peer);
+                    self.outages.record_success(self.peer);
                     backoff = self.config.backoff_min;
-                    self.converse(stream, first, queue).await;
+                    self.serve_connection(stream, first, queue).await;
                 }
                 Err(error) => {
-                    self.outages.failed(self.peer, &self.addresses[0], &error);
+                    self.outages.record_failure(self.peer, &self.addresses[0], &error);
                     // The caller may have dropped its receiver.
-                    let _ = first.answer.send(Err(error.clone()));
-                    self.refuse_for(backoff, &error, queue).await;
+                    let _ = first.response_sender.send(Err(error.clone()));
+                    self.back_off(backoff, &error, queue).await;
                     backoff = (backoff * 2).min(self.config.backoff_max);
                 }
             }
@@ -85,7 +85,7 @@ impl Link {
 
     /// Dials all addresses concurrently, because a dead machine may never respond. If none reaches
     /// the peer, returns the first one's error.
-    async fn connect(&self) -> Result<secure::Channel, TransportError> {
+    async fn connect(&self) -> Result<secure::MaybeTlsStream, PeerTransportError> {
         let dials = self.addresses.iter().enumerate();
         let mut dials: FuturesUnordered<_> =
             dials.map(|(rank, at)| self.dial(at).map(move |dialled| (rank, dialled))).collect();
@@ -97,53 +97,62 @@ impl Link {
                 Err(_) => {}
             }
         }
-        Err(first_error.unwrap_or(TransportError::UnknownPeer(self.peer)))
+        Err(first_error.unwrap_or(PeerTransportError::UnknownPeer(self.peer)))
     }
 
-    async fn dial(&self, address: &str) -> Result<secure::Channel, TransportError> {
+    async fn dial(&self, address: &str) -> Result<secure::MaybeTlsStream, PeerTransportError> {
         let peer = self.peer;
         let resolver = &self.config.resolver;
         let handshake_timeout = self.config.handshake_timeout;
-        if let Some(ip) = self.callers.last_ip(node_number(peer)) {
-            resolver.suggest(address, ip);
+        if let Some(ip) = self.inbound_peers.last_ip(node_number(peer)) {
+            resolver.suggest_fallback_ip(address, ip);
         }
         let dialled =
             resolver.dial(address, handshake_timeout, |address| self.handshake(address)).await;
         dialled.map_err(|error| match error {
-            HandshakeError::Rejected(rejection) => TransportError::Rejected { peer, rejection },
-            HandshakeError::Io(error) => {
-                TransportError::Unreachable { peer, reason: error.to_string() }
+            PeerHandshakeError::Rejected(rejection) => {
+                PeerTransportError::HandshakeRejected { peer, rejection }
+            }
+            PeerHandshakeError::Io(error) => {
+                PeerTransportError::Unreachable { peer, reason: error.to_string() }
             }
         })
     }
 
-    async fn handshake(&self, address: SocketAddr) -> Result<secure::Channel, HandshakeError> {
+    async fn handshake(
+        &self,
+        address: SocketAddr,
+    ) -> Result<secure::MaybeTlsStream, PeerHandshakeError> {
         let attempt = async {
             let mut stream = self.config.security.dial(address).await?;
-            hello::dial(&mut stream, self.identity, self.peer, self.plane).await?;
+            hello::initiate_handshake_with(&mut stream, self.identity, self.peer, self.plane)
+                .await?;
             Ok(stream)
         };
         let handshake_timeout = self.config.handshake_timeout;
-        let timeout_error =
-            |_| Err(HandshakeError::Io(io::Error::other(Rejection::Deadline(handshake_timeout))));
+        let timeout_error = |_| {
+            Err(PeerHandshakeError::Io(io::Error::other(HandshakeRejection::Timeout(
+                handshake_timeout,
+            ))))
+        };
         timeout(handshake_timeout, attempt).await.unwrap_or_else(timeout_error)
     }
 
     /// Backs off after a failed connection attempt, and fails requests immediately meanwhile. It
     /// ends early when the peer connects to this node, because an election may need it.
-    async fn refuse_for(
+    async fn back_off(
         &self,
         backoff: Duration,
-        error: &TransportError,
-        queue: &mut mpsc::Receiver<Request>,
+        error: &PeerTransportError,
+        queue: &mut mpsc::Receiver<QueuedPeerRequest>,
     ) {
         let refuse = async {
             while let Some(request) = queue.recv().await {
                 // The caller may have dropped its receiver.
-                let _ = request.answer.send(Err(error.clone()));
+                let _ = request.response_sender.send(Err(error.clone()));
             }
         };
-        let mut arrivals = self.callers.arrivals.subscribe();
+        let mut arrivals = self.inbound_peers.connects.subscribe();
         let peer_is_back = async { while arrivals.recv().await.is_ok_and(|id| id != self.peer) {} };
         tokio::select! {
             biased;
@@ -153,19 +162,21 @@ impl Link {
     }
 
     /// Serves requests on one connection until it closes.
-    async fn converse(
+    async fn serve_connection(
         &self,
-        stream: secure::Channel,
-        first: Request,
-        queue: &mut mpsc::Receiver<Request>,
+        stream: secure::MaybeTlsStream,
+        first: QueuedPeerRequest,
+        queue: &mut mpsc::Receiver<QueuedPeerRequest>,
     ) {
-        let pending =
-            Mutex::new(PendingRequests { requests: BTreeMap::new(), heard_at: Instant::now() });
+        let pending = Mutex::new(InFlightPeerRequests {
+            requests: BTreeMap::new(),
+            last_response_at: Instant::now(),
+        });
         let (read, write) = split(stream);
         let ended = tokio::select! {
             biased;
-            result = self.read_answers(read, &pending) => result,
-            result = self.watch(&pending) => result,
+            result = self.read_responses(read, &pending) => result,
+            result = self.expire_requests(&pending) => result,
             result = self.write_requests(BufWriter::new(write), first, queue, &pending) => result,
         };
         let lost = std::mem::take(&mut pending.lock().requests);
@@ -177,28 +188,33 @@ impl Link {
         }
         for waiter in lost.into_values() {
             // The caller may have dropped its receiver.
-            let _ = waiter.answer.send(Err(TransportError::Disconnected { peer: self.peer }));
+            let _ = waiter
+                .response_sender
+                .send(Err(PeerTransportError::Disconnected { peer: self.peer }));
         }
     }
 
     async fn write_requests<W: tokio::io::AsyncWrite + Unpin>(
         &self,
         mut write: W,
-        first: Request,
-        queue: &mut mpsc::Receiver<Request>,
-        pending: &Mutex<PendingRequests>,
+        first: QueuedPeerRequest,
+        queue: &mut mpsc::Receiver<QueuedPeerRequest>,
+        pending: &Mutex<InFlightPeerRequests>,
     ) -> io::Result<()> {
-        let mut id = 0;
+        let mut request_id = 0;
         let mut next = Some(first);
         while let Some(request) = next {
             // A request whose caller has dropped its receiver is not sent.
-            if !request.answer.is_closed() {
-                id += 1;
-                let waiter = Waiter { until: request.until, answer: request.answer };
-                pending.lock().requests.insert(id, waiter);
+            if !request.response_sender.is_closed() {
+                request_id += 1;
+                let waiter = ResponseWaiter {
+                    deadline: request.deadline,
+                    response_sender: request.response_sender,
+                };
+                pending.lock().requests.insert(request_id, waiter);
                 write_frame(
                     &mut write,
-                    &Frame { id, kind: request.kind, payload: request.payload },
+                    &PeerMessageFrame { request_id, kind: request.kind, payload: request.payload },
                 )
                 .await?;
             }
@@ -213,47 +229,50 @@ impl Link {
         Ok(())
     }
 
-    async fn read_answers<R: tokio::io::AsyncRead + Unpin>(
+    async fn read_responses<R: tokio::io::AsyncRead + Unpin>(
         &self,
         read: R,
-        pending: &Mutex<PendingRequests>,
+        pending: &Mutex<InFlightPeerRequests>,
     ) -> io::Result<()> {
-        let mut responses = std::pin::pin!(frames(read));
+        let mut responses = std::pin::pin!(read_frames(read));
         while let Some(response) = responses.next().await {
-            let Frame { id, kind, payload } = response?;
+            let PeerMessageFrame { request_id, kind, payload } = response?;
             let waiter = {
                 let mut pending = pending.lock();
-                pending.heard_at = Instant::now();
-                pending.requests.remove(&id)
+                pending.last_response_at = Instant::now();
+                pending.requests.remove(&request_id)
             };
             // The request has already timed out.
             let Some(waiter) = waiter else { continue };
-            let result = if kind == Outcome::Done as u8 {
+            let result = if kind == FrameResponseStatus::Success as u8 {
                 Ok(payload)
             } else {
                 let message = String::from_utf8_lossy(&payload).into_owned();
-                Err(TransportError::Refused { peer: self.peer, message })
+                Err(PeerTransportError::Refused { peer: self.peer, message })
             };
             // The caller may have dropped its receiver.
-            let _ = waiter.answer.send(result);
+            let _ = waiter.response_sender.send(result);
         }
         Err(io::ErrorKind::UnexpectedEof.into())
     }
 
     /// Expires timed-out requests. If the peer has also been silent, the connection may be half
     /// open, so this closes it and the next request reconnects.
-    async fn watch(&self, pending: &Mutex<PendingRequests>) -> io::Result<()> {
+    async fn expire_requests(&self, pending: &Mutex<InFlightPeerRequests>) -> io::Result<()> {
         loop {
             sleep(self.config.silence_max / 4).await;
             let now = Instant::now();
             let mut pending = pending.lock();
             let before = pending.requests.len();
-            pending.requests.retain(|_, waiter| waiter.until > now);
+            pending.requests.retain(|_, waiter| waiter.deadline > now);
             let overdue = pending.requests.len() < before;
-            if overdue && now - pending.heard_at > self.config.silence_max {
+            if overdue && now - pending.last_response_at > self.config.silence_max {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    format!("no data received from the peer for {:?}", now - pending.heard_at),
+                    format!(
+                        "no data received from the peer for {:?}",
+                        now - pending.last_response_at
+                    ),
                 ));
             }
         }

@@ -6,7 +6,7 @@
 //! the IP address from which the member has last connected, because a name server may cache its
 //! former address for a long time.
 
-use super::handshake_error::HandshakeError;
+use super::handshake_error::PeerHandshakeError;
 use crate::runtime::{Instant, sleep, system::spawn_detached, timeout};
 use futures::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
@@ -21,89 +21,90 @@ use tokio::sync::watch;
 
 /// The shortest time between two lookups of a name that has addresses. A lookup that takes longer
 /// is mentioned in errors.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+const DNS_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before the next address of a name is tried concurrently (Happy Eyeballs, RFC 8305).
-const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of cached names. Joining nodes announce theirs, so the membership does not
 /// bound it.
-const NAME_COUNT_MAX: usize = 1024;
+const DNS_CACHE_LEN_MAX: usize = 1024;
 
-type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+type DnsLookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 /// A caching DNS resolver for members' host names; cheap to clone.
 #[derive(Clone)]
-pub struct Resolver {
-    lookup: Arc<Lookup>,
+pub struct CachingDnsResolver {
+    lookup: Arc<DnsLookupFn>,
     /// The cached lookups, by `host:port`.
-    names: Arc<Mutex<BTreeMap<String, watch::Sender<Name>>>>,
+    cache: Arc<Mutex<BTreeMap<String, watch::Sender<DnsCacheEntry>>>>,
 }
 
 #[derive(Debug, Default)]
-struct Name {
+struct DnsCacheEntry {
     /// The result of the last lookup that succeeded.
     resolved: Vec<SocketAddr>,
     last_reached: Option<SocketAddr>,
-    /// The address from which the member last connected. See [`Resolver::suggest`].
+    /// The address from which the member last connected. See [`Resolver::suggest_fallback_ip`].
     suggested: Option<SocketAddr>,
     /// The error of the last lookup, if it failed.
     error: Option<String>,
     /// The time at which the last lookup started.
-    asked_at: Option<Instant>,
-    is_pending: bool,
+    lookup_started_at: Option<Instant>,
+    is_lookup_pending: bool,
 }
 
-impl Default for Resolver {
+impl Default for CachingDnsResolver {
     fn default() -> Self {
         Self::new(|address| Ok(address.to_socket_addrs()?.collect()))
     }
 }
 
-impl fmt::Debug for Resolver {
+impl fmt::Debug for CachingDnsResolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Resolver").finish_non_exhaustive()
+        f.debug_struct("CachingDnsResolver").finish_non_exhaustive()
     }
 }
 
-impl Resolver {
+impl CachingDnsResolver {
     /// Creates a resolver over a blocking lookup function.
     pub(crate) fn new(
         lookup: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
     ) -> Self {
-        Self { lookup: Arc::new(lookup), names: Arc::default() }
+        Self { lookup: Arc::new(lookup), cache: Arc::default() }
     }
 
     /// Runs `attempt` on the socket addresses of `address` until one succeeds. A name without known
     /// addresses first waits up to `lookup_timeout` for its lookup, which continues afterwards.
-    pub(super) async fn dial<T, F: Future<Output = Result<T, HandshakeError>>>(
+    pub(super) async fn dial<T, F: Future<Output = Result<T, PeerHandshakeError>>>(
         &self,
         address: &str,
         lookup_timeout: Duration,
         attempt: impl Fn(SocketAddr) -> F,
-    ) -> Result<T, HandshakeError> {
+    ) -> Result<T, PeerHandshakeError> {
         if let Ok(literal) = address.parse() {
             return attempt(literal).await;
         }
         let name = self.refresh(address);
         let mut changes = name.subscribe();
-        let is_decided = |name: &Name| !name.is_pending || !name.resolved.is_empty();
+        let is_decided =
+            |name: &DnsCacheEntry| !name.is_lookup_pending || !name.resolved.is_empty();
         let _ = timeout(lookup_timeout, async { changes.wait_for(is_decided).await.is_ok() }).await;
         let candidates = name.borrow().candidates();
-        let error = match first_success(candidates, attempt).await {
+        let error = match dial_first_reachable(candidates, attempt).await {
             Ok((reached, value)) => {
                 name.send_modify(|name| name.last_reached = Some(reached));
                 return Ok(value);
             }
-            Err(Some(rejected @ HandshakeError::Rejected(_))) => return Err(rejected),
-            Err(Some(HandshakeError::Io(error))) => Some(error),
+            Err(Some(rejected @ PeerHandshakeError::Rejected(_))) => return Err(rejected),
+            Err(Some(PeerHandshakeError::Io(error))) => Some(error),
             Err(None) => None,
         };
-        let error = name.borrow().explain(address, error);
-        Err(HandshakeError::Io(error))
+        let error = name.borrow().connection_error(address, error);
+        Err(PeerHandshakeError::Io(error))
     }
 
     /// Adds `ip` as the last candidate for a host name, at the name's port. The handshake decides
     /// whether the member is there.
-    pub(super) fn suggest(&self, address: &str, ip: IpAddr) {
+    pub(super) fn suggest_fallback_ip(&self, address: &str, ip: IpAddr) {
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         if let Some(port) = port.filter(|_| address.parse::<SocketAddr>().is_err()) {
             let suggested = SocketAddr::new(ip.to_canonical(), port);
@@ -112,19 +113,19 @@ impl Resolver {
     }
 
     /// Returns the entry of a name, and starts a lookup unless one is pending or recent.
-    fn refresh(&self, address: &str) -> watch::Sender<Name> {
+    fn refresh(&self, address: &str) -> watch::Sender<DnsCacheEntry> {
         let name = {
-            let mut names = self.names.lock();
-            if names.len() >= NAME_COUNT_MAX {
+            let mut names = self.cache.lock();
+            if names.len() >= DNS_CACHE_LEN_MAX {
                 names.retain(|_, name| name.borrow().last_reached.is_some());
             }
             names.entry(address.to_owned()).or_default().clone()
         };
         let is_due = name.send_if_modified(|name| {
-            let is_due = !name.is_pending && (name.resolved.is_empty() || name.is_stale());
+            let is_due = !name.is_lookup_pending && (name.resolved.is_empty() || name.is_stale());
             if is_due {
-                name.asked_at = Some(Instant::now());
-                name.is_pending = true;
+                name.lookup_started_at = Some(Instant::now());
+                name.is_lookup_pending = true;
             }
             is_due
         });
@@ -134,23 +135,23 @@ impl Resolver {
             let entry = name.clone();
             let started = spawn_detached("name-lookup", move || {
                 let result = lookup(&address);
-                entry.send_modify(|name| name.finish(result));
+                entry.send_modify(|name| name.finish_lookup(result));
             });
             if let Err(error) = started {
-                name.send_modify(|name| name.finish(Err(error)));
+                name.send_modify(|name| name.finish_lookup(Err(error)));
             }
         }
         name
     }
 }
 
-impl Name {
+impl DnsCacheEntry {
     fn is_stale(&self) -> bool {
-        self.asked_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL)
+        self.lookup_started_at.is_none_or(|at| at.elapsed() >= DNS_REFRESH_INTERVAL)
     }
 
-    fn finish(&mut self, result: io::Result<Vec<SocketAddr>>) {
-        self.is_pending = false;
+    fn finish_lookup(&mut self, result: io::Result<Vec<SocketAddr>>) {
+        self.is_lookup_pending = false;
         match result {
             Ok(resolved) if resolved.is_empty() => self.error = Some("no address".to_owned()),
             Ok(resolved) => {
@@ -176,8 +177,8 @@ impl Name {
 
     /// Returns the error of a failed connection, which names the lookup if that has failed or is
     /// overdue.
-    fn explain(&self, address: &str, connecting: Option<io::Error>) -> io::Error {
-        let is_overdue = self.is_pending && self.is_stale();
+    fn connection_error(&self, address: &str, connecting: Option<io::Error>) -> io::Error {
+        let is_overdue = self.is_lookup_pending && self.is_stale();
         let lookup = match &self.error {
             Some(error) => format!("the DNS lookup of {address} failed: {error}"),
             None => format!("the DNS lookup of {address} has not finished"),
@@ -195,10 +196,10 @@ impl Name {
 
 /// Tries the addresses in order, starting each when the previous one has failed or is slow. If all
 /// fail, returns the first one's error.
-async fn first_success<T, F: Future<Output = Result<T, HandshakeError>>>(
+async fn dial_first_reachable<T, F: Future<Output = Result<T, PeerHandshakeError>>>(
     candidates: Vec<SocketAddr>,
     attempt: impl Fn(SocketAddr) -> F,
-) -> Result<(SocketAddr, T), Option<HandshakeError>> {
+) -> Result<(SocketAddr, T), Option<PeerHandshakeError>> {
     let first = candidates.first().copied();
     let mut first_error = None;
     let mut waiting = candidates.into_iter();
@@ -216,7 +217,7 @@ async fn first_success<T, F: Future<Output = Result<T, HandshakeError>>>(
                 Some((_, Err(_))) => {}
                 None => return Err(first_error),
             },
-            () = sleep(ATTEMPT_DELAY), if waiting.len() > 0 => {}
+            () = sleep(CONNECTION_ATTEMPT_DELAY), if waiting.len() > 0 => {}
         }
     }
 }

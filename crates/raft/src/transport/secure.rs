@@ -5,14 +5,14 @@
 //! member, and the certificate must match it: `node-3` for node number 3.
 
 use super::{
-    Rejection, TlsOptions,
-    authority::{describe_tls, is_named, member_name},
-    credentials::Keeper,
-    handshake_error::{HandshakeError, TLS_HANDSHAKE},
+    HandshakeRejection, PeerTlsOptions,
+    authority::{describe_tls_error, is_issued_for_member, member_certificate_name},
+    credentials::TlsCredentialReloader,
+    handshake_error::{PeerHandshakeError, TLS_HANDSHAKE_RECORD_TYPE},
 };
 use crate::{
     metric,
-    runtime::{TcpStream, configure, run_blocking, sleep, timeout},
+    runtime::{TcpStream, configure_peer_socket, run_blocking, sleep, timeout},
 };
 use blockraft_primitives::{NodeId, node_number};
 use std::{
@@ -31,95 +31,109 @@ use tokio_rustls::{
 use tokio_util::task::TaskTracker;
 
 /// The size of the read buffer of a TLS connection.
-const READ_BYTES: usize = 64 * 1024;
+const TLS_READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The time that a rejected peer has to read the TLS alert.
-const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+const TLS_ALERT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval between checks of the certificate files.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
+const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The TLS state of a member's connections to its peers. The default is plaintext.
 #[derive(Clone, Debug, Default)]
-pub struct Security(Option<Arc<Keeper>>);
+pub struct TransportSecurity(Option<Arc<TlsCredentialReloader>>);
 
-impl Security {
+impl TransportSecurity {
     /// Loads the certificates. Renewed files are reloaded later, and used for new connections.
     ///
     /// # Errors
     /// Fails if a file is unreadable or does not match the others. The message names the file.
-    pub fn with_certificates(options: TlsOptions) -> io::Result<Self> {
-        Ok(Self(Some(Arc::new(Keeper::read(options)?))))
+    pub fn with_certificates(options: PeerTlsOptions) -> io::Result<Self> {
+        Ok(Self(Some(Arc::new(TlsCredentialReloader::load(options)?))))
     }
 
     /// Whether the member has a certificate.
-    pub fn is_on(&self) -> bool {
+    pub fn is_tls_enabled(&self) -> bool {
         self.0.is_some()
     }
 
     /// Whether peers without a certificate are refused, so that all connections are encrypted.
-    pub fn is_required(&self) -> bool {
-        self.0.as_ref().is_some_and(|tls| !tls.options.optional)
+    pub fn is_tls_required(&self) -> bool {
+        self.0.as_ref().is_some_and(|tls| !tls.options.allows_plaintext)
     }
 
     /// Updates the TLS metrics, and logs an error if peers will refuse this node's certificate.
-    pub(super) fn report(&self, id: NodeId) {
-        metric::tls_required(self.is_required());
+    pub(super) fn report_tls_status(&self, id: NodeId) {
+        metric::record_tls_required(self.is_tls_required());
         if let Some(reloader) = &self.0 {
-            reloader.report(node_number(id), UnixTime::now());
+            reloader.report_validity(node_number(id), UnixTime::now());
         }
     }
 
     /// Periodically checks for renewed files and for the certificate's expiry. Never returns.
-    pub(super) async fn keep_renewed(self, id: NodeId, tasks: TaskTracker) {
+    pub(super) async fn reload_periodically(self, id: NodeId, tasks: TaskTracker) {
         loop {
-            sleep(RENEWAL_INTERVAL).await;
+            sleep(CERTIFICATE_RELOAD_INTERVAL).await;
             let reloader = self.0.clone();
-            let reload =
-                move || reloader.map(|reloader| reloader.look(node_number(id), UnixTime::now()));
+            let reload = move || {
+                reloader
+                    .map(|reloader| reloader.reload_and_report(node_number(id), UnixTime::now()))
+            };
             // A panic does not prevent the next check.
             let _ = run_blocking(&tasks, reload).await;
         }
     }
 
-    /// Runs one check of [`Self::keep_renewed`]. The error is the reason why the old certificate is
-    /// kept.
+    /// Runs one check of [`Self::reload_periodically`]. The error is the reason why the old
+    /// certificate is kept.
     #[cfg(test)]
-    pub(crate) fn renew(&self, id: NodeId) -> Result<(), String> {
-        self.0.as_ref().unwrap().renew(node_number(id), UnixTime::now())
+    pub(crate) fn reload_if_changed(&self, id: NodeId) -> Result<(), String> {
+        self.0.as_ref().unwrap().reload_if_changed(node_number(id), UnixTime::now())
     }
 
-    pub(super) async fn dial(&self, address: SocketAddr) -> Result<Channel, HandshakeError> {
-        let stream = connect(address).await?;
-        let Some(tls) = &self.0 else { return Ok(Channel::Plain { stream, is_allowed: true }) };
+    pub(super) async fn dial(
+        &self,
+        address: SocketAddr,
+    ) -> Result<MaybeTlsStream, PeerHandshakeError> {
+        let stream = connect_tcp(address).await?;
+        let Some(tls) = &self.0 else {
+            return Ok(MaybeTlsStream::Plain { stream, is_allowed: true });
+        };
         // The name is verified after the hello, which identifies the peer.
         let name = ServerName::try_from("member").expect("a host's name");
-        let connector = TlsConnector::from(Arc::clone(&tls.credentials().client));
-        match connector.connect(name, buffered(stream)).await {
-            Ok(stream) => Ok(Channel::Tls(Box::new(stream.into()))),
+        let connector = TlsConnector::from(Arc::clone(&tls.credentials().client_config));
+        match connector.connect(name, with_read_buffer(stream)).await {
+            Ok(stream) => Ok(MaybeTlsStream::Tls(Box::new(stream.into()))),
             // A member without certificates closes the connection when TLS begins, so retry in
             // plaintext.
-            Err(error) if is_hang_up(&error) && tls.options.optional => {
-                Ok(Channel::Plain { stream: connect(address).await?, is_allowed: true })
+            Err(error) if is_connection_closed(&error) && tls.options.allows_plaintext => {
+                Ok(MaybeTlsStream::Plain { stream: connect_tcp(address).await?, is_allowed: true })
             }
-            Err(error) if is_hang_up(&error) => Err(HandshakeError::Io(io::Error::new(
-                error.kind(),
-                "the peer closed the connection during the TLS handshake: it is shutting down or has no certificate",
-            ))),
-            Err(error) => Err(tls_failure(&error)),
+            Err(error) if is_connection_closed(&error) => {
+                Err(PeerHandshakeError::Io(io::Error::new(
+                    error.kind(),
+                    "the peer closed the connection during the TLS handshake: it is shutting down or has no certificate",
+                )))
+            }
+            Err(error) => Err(to_tls_rejection(&error)),
         }
     }
 
-    pub(super) async fn accept(&self, stream: TcpStream) -> Result<Channel, HandshakeError> {
-        configure(&stream)?;
-        let Some(tls) = &self.0 else { return Ok(Channel::Plain { stream, is_allowed: true }) };
+    pub(super) async fn accept(
+        &self,
+        stream: TcpStream,
+    ) -> Result<MaybeTlsStream, PeerHandshakeError> {
+        configure_peer_socket(&stream)?;
+        let Some(tls) = &self.0 else {
+            return Ok(MaybeTlsStream::Plain { stream, is_allowed: true });
+        };
         let mut first = [0];
-        if stream.peek(&mut first).await? == 1 && first != [TLS_HANDSHAKE] {
-            return Ok(Channel::Plain { stream, is_allowed: tls.options.optional });
+        if stream.peek(&mut first).await? == 1 && first != [TLS_HANDSHAKE_RECORD_TYPE] {
+            return Ok(MaybeTlsStream::Plain { stream, is_allowed: tls.options.allows_plaintext });
         }
-        let acceptor = TlsAcceptor::from(Arc::clone(&tls.credentials().server));
-        match acceptor.accept(buffered(stream)).into_fallible().await {
-            Ok(stream) => Ok(Channel::Tls(Box::new(stream.into()))),
+        let acceptor = TlsAcceptor::from(Arc::clone(&tls.credentials().server_config));
+        match acceptor.accept(with_read_buffer(stream)).into_fallible().await {
+            Ok(stream) => Ok(MaybeTlsStream::Tls(Box::new(stream.into()))),
             Err((error, mut stream)) => {
                 // Closing with unread input would reset the connection, and the peer would lose the
                 // alert.
@@ -128,37 +142,37 @@ impl Security {
                     copy(&mut stream, &mut sink()).await
                 };
                 // It does not matter whether the peer closes the connection in time.
-                let _ = timeout(FAREWELL_TIMEOUT, drain).await;
-                Err(tls_failure(&error))
+                let _ = timeout(TLS_ALERT_DRAIN_TIMEOUT, drain).await;
+                Err(to_tls_rejection(&error))
             }
         }
     }
 }
 
-async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+async fn connect_tcp(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(&address.to_string()).await?;
-    configure(&stream)?;
+    configure_peer_socket(&stream)?;
     Ok(stream)
 }
 
 /// Adds a read buffer, because rustls reads 4 KiB at a time and would make a system call for each.
-fn buffered(stream: TcpStream) -> BufReader<TcpStream> {
-    BufReader::with_capacity(READ_BYTES, stream)
+fn with_read_buffer(stream: TcpStream) -> BufReader<TcpStream> {
+    BufReader::with_capacity(TLS_READ_BUFFER_BYTES, stream)
 }
 
-fn tls_failure(error: &io::Error) -> HandshakeError {
-    let reason = describe_tls(error).unwrap_or_else(|| error.to_string());
-    HandshakeError::Rejected(Rejection::Tls(reason))
+fn to_tls_rejection(error: &io::Error) -> PeerHandshakeError {
+    let reason = describe_tls_error(error).unwrap_or_else(|| error.to_string());
+    PeerHandshakeError::Rejected(HandshakeRejection::Tls(reason))
 }
 
-fn is_hang_up(error: &io::Error) -> bool {
+fn is_connection_closed(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
 /// A plaintext or TLS connection between members, which carries the handshake and frames.
 #[derive(Debug)]
-pub(super) enum Channel {
+pub(super) enum MaybeTlsStream {
     Plain {
         stream: TcpStream,
         /// Whether this member accepts peers without a certificate.
@@ -167,25 +181,27 @@ pub(super) enum Channel {
     Tls(Box<TlsStream<BufReader<TcpStream>>>),
 }
 
-impl Channel {
+impl MaybeTlsStream {
     /// Verifies that the peer's certificate was issued for `member`, unless plaintext is allowed.
-    pub(super) fn check(&self, member: NodeId) -> Result<(), Rejection> {
+    pub(super) fn verify_peer_identity(&self, member: NodeId) -> Result<(), HandshakeRejection> {
         let stream = match self {
             Self::Plain { is_allowed: true, .. } => return Ok(()),
-            Self::Plain { .. } => return Err(Rejection::NoCertificate),
+            Self::Plain { .. } => return Err(HandshakeRejection::NoCertificate),
             Self::Tls(stream) => stream,
         };
         let number = node_number(member);
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        if certificates.first().is_some_and(|cert| is_named(cert, number)) {
+        if certificates.first().is_some_and(|cert| is_issued_for_member(cert, number)) {
             Ok(())
         } else {
-            Err(Rejection::CertificateOfAnother { name: member_name(number) })
+            Err(HandshakeRejection::CertificateNameMismatch {
+                name: member_certificate_name(number),
+            })
         }
     }
 }
 
-impl AsyncRead for Channel {
+impl AsyncRead for MaybeTlsStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -198,7 +214,7 @@ impl AsyncRead for Channel {
     }
 }
 
-impl AsyncWrite for Channel {
+impl AsyncWrite for MaybeTlsStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -1,14 +1,16 @@
 //! The transport's server, which handles other members' requests.
 
 use super::{
-    Plane, Rejection, Spawner, TransportConfig,
-    frame::{Frame, Outcome, PAYLOAD_BYTES_MAX, frames, write_frame},
-    handshake_error::HandshakeError,
+    HandshakeRejection, PeerTransportConfig, TaskSpawner, TrafficPlane,
+    frame::{
+        FRAME_PAYLOAD_BYTES_MAX, FrameResponseStatus, PeerMessageFrame, read_frames, write_frame,
+    },
+    handshake_error::PeerHandshakeError,
     hello, secure,
 };
 use crate::runtime::{self, Instant, TcpListener, TcpStream, sleep, timeout};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_storage::Identity;
+use blockraft_storage::NodeIdentity;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use parking_lot::Mutex;
@@ -26,114 +28,118 @@ use tokio::{
 };
 
 /// The maximum number of responses queued on one connection.
-const ANSWER_QUEUE_LEN_MAX: usize = 64;
+const RESPONSE_QUEUE_LEN_MAX: usize = 64;
 
 /// The maximum number of addresses whose last rejection is remembered.
-const REFUSAL_COUNT_MAX: usize = 256;
+const LOGGED_REJECTION_COUNT_MAX: usize = 256;
 
 /// The maximum number of members whose last connection time is remembered.
-const CALLER_COUNT_MAX: usize = 256;
+const INBOUND_PEER_COUNT_MAX: usize = 256;
 
 /// Handles requests from other members.
-pub trait Handler: Send + Sync + 'static {
+pub trait PeerRequestHandler: Send + Sync + 'static {
     /// Handles one request. A connection's requests are first polled in arrival order, and then
     /// concurrently on the connection's task, so blocking or long work must be spawned elsewhere.
     fn handle(
         &self,
         peer: NodeId,
-        plane: Plane,
+        plane: TrafficPlane,
         kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, HandlerError>>;
+    ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>>;
 }
 
 /// A handler's refusal of a request; the text is sent to the requester.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct HandlerError(pub String);
+pub struct PeerHandlerError(pub String);
 
 /// The members that have connected to this node, with the time and the source of each one's last
 /// connection.
 #[derive(Debug)]
-pub(super) struct Callers {
-    last_calls: Mutex<BTreeMap<NodeId, (Instant, IpAddr)>>,
+pub(super) struct InboundPeerTracker {
+    last_connections: Mutex<BTreeMap<NodeId, (Instant, IpAddr)>>,
     /// Broadcasts a member's id when its inbound control connection closes.
-    pub(super) hang_ups: broadcast::Sender<NodeId>,
+    pub(super) disconnects: broadcast::Sender<NodeId>,
     /// Broadcasts a member's id when it connects to this node.
-    pub(super) arrivals: broadcast::Sender<NodeId>,
+    pub(super) connects: broadcast::Sender<NodeId>,
 }
 
-impl Default for Callers {
+impl Default for InboundPeerTracker {
     fn default() -> Self {
-        let hang_ups = broadcast::Sender::new(CALLER_COUNT_MAX);
-        let arrivals = broadcast::Sender::new(CALLER_COUNT_MAX);
-        Self { last_calls: Mutex::default(), hang_ups, arrivals }
+        let disconnects = broadcast::Sender::new(INBOUND_PEER_COUNT_MAX);
+        let connects = broadcast::Sender::new(INBOUND_PEER_COUNT_MAX);
+        Self { last_connections: Mutex::default(), disconnects, connects }
     }
 }
 
-impl Callers {
-    fn note(&self, id: NodeId, ip: IpAddr) {
-        let mut callers = self.last_calls.lock();
-        if callers.len() >= CALLER_COUNT_MAX && !callers.contains_key(&id) {
+impl InboundPeerTracker {
+    fn record_connection(&self, id: NodeId, ip: IpAddr) {
+        let mut callers = self.last_connections.lock();
+        if callers.len() >= INBOUND_PEER_COUNT_MAX && !callers.contains_key(&id) {
             callers.pop_first();
         }
         callers.insert(id, (Instant::now(), ip));
         // There are receivers only while links are backing off.
-        let _ = self.arrivals.send(id);
+        let _ = self.connects.send(id);
     }
 
     /// Returns the time since the last connection from any member for which `is_relevant` holds.
-    pub(super) fn silence(&self, is_relevant: impl Fn(NodeId) -> bool) -> Option<Duration> {
-        let callers = self.last_calls.lock();
+    pub(super) fn time_since_connection(
+        &self,
+        is_relevant: impl Fn(NodeId) -> bool,
+    ) -> Option<Duration> {
+        let callers = self.last_connections.lock();
         callers.iter().filter(|(id, _)| is_relevant(**id)).map(|(_, (at, _))| at.elapsed()).min()
     }
 
     /// Returns the source of the last connection from the node with this number, under any Raft id.
     pub(super) fn last_ip(&self, number: u64) -> Option<IpAddr> {
-        let callers = self.last_calls.lock();
+        let callers = self.last_connections.lock();
         let calls = callers.iter().filter(|(id, _)| node_number(**id) == number);
         calls.map(|(_, call)| *call).max().map(|(_, ip)| ip)
     }
 }
 
 /// Accepts connections until the spawner stops.
-pub(super) fn spawn(
+pub(super) fn spawn_peer_server(
     listener: TcpListener,
-    identity: Identity,
-    config: TransportConfig,
-    handler: Arc<dyn Handler>,
-    callers: Arc<Callers>,
-    spawner: Spawner,
+    identity: NodeIdentity,
+    config: PeerTransportConfig,
+    handler: Arc<dyn PeerRequestHandler>,
+    inbound_peers: Arc<InboundPeerTracker>,
+    spawner: TaskSpawner,
 ) {
-    if config.security.is_on() {
-        let renewal = config.security.clone().keep_renewed(identity.node_id, spawner.tasks.clone());
+    if config.security.is_tls_enabled() {
+        let renewal =
+            config.security.clone().reload_periodically(identity.node_id, spawner.tasks.clone());
         spawner.spawn_critical("certificate renewal task", renewal);
     }
     let last_rejections = Arc::default();
-    let server = Server {
+    let server = PeerTransportServer {
         identity,
         config,
         handler,
-        refusals: last_rejections,
-        callers,
+        last_rejections,
+        inbound_peers,
         spawner: spawner.clone(),
     };
-    spawner.spawn_critical("peer listener", server.accept(listener));
+    spawner.spawn_critical("peer listener", server.accept_connections(listener));
 }
 
 #[derive(Clone)]
-struct Server {
-    identity: Identity,
-    config: TransportConfig,
-    handler: Arc<dyn Handler>,
+struct PeerTransportServer {
+    identity: NodeIdentity,
+    config: PeerTransportConfig,
+    handler: Arc<dyn PeerRequestHandler>,
     /// The last rejection of each address, so that repeated attempts are logged once.
-    refusals: Arc<Mutex<BTreeMap<IpAddr, Rejection>>>,
-    callers: Arc<Callers>,
-    spawner: Spawner,
+    last_rejections: Arc<Mutex<BTreeMap<IpAddr, HandshakeRejection>>>,
+    inbound_peers: Arc<InboundPeerTracker>,
+    spawner: TaskSpawner,
 }
 
-impl Server {
-    async fn accept(self, listener: TcpListener) {
+impl PeerTransportServer {
+    async fn accept_connections(self, listener: TcpListener) {
         let permits = Arc::new(Semaphore::new(self.config.connection_count_max));
         loop {
             let (stream, from) = match listener.accept().await {
@@ -157,36 +163,36 @@ impl Server {
                 continue;
             };
             let server = self.clone();
-            let stop = self.spawner.stop.clone();
+            let stop = self.spawner.shutdown.clone();
             runtime::spawn(&self.spawner.tasks, async move {
                 // When stopped, the connection just closes.
-                let _ = stop.run_until_cancelled(server.connection(stream, from)).await;
+                let _ = stop.run_until_cancelled(server.handle_connection(stream, from)).await;
                 drop(permit);
             });
         }
     }
 
-    async fn connection(&self, stream: TcpStream, from: SocketAddr) {
-        let (stream, peer, plane) = match self.greet(stream).await {
+    async fn handle_connection(&self, stream: TcpStream, from: SocketAddr) {
+        let (stream, peer, plane) = match self.handshake(stream).await {
             Ok(connection) => connection,
             // This node has dialled its own address while looking for itself among the members.
-            Err(HandshakeError::Rejected(Rejection::SameNode(_))) => return,
-            Err(HandshakeError::Rejected(rejection)) => {
-                if self.is_news(from.ip(), &rejection) {
+            Err(PeerHandshakeError::Rejected(HandshakeRejection::SameNodeId(_))) => return,
+            Err(PeerHandshakeError::Rejected(rejection)) => {
+                if self.record_rejection_if_new(from.ip(), &rejection) {
                     tracing::warn!(%from, %rejection, "incoming peer connection refused during the handshake");
                 }
                 return;
             }
-            Err(HandshakeError::Io(error)) => {
+            Err(PeerHandshakeError::Io(error)) => {
                 tracing::debug!(%from, %error, "peer connection closed before the handshake finished");
                 return;
             }
         };
-        self.callers.note(peer, from.ip());
-        let served = self.converse(stream, peer, plane).await;
-        if plane == Plane::Control {
+        self.inbound_peers.record_connection(peer, from.ip());
+        let served = self.serve_connection(stream, peer, plane).await;
+        if plane == TrafficPlane::Control {
             // A transport without Raft has no receiver.
-            let _ = self.callers.hang_ups.send(peer);
+            let _ = self.inbound_peers.disconnects.send(peer);
         }
         let peer = node_number(peer);
         match served {
@@ -201,51 +207,58 @@ impl Server {
         }
     }
 
-    fn is_news(&self, from: IpAddr, rejection: &Rejection) -> bool {
-        let mut last_rejections = self.refusals.lock();
-        if last_rejections.len() >= REFUSAL_COUNT_MAX && !last_rejections.contains_key(&from) {
+    fn record_rejection_if_new(&self, from: IpAddr, rejection: &HandshakeRejection) -> bool {
+        let mut last_rejections = self.last_rejections.lock();
+        if last_rejections.len() >= LOGGED_REJECTION_COUNT_MAX
+            && !last_rejections.contains_key(&from)
+        {
             last_rejections.clear();
         }
         last_rejections.insert(from, rejection.clone()).as_ref() != Some(rejection)
     }
 
-    async fn greet(
+    async fn handshake(
         &self,
         stream: TcpStream,
-    ) -> Result<(secure::Channel, NodeId, Plane), HandshakeError> {
+    ) -> Result<(secure::MaybeTlsStream, NodeId, TrafficPlane), PeerHandshakeError> {
         let handshake_timeout = self.config.handshake_timeout;
         let mut stream = match timeout(handshake_timeout, self.config.security.accept(stream)).await
         {
             Ok(stream) => stream?,
-            Err(_) => return Err(HandshakeError::Rejected(Rejection::Deadline(handshake_timeout))),
+            Err(_) => {
+                return Err(PeerHandshakeError::Rejected(HandshakeRejection::Timeout(
+                    handshake_timeout,
+                )));
+            }
         };
-        let (peer, plane) = hello::accept(&mut stream, self.identity, handshake_timeout).await?;
+        let (peer, plane) =
+            hello::accept_handshake(&mut stream, self.identity, handshake_timeout).await?;
         Ok((stream, peer, plane))
     }
 
-    async fn converse(
+    async fn serve_connection(
         &self,
-        stream: secure::Channel,
+        stream: secure::MaybeTlsStream,
         peer: NodeId,
-        plane: Plane,
+        plane: TrafficPlane,
     ) -> io::Result<()> {
         let (read, write) = split(stream);
-        let (responses, queue) = mpsc::channel(ANSWER_QUEUE_LEN_MAX);
+        let (responses, queue) = mpsc::channel(RESPONSE_QUEUE_LEN_MAX);
         tokio::select! {
             biased;
-            result = write_answers(BufWriter::new(write), queue) => result,
-            result = self.answer_requests(read, peer, plane, responses) => result,
+            result = write_responses(BufWriter::new(write), queue) => result,
+            result = self.handle_requests(read, peer, plane, responses) => result,
         }
     }
 
-    async fn answer_requests<R: tokio::io::AsyncRead + Unpin>(
+    async fn handle_requests<R: tokio::io::AsyncRead + Unpin>(
         &self,
         read: R,
         peer: NodeId,
-        plane: Plane,
-        responses: mpsc::Sender<Frame>,
+        plane: TrafficPlane,
+        responses: mpsc::Sender<PeerMessageFrame>,
     ) -> io::Result<()> {
-        let mut requests = std::pin::pin!(frames(read).fuse());
+        let mut requests = std::pin::pin!(read_frames(read).fuse());
         let mut running = FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -257,11 +270,11 @@ impl Server {
                 }
                 request = requests.next(), if running.len() < self.config.request_count_max => {
                     let Some(request) = request else { return Ok(()) };
-                    let Frame { id, kind, payload } = request?;
+                    let PeerMessageFrame { request_id, kind, payload } = request?;
                     let mut response = Box::pin(
                         self.handler
                             .handle(peer, plane, kind, payload)
-                            .map(move |result| answer_frame(id, result)),
+                            .map(move |result| response_frame(request_id, result)),
                     );
                     // Handlers reach Raft in the order of arrival: the first poll, which submits,
                     // happens here and does not yield to tokio's budget.
@@ -279,21 +292,23 @@ impl Server {
     }
 }
 
-fn answer_frame(id: u64, result: Result<Bytes, HandlerError>) -> Frame {
+fn response_frame(request_id: u64, result: Result<Bytes, PeerHandlerError>) -> PeerMessageFrame {
     let (outcome, payload) = match result {
-        Ok(payload) if payload.len() <= PAYLOAD_BYTES_MAX => (Outcome::Done, payload),
+        Ok(payload) if payload.len() <= FRAME_PAYLOAD_BYTES_MAX => {
+            (FrameResponseStatus::Success, payload)
+        }
         Ok(payload) => {
             let text = format!("the answer of {} bytes does not fit into a frame", payload.len());
-            (Outcome::Refused, Bytes::from(text))
+            (FrameResponseStatus::Refused, Bytes::from(text))
         }
-        Err(HandlerError(message)) => (Outcome::Refused, Bytes::from(message)),
+        Err(PeerHandlerError(message)) => (FrameResponseStatus::Refused, Bytes::from(message)),
     };
-    Frame { id, kind: outcome as u8, payload }
+    PeerMessageFrame { request_id, kind: outcome as u8, payload }
 }
 
-async fn write_answers<W: tokio::io::AsyncWrite + Unpin>(
+async fn write_responses<W: tokio::io::AsyncWrite + Unpin>(
     mut write: W,
-    mut responses: mpsc::Receiver<Frame>,
+    mut responses: mpsc::Receiver<PeerMessageFrame>,
 ) -> io::Result<()> {
     while let Some(response) = responses.recv().await {
         write_frame(&mut write, &response).await?;

@@ -6,46 +6,47 @@
 //! `Admit` entries. An *overdue* build continues, so that a slow transaction is not executed twice:
 //! the producer turns its result into an ordinary block.
 
-use super::{BuildId, ClockReading, Command, Leader, Ticket};
-use blockraft_primitives::{Tick, Transaction, limits::INSTANT_BUILD_WAIT_MS};
+use super::{BlockBuildId, ClockReading, LeaderCommand, LeaderStateMachine, SubmissionId};
+use blockraft_primitives::{MonotonicMillis, Transaction, limits::INSTANT_BLOCK_BUILD_TIMEOUT_MS};
 
 /// A build whose transactions come from a submission instead of the pool.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct InstantBuild {
-    pub(super) build: BuildId,
-    ticket: Ticket,
+pub(super) struct InstantBlockBuild {
+    pub(super) build_id: BlockBuildId,
+    submission_id: SubmissionId,
     /// The time at which the submission is proposed without its block.
-    deadline: Tick,
+    deadline: MonotonicMillis,
 }
 
-impl Leader {
+impl LeaderStateMachine {
     /// Returns whether a transaction would trigger a block at `now`, and no submission or block is
     /// in flight.
-    pub fn can_begin_instant_block(&self, now: Tick) -> bool {
-        self.schedule.is_instant(now)
+    pub fn can_start_instant_block(&self, now: MonotonicMillis) -> bool {
+        self.schedule.is_instant_block_due(now)
             && self.submissions.is_idle()
             && self.pipeline.is_idle()
-            && !self.ready
-            && self.requested == 0
+            && !self.has_executable_txs
+            && self.requested_block_count == 0
     }
 
     /// Returns whether `build_id` is an instant build whose submission no longer waits for it.
     /// Before the producer reports such a block, it must make the block refer to the pool.
-    pub fn is_overdue(&self, build_id: BuildId) -> bool {
-        self.instant.is_some_and(|instant| instant.build == build_id) && self.held().is_none()
+    pub fn is_instant_build_overdue(&self, build_id: BlockBuildId) -> bool {
+        self.instant_build.is_some_and(|instant| instant.build_id == build_id)
+            && self.held_instant_build().is_none()
     }
 
     /// Returns the current build, if its submission is still at the front of the queue.
-    pub(super) fn held(&self) -> Option<InstantBuild> {
-        self.instant.filter(|instant| {
-            self.pipeline.is_building(instant.build)
-                && self.submissions.first_ticket() == Some(instant.ticket)
+    pub(super) fn held_instant_build(&self) -> Option<InstantBlockBuild> {
+        self.instant_build.filter(|instant| {
+            self.pipeline.is_building(instant.build_id)
+                && self.submissions.first_submission_id() == Some(instant.submission_id)
         })
     }
 
     /// Returns the time until which no submission is proposed, if it is after `now`.
-    pub(super) fn hold_deadline(&self, now: Tick) -> Option<Tick> {
-        self.held().map(|held| held.deadline).filter(|deadline| now < *deadline)
+    pub(super) fn submission_hold_deadline(&self, now: MonotonicMillis) -> Option<MonotonicMillis> {
+        self.held_instant_build().map(|held| held.deadline).filter(|deadline| now < *deadline)
     }
 
     /// Queues transactions like [`Self::on_submitted`], and starts an instant block for them if
@@ -53,19 +54,19 @@ impl Leader {
     /// be applied.
     pub fn on_submitted_to_idle_pool(
         &mut self,
-        submission_id: Ticket,
+        submission_id: SubmissionId,
         transactions: Vec<Transaction>,
         now: ClockReading,
     ) {
-        let was_idle = self.can_begin_instant_block(now.tick);
+        let was_idle = self.can_start_instant_block(now.monotonic);
         self.on_submitted(submission_id, transactions.clone());
-        let is_queued = self.submissions.first_ticket() == Some(submission_id);
+        let is_queued = self.submissions.first_submission_id() == Some(submission_id);
         let Some(term) = self.leading_term().filter(|_| was_idle && is_queued) else { return };
-        let (build_id, parent, timestamp) = self.begin_build(term, now);
-        let deadline = now.tick.after(INSTANT_BUILD_WAIT_MS);
-        self.instant = Some(InstantBuild { build: build_id, ticket: submission_id, deadline });
-        self.commands.push(Command::BuildInstantBlock {
-            build: build_id,
+        let (build_id, parent, timestamp) = self.start_build(term, now);
+        let deadline = now.monotonic.plus_millis(INSTANT_BLOCK_BUILD_TIMEOUT_MS);
+        self.instant_build = Some(InstantBlockBuild { build_id, submission_id, deadline });
+        self.pending_commands.push(LeaderCommand::BuildInstantBlock {
+            build_id,
             parent,
             timestamp,
             transactions,

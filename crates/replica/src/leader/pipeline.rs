@@ -1,15 +1,15 @@
 //! Tracks blocks in flight: the proposed ones that are not applied yet, and the one being built on
 //! top of them.
 
-use super::{BuildId, Command, Head};
+use super::{BlockBuildId, LeaderCommand, ParentBlockRef};
 use blockraft_primitives::limits::{
     DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX, PIPELINE_BLOCK_COUNT_MAX,
 };
 use std::collections::VecDeque;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Pipeline {
-    building: Option<BuildId>,
+pub(super) struct InFlightBlockPipeline {
+    current_build: Option<BlockBuildId>,
     /// The proposed blocks in log order. Each builds on the previous one, and the first on the
     /// head.
     proposed: VecDeque<ProposedBlock>,
@@ -17,34 +17,34 @@ pub(super) struct Pipeline {
 
 #[derive(Clone, Debug)]
 struct ProposedBlock {
-    build: BuildId,
-    head: Head,
+    build_id: BlockBuildId,
+    head: ParentBlockRef,
     /// Whether the block is empty and was requested by a client of a development chain.
-    is_filler: bool,
+    is_requested_empty_block: bool,
     /// Whether the proposal's outcome is unknown. No build starts until the block is applied or the
     /// leader changes.
-    unknown: bool,
+    is_outcome_unknown: bool,
 }
 
-impl Pipeline {
+impl InFlightBlockPipeline {
     /// Returns the parent of the next block.
-    pub(super) fn tip(&self, head: Head) -> Head {
+    pub(super) fn next_parent(&self, head: ParentBlockRef) -> ParentBlockRef {
         self.proposed.back().map_or(head, |block| block.head)
     }
 
     /// Returns whether another block build may start.
-    pub(super) fn can_begin(&self) -> bool {
-        let count_max = if self.proposed.iter().all(|block| block.is_filler) {
+    pub(super) fn can_start_build(&self) -> bool {
+        let count_max = if self.proposed.iter().all(|block| block.is_requested_empty_block) {
             DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX
         } else {
             PIPELINE_BLOCK_COUNT_MAX
         };
-        self.building.is_none() && self.proposed.len() < count_max && self.are_outcomes_known()
+        self.current_build.is_none() && self.proposed.len() < count_max && self.are_outcomes_known()
     }
 
     /// Returns whether every proposed block is in the log, as far as is known.
     pub(super) fn are_outcomes_known(&self) -> bool {
-        self.proposed.iter().all(|block| !block.unknown)
+        self.proposed.iter().all(|block| !block.is_outcome_unknown)
     }
 
     pub(super) fn proposed_count(&self) -> u64 {
@@ -53,40 +53,40 @@ impl Pipeline {
 
     /// Returns whether no block is being built or proposed.
     pub(super) fn is_idle(&self) -> bool {
-        self.building.is_none() && self.proposed.is_empty()
+        self.current_build.is_none() && self.proposed.is_empty()
     }
 
-    pub(super) fn is_building(&self, build_id: BuildId) -> bool {
-        self.building == Some(build_id)
+    pub(super) fn is_building(&self, build_id: BlockBuildId) -> bool {
+        self.current_build == Some(build_id)
     }
 
-    pub(super) fn begin(&mut self, build_id: BuildId) {
-        assert!(self.can_begin(), "one block is built at a time");
-        self.building = Some(build_id);
+    pub(super) fn start_build(&mut self, build_id: BlockBuildId) {
+        assert!(self.can_start_build(), "one block is built at a time");
+        self.current_build = Some(build_id);
     }
 
     /// Ends a build. Returns false if it is not the current one.
-    pub(super) fn finish(&mut self, build_id: BuildId) -> bool {
-        self.building.take_if(|building| *building == build_id).is_some()
+    pub(super) fn finish_build(&mut self, build_id: BlockBuildId) -> bool {
+        self.current_build.take_if(|building| *building == build_id).is_some()
     }
 
-    pub(super) fn propose(
+    pub(super) fn record_proposal(
         &mut self,
-        build_id: BuildId,
-        head: Head,
+        build_id: BlockBuildId,
+        head: ParentBlockRef,
         is_requested_empty_block: bool,
     ) {
         self.proposed.push_back(ProposedBlock {
-            build: build_id,
+            build_id,
             head,
-            is_filler: is_requested_empty_block,
-            unknown: false,
+            is_requested_empty_block,
+            is_outcome_unknown: false,
         });
     }
 
     /// Removes the blocks up to the new head. A head that is none of these blocks discards all of
     /// them.
-    pub(super) fn on_applied(&mut self, head: Head, commands: &mut Vec<Command>) {
+    pub(super) fn on_applied(&mut self, head: ParentBlockRef, commands: &mut Vec<LeaderCommand>) {
         let mut is_local_block = true;
         while let Some(block) = self.proposed.pop_front_if(|block| block.head.number <= head.number)
         {
@@ -99,7 +99,11 @@ impl Pipeline {
 
     /// Empties the pipeline after a development command: its blocks are either in the chain up to
     /// `head`, or never will be. Returns whether any block was discarded.
-    pub(super) fn on_edited(&mut self, head: Head, commands: &mut Vec<Command>) -> bool {
+    pub(super) fn on_development_command(
+        &mut self,
+        head: ParentBlockRef,
+        commands: &mut Vec<LeaderCommand>,
+    ) -> bool {
         let applied = self.proposed.iter().position(|block| block.head == head);
         self.proposed.drain(..applied.map_or(0, |at| at + 1));
         let has_discarded = !self.is_idle();
@@ -109,8 +113,12 @@ impl Pipeline {
 
     /// Discards a block that the log rejected, along with its descendants. Returns whether the
     /// block was in the pipeline.
-    pub(super) fn on_refused(&mut self, build_id: BuildId, commands: &mut Vec<Command>) -> bool {
-        let position = self.proposed.iter().position(|block| block.build == build_id);
+    pub(super) fn on_rejected(
+        &mut self,
+        build_id: BlockBuildId,
+        commands: &mut Vec<LeaderCommand>,
+    ) -> bool {
+        let position = self.proposed.iter().position(|block| block.build_id == build_id);
         let Some(position) = position else { return false };
         self.discard_from(position, commands);
         true
@@ -118,18 +126,20 @@ impl Pipeline {
 
     /// Marks the outcome of a proposed block as unknown. Returns whether the block was in the
     /// pipeline.
-    pub(super) fn mark_unknown(&mut self, build_id: BuildId) -> bool {
-        let block = self.proposed.iter_mut().find(|block| block.build == build_id);
+    pub(super) fn mark_outcome_unknown(&mut self, build_id: BlockBuildId) -> bool {
+        let block = self.proposed.iter_mut().find(|block| block.build_id == build_id);
         let Some(block) = block else { return false };
-        block.unknown = true;
+        block.is_outcome_unknown = true;
         true
     }
 
     /// Discards the proposed blocks from `position` on, children before parents.
-    fn discard_from(&mut self, position: usize, commands: &mut Vec<Command>) {
+    fn discard_from(&mut self, position: usize, commands: &mut Vec<LeaderCommand>) {
         // The current build descends from these blocks; its result is discarded when it comes.
-        self.building = None;
+        self.current_build = None;
         let discarded = self.proposed.drain(position..).rev();
-        commands.extend(discarded.map(|block| Command::DiscardBlock { build: block.build }));
+        commands.extend(
+            discarded.map(|block| LeaderCommand::DiscardBlock { build_id: block.build_id }),
+        );
     }
 }

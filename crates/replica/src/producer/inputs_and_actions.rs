@@ -1,40 +1,42 @@
-//! The inputs that the [`Producer`](crate::Producer) handles, and the actions that it returns.
+//! The inputs that the [`BlockProducer`](crate::BlockProducer) handles, and the actions that it
+//! returns.
 
 use crate::{
-    AdmitId, BuildId, BuildOrder, ChainView, EntryResult, Proposal, ProposalFailure, is_known,
+    AdmissionProposalId, AppliedEntryResult, BlockBuildId, BlockBuildRequest, BlockProposal,
+    ChainView, ProposalFailure, is_transaction_known,
 };
 use alloy_primitives::{B256, Bytes};
-use blockraft_primitives::{LogEntry, NodeId, Tick};
-use blockraft_txpool::{PoolError, PrecheckedBatch, Refusal};
+use blockraft_primitives::{LogEntry, MonotonicMillis, NodeId};
+use blockraft_txpool::{PoolError, PrecheckedBatch, TxBatchRefusal};
 
 /// The leader's response to a batch: a verdict on each transaction, or the reason why the batch was
 /// not admitted.
-pub type Verdicts = Result<Vec<Result<(), PoolError>>, Refusal>;
+pub type BatchAdmissionResponse = Result<Vec<Result<(), PoolError>>, TxBatchRefusal>;
 
 /// Identifies a proposed entry whose outcome the producer needs.
 #[derive(Clone, Copy, Debug)]
-pub enum ProposalId {
+pub enum ProposedEntryId {
     /// An `Admit` entry.
-    Admit(AdmitId),
+    Admission(AdmissionProposalId),
     /// A `Block` entry.
-    Block(BuildId),
+    Block(BlockBuildId),
     /// An `InstantBlock` entry.
     InstantBlock {
         /// The id of the entry's batch.
-        admit: AdmitId,
+        proposal_id: AdmissionProposalId,
         /// The id of the entry's block.
-        build: BuildId,
+        build_id: BlockBuildId,
         /// The number of transactions in the block.
-        count: usize,
+        tx_count: usize,
     },
 }
 
-/// An input of the [`Producer`](crate::Producer). `C` identifies the gateway that waits for a
-/// batch.
+/// An input of the [`BlockProducer`](crate::BlockProducer). `C` identifies the gateway that waits
+/// for a batch.
 #[derive(Debug)]
-pub enum Input<C> {
+pub enum BlockProducerInput<C> {
     /// This member's Raft role, term or known leader has changed.
-    Role {
+    RoleChanged {
         /// The term in which this member leads, if it does.
         term: Option<u64>,
         /// The leader, if known.
@@ -55,61 +57,62 @@ pub enum Input<C> {
         leader: Option<NodeId>,
     },
     /// The member's fitness to lead was checked.
-    Fitness {
+    FitnessChecked {
         /// Whether the member's clock is accurate and its disks have free space.
         is_fit: bool,
     },
     /// Clients can now reach this member.
-    Serving,
+    ServingClients,
     /// One or more entries were applied.
-    Applied,
+    EntriesApplied,
     /// A gateway submitted a batch.
-    Submitted {
+    BatchSubmitted {
         /// The gateway that waits for the response.
         client: C,
-        /// The result of [`precheck`](crate::precheck).
+        /// The result of [`precheck_transactions`](crate::precheck_transactions).
         batch: PrecheckedBatch,
         /// The index of the last entry in this member's log.
-        last_index: u64,
+        last_log_index: u64,
     },
     /// A build has ended, with a block or with a failure.
-    Built(BuildId, Option<Proposal>),
+    BuildFinished(BlockBuildId, Option<BlockProposal>),
     /// A proposed entry was applied on this member, or its proposal has failed.
-    Outcome(ProposalId, Result<EntryResult, ProposalFailure>),
-    /// The timer set by the last [`Action::Wake`] has fired.
-    Timer,
+    ProposalOutcome(ProposedEntryId, Result<AppliedEntryResult, ProposalFailure>),
+    /// The timer set by the last [`Action::SetTimer`] has fired.
+    TimerFired,
     /// Sent about twice a second, for the checks that depend on time alone.
     Tick,
 }
 
-/// An output of the [`Producer`](crate::Producer). The caller performs the actions in order.
+/// An output of the [`BlockProducer`](crate::BlockProducer). The caller performs the actions in
+/// order.
 #[derive(Debug)]
-pub enum Action<C> {
+pub enum BlockProducerAction<C> {
     /// Wait until all committed entries are applied, and report [`Input::CaughtUp`] or
     /// [`Input::BarrierFailed`].
-    Barrier {
+    AwaitBarrier {
         /// The term in which this member was elected.
         term: u64,
     },
     /// Append an entry to the Raft log.
-    Propose {
-        /// If present, the caller reports [`Input::Outcome`] with it.
-        id: Option<ProposalId>,
+    ProposeEntry {
+        /// If present, the caller reports [`Input::ProposalOutcome`] with it.
+        id: Option<ProposedEntryId>,
         /// The encoded entry.
         bytes: Bytes,
         /// The decoded entry, which spares this member the decoding when it applies it.
         entry: LogEntry,
     },
-    /// Build a block and report [`Input::Built`].
-    Build(BuildId, BuildOrder),
+    /// Build a block and report [`Input::BuildFinished`].
+    BuildBlock(BlockBuildId, BlockBuildRequest),
     /// Remove the changes of the block with this hash, and of its descendants, from the trie.
-    Abandon(B256),
+    DiscardBlock(B256),
     /// Send a gateway the verdicts on its batch.
-    Respond(C, PendingVerdicts),
+    Respond(C, UnmergedAdmissionVerdicts),
     /// Notify a gateway that its batch was not admitted.
-    Refuse(C, Refusal),
-    /// Report [`Input::Timer`] at this time. It replaces any earlier timer.
-    Wake(Tick),
+    Refuse(C, TxBatchRefusal),
+    /// Report [`Input::TimerFired`] at this time. It replaces any earlier timer.
+    SetTimer(MonotonicMillis),
     /// Transfer leadership, because this member cannot make progress.
     StepDown {
         /// The term to give up.
@@ -120,26 +123,27 @@ pub enum Action<C> {
 /// The verdicts of the precheck and of the pool on a batch, before they are merged into one list.
 /// Merging searches the chain for each refused transaction, so it may be slow.
 #[derive(Debug)]
-pub struct PendingVerdicts {
+pub struct UnmergedAdmissionVerdicts {
     pub(super) batch: PrecheckedBatch,
     /// The pool's verdicts on the transactions that were proposed.
-    pub(super) proposed: Vec<Result<(), PoolError>>,
+    pub(super) pool_verdicts: Vec<Result<(), PoolError>>,
 }
 
-impl PendingVerdicts {
+impl UnmergedAdmissionVerdicts {
     /// Returns the number of refused transactions.
     pub fn refused_count(&self) -> usize {
-        self.batch.refused_count() + self.proposed.iter().filter(|verdict| verdict.is_err()).count()
+        self.batch.refused_count()
+            + self.pool_verdicts.iter().filter(|verdict| verdict.is_err()).count()
     }
 
     /// Returns whether a majority must confirm the leader before the verdicts are sent. A refusal
     /// writes no log entry, and a paused or partitioned leader may have a stale log.
-    pub fn needs_confirmation(&self) -> bool {
+    pub fn needs_leader_confirmation(&self) -> bool {
         self.refused_count() > 0
     }
 
     /// Returns one verdict for each transaction of the batch.
     pub fn merge(self, chain: &impl ChainView) -> Vec<Result<(), PoolError>> {
-        self.batch.verdicts(self.proposed, |hash| is_known(chain, hash))
+        self.batch.merge_verdicts(self.pool_verdicts, |hash| is_transaction_known(chain, hash))
     }
 }

@@ -6,9 +6,12 @@
 
 use alloy_consensus::{Signed, Transaction as _, TxEnvelope, TxLegacy, transaction::Recovered};
 use alloy_primitives::{Address, Signature, keccak256};
-use blockraft_primitives::{AdmitBatch, BlockTiming, NodeId, Tick, Transaction};
-use blockraft_replica::{AdmitId, BuildId, ClockReading, Command, Head, Leader, ProposalFailure};
-use blockraft_txpool::{PoolError, Refusal};
+use blockraft_primitives::{AdmissionBatch, BlockTiming, MonotonicMillis, NodeId, Transaction};
+use blockraft_replica::{
+    AdmissionProposalId, BlockBuildId, ClockReading, LeaderCommand, LeaderStateMachine,
+    ParentBlockRef, ProposalFailure,
+};
+use blockraft_txpool::{PoolError, TxBatchRefusal};
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf, sync::Arc};
 
 #[test]
@@ -21,7 +24,7 @@ fn scripted_protocol_scenarios_produce_the_expected_output() {
     assert!(!paths.is_empty(), "no scripts in {}", dir.display());
     for path in paths {
         let script = fs::read_to_string(&path).unwrap();
-        let actual = run(&script);
+        let actual = run_scenario(&script);
         if std::env::var_os("UPDATE_EXPECT").is_some() {
             fs::write(&path, &actual).unwrap();
         } else {
@@ -30,9 +33,9 @@ fn scripted_protocol_scenarios_produce_the_expected_output() {
     }
 }
 
-fn run(script: &str) -> String {
+fn run_scenario(script: &str) -> String {
     let mut out = String::new();
-    let mut fixture: Option<Fixture> = None;
+    let mut fixture: Option<LeaderScenarioFixture> = None;
     for line in script.lines() {
         let Some(event) = line.strip_prefix("> ") else {
             if line.is_empty() || line.starts_with('#') {
@@ -41,13 +44,13 @@ fn run(script: &str) -> String {
             continue;
         };
         writeln!(out, "{line}").unwrap();
-        let line = Line::parse(event);
+        let line = ScenarioEventLine::parse(event);
         match (line.name.as_str(), &mut fixture) {
-            ("start", fixture) => *fixture = Some(Fixture::new(&line)),
+            ("start", fixture) => *fixture = Some(LeaderScenarioFixture::new(&line)),
             ("clock", Some(fixture)) => fixture.set_clock(&line),
             (_, Some(fixture)) => {
                 for command in fixture.step(&line) {
-                    writeln!(out, "{}", show(&command)).unwrap();
+                    writeln!(out, "{}", format_command(&command)).unwrap();
                 }
             }
             (_, None) => panic!("a script begins with start"),
@@ -56,13 +59,13 @@ fn run(script: &str) -> String {
     out
 }
 
-struct Line {
+struct ScenarioEventLine {
     tick: u64,
     name: String,
     values: BTreeMap<String, String>,
 }
 
-impl Line {
+impl ScenarioEventLine {
     fn parse(text: &str) -> Self {
         let mut words = text.split_whitespace();
         let tick = words.next().and_then(|word| word.parse().ok()).expect("a tick");
@@ -98,58 +101,61 @@ impl Line {
 
     fn failure(&self) -> ProposalFailure {
         match self.text("failure") {
-            "unknown" => ProposalFailure::Unknown,
+            "unknown" => ProposalFailure::OutcomeUnknown,
             "not_proposed" => ProposalFailure::NotProposed { leader: self.node("leader") },
             other => panic!("no failure {other}"),
         }
     }
 }
 
-struct Fixture {
-    leader: Leader,
+struct LeaderScenarioFixture {
+    leader: LeaderStateMachine,
     /// The head that each started build would produce.
-    begun: BTreeMap<BuildId, Head>,
+    started_blocks: BTreeMap<BlockBuildId, ParentBlockRef>,
     /// Wall clock at tick 0.
     unix_ms: u64,
 }
 
-impl Fixture {
-    fn new(line: &Line) -> Self {
+impl LeaderScenarioFixture {
+    fn new(line: &ScenarioEventLine) -> Self {
         let unix_ms = line.number_or("unix_ms", 1_000_000);
-        let leader = Leader::new(line.number("block_time_ms"), head_of(line));
+        let leader = LeaderStateMachine::new(line.number("block_time_ms"), parse_head(line));
         let is_reached = line.values.get("serving").is_none_or(|serving| serving == "yes");
         let leader = if is_reached { leader } else { leader.with_start_delay() };
-        Self { leader, begun: BTreeMap::new(), unix_ms }
+        Self { leader, started_blocks: BTreeMap::new(), unix_ms }
     }
 
-    fn set_clock(&mut self, line: &Line) {
+    fn set_clock(&mut self, line: &ScenarioEventLine) {
         self.unix_ms = line.number("unix_ms") - line.tick;
     }
 
-    fn step(&mut self, line: &Line) -> Vec<Command> {
-        let now = ClockReading { tick: Tick(line.tick), unix_ms: self.unix_ms + line.tick };
+    fn step(&mut self, line: &ScenarioEventLine) -> Vec<LeaderCommand> {
+        let now = ClockReading {
+            monotonic: MonotonicMillis(line.tick),
+            unix_ms: self.unix_ms + line.tick,
+        };
         self.report(line, now);
         let commands = self.leader.advance(now);
         for command in &commands {
-            if let Command::BuildBlock { build, parent, timestamp }
-            | Command::BuildInstantBlock { build, parent, timestamp, .. } = *command
+            if let LeaderCommand::BuildBlock { build_id, parent, timestamp }
+            | LeaderCommand::BuildInstantBlock { build_id, parent, timestamp, .. } = *command
             {
-                self.begun.insert(build, head(parent.number + 1, timestamp));
+                self.started_blocks.insert(build_id, head(parent.number + 1, timestamp));
             }
         }
         commands
     }
 
     /// Calls the method of the leader that the line names.
-    fn report(&mut self, line: &Line, now: ClockReading) {
+    fn report(&mut self, line: &ScenarioEventLine, now: ClockReading) {
         let leader = &mut self.leader;
         let admit = || {
             let (term, seq) = line.id("id");
-            AdmitId { term, seq }
+            AdmissionProposalId { term, seq }
         };
         let build = || {
             let (term, seq) = line.id("id");
-            BuildId { term, seq }
+            BlockBuildId { term, seq }
         };
         match line.name.as_str() {
             "elected" => leader.on_elected(line.number("term")),
@@ -166,18 +172,18 @@ impl Fixture {
                     _ => leader.on_submitted_to_idle_pool(ticket, transactions, now),
                 }
             }
-            "admit_applied" => leader.on_admit_applied(admit(), verdicts_of(line)),
-            "admit_failed" => leader.on_admit_failed(admit(), line.failure()),
-            "pool_ready" => leader.on_pool_ready(),
-            "pool_crowded" => leader.on_pool_crowded(now),
+            "admit_applied" => leader.on_admission_applied(admit(), parse_verdicts(line)),
+            "admit_failed" => leader.on_admission_failed(admit(), line.failure()),
+            "pool_ready" => leader.on_executable_transactions(),
+            "pool_crowded" => leader.on_pool_needs_eviction(now),
             "fitness" => leader.set_fitness(line.text("fit") == "yes"),
             "block_built" => {
                 let empty = line.text("empty") == "yes";
-                leader.on_block_built(build(), self.begun[&build()], empty, now);
+                leader.on_block_built(build(), self.started_blocks[&build()], empty, now);
             }
             "build_failed" => leader.on_build_failed(build(), now),
-            "block_applied" => leader.on_block_applied(head_of(line)),
-            "proposal_failed" => leader.on_proposal_failed(build(), line.failure(), now),
+            "block_applied" => leader.on_block_applied(parse_head(line)),
+            "proposal_failed" => leader.on_block_proposal_failed(build(), line.failure(), now),
             "pace" => {
                 let timing = BlockTiming {
                     block_time_ms: line.number("block_time_ms"),
@@ -187,24 +193,24 @@ impl Fixture {
                 leader.set_block_timing(timing, now);
             }
             "owed" => leader.set_requested_blocks(line.number("blocks")),
-            "serving" => leader.on_serving(now),
+            "serving" => leader.on_serving_clients(now),
             "timer" => leader.on_timer(),
             other => panic!("no event {other}"),
         }
     }
 }
 
-fn head_of(line: &Line) -> Head {
+fn parse_head(line: &ScenarioEventLine) -> ParentBlockRef {
     head(line.number("number"), line.number("time"))
 }
 
-fn head(number: u64, timestamp: u64) -> Head {
-    Head { number, hash: keccak256(number.to_be_bytes()), timestamp }
+fn head(number: u64, timestamp: u64) -> ParentBlockRef {
+    ParentBlockRef { number, hash: keccak256(number.to_be_bytes()), timestamp }
 }
 
 /// Parses a comma-separated list of the verdicts `ok`, `known` and `full`, each with `*N` to repeat
 /// it.
-fn verdicts_of(line: &Line) -> Vec<Result<(), PoolError>> {
+fn parse_verdicts(line: &ScenarioEventLine) -> Vec<Result<(), PoolError>> {
     let verdicts = line.text("verdicts").split(',').flat_map(|word| {
         let (name, count) = word.split_once('*').unwrap_or((word, "1"));
         let verdict = match name {
@@ -224,32 +230,43 @@ fn transaction(nonce: u64, bytes: u64) -> Transaction {
     Arc::new(Recovered::new_unchecked(TxEnvelope::Legacy(signed), Address::ZERO))
 }
 
-fn show(command: &Command) -> String {
+fn format_command(command: &LeaderCommand) -> String {
     match command {
-        Command::Barrier { term } => format!("barrier term={term}"),
-        Command::ProposeAdmit { admit, batch } => {
-            format!("propose_admit {}.{} {}", admit.term, admit.seq, show_batch(batch))
-        }
-        Command::BuildBlock { build, parent, timestamp } => {
-            assert_eq!(parent.hash, keccak256(parent.number.to_be_bytes()));
-            let BuildId { term, seq } = build;
-            format!("build_block {term}.{seq} parent={} time={timestamp}", parent.number)
-        }
-        Command::ProposeBlock { build } => format!("propose_block {}.{}", build.term, build.seq),
-        Command::BuildInstantBlock { build, parent, transactions, .. } => {
-            let batch = show_batch(&AdmitBatch { transactions: transactions.clone() });
+        LeaderCommand::AwaitBarrier { term } => format!("barrier term={term}"),
+        LeaderCommand::ProposeAdmission { proposal_id, batch } => {
             format!(
-                "build_instant_block {}.{} parent={} {batch}",
-                build.term, build.seq, parent.number
+                "propose_admit {}.{} {}",
+                proposal_id.term,
+                proposal_id.seq,
+                format_batch(batch)
             )
         }
-        Command::ProposeInstantBlock { admit, batch, build } => {
-            let ids =
-                format!("admit={}.{} build={}.{}", admit.term, admit.seq, build.term, build.seq);
-            format!("propose_instant_block {ids} {}", show_batch(batch))
+        LeaderCommand::BuildBlock { build_id, parent, timestamp } => {
+            assert_eq!(parent.hash, keccak256(parent.number.to_be_bytes()));
+            let BlockBuildId { term, seq } = build_id;
+            format!("build_block {term}.{seq} parent={} time={timestamp}", parent.number)
         }
-        Command::DiscardBlock { build } => format!("discard_block {}.{}", build.term, build.seq),
-        Command::Reply { ticket, verdicts } => {
+        LeaderCommand::ProposeBlock { build_id } => {
+            format!("propose_block {}.{}", build_id.term, build_id.seq)
+        }
+        LeaderCommand::BuildInstantBlock { build_id, parent, transactions, .. } => {
+            let batch = format_batch(&AdmissionBatch { transactions: transactions.clone() });
+            format!(
+                "build_instant_block {}.{} parent={} {batch}",
+                build_id.term, build_id.seq, parent.number
+            )
+        }
+        LeaderCommand::ProposeInstantBlock { proposal_id, batch, build_id } => {
+            let ids = format!(
+                "admit={}.{} build={}.{}",
+                proposal_id.term, proposal_id.seq, build_id.term, build_id.seq
+            );
+            format!("propose_instant_block {ids} {}", format_batch(batch))
+        }
+        LeaderCommand::DiscardBlock { build_id } => {
+            format!("discard_block {}.{}", build_id.term, build_id.seq)
+        }
+        LeaderCommand::Respond { submission_id, verdicts } => {
             let mut runs: Vec<(String, usize)> = Vec::new();
             for verdict in verdicts {
                 let text = verdict.as_ref().map_or_else(ToString::to_string, |()| "ok".to_owned());
@@ -259,24 +276,26 @@ fn show(command: &Command) -> String {
                 }
             }
             let runs: Vec<_> = runs.iter().map(|(text, n)| format!("{text} * {n}")).collect();
-            format!("reply {ticket}: {}", runs.join(", ")).trim_end().to_owned()
+            format!("reply {submission_id}: {}", runs.join(", ")).trim_end().to_owned()
         }
-        Command::Refuse { tickets, refusal } => {
-            let tickets: Vec<_> = tickets.iter().map(ToString::to_string).collect();
+        LeaderCommand::Refuse { submission_ids, refusal } => {
+            let submission_ids: Vec<_> = submission_ids.iter().map(ToString::to_string).collect();
             let leader = match refusal {
-                Refusal::NotLeader { leader: Some(leader) } => format!(" (node {leader} does)"),
+                TxBatchRefusal::NotLeader { leader: Some(leader) } => {
+                    format!(" (node {leader} does)")
+                }
                 _ => String::new(),
             };
-            format!("refuse {}: {refusal}{leader}", tickets.join(","))
+            format!("refuse {}: {refusal}{leader}", submission_ids.join(","))
         }
-        Command::Wake { at } => format!("wake {}", at.0),
-        Command::MakeRoom { is_idle } => format!("make_room idle={is_idle}"),
-        Command::StepDown { term } => format!("step_down term={term}"),
+        LeaderCommand::SetTimer { at } => format!("wake {}", at.0),
+        LeaderCommand::EvictTransactions { is_idle } => format!("make_room idle={is_idle}"),
+        LeaderCommand::StepDown { term } => format!("step_down term={term}"),
     }
 }
 
 /// Formats each submission's consecutive transactions as `id:first-last`.
-fn show_batch(batch: &AdmitBatch) -> String {
+fn format_batch(batch: &AdmissionBatch) -> String {
     let mut runs: Vec<(u64, u64, u64)> = Vec::new();
     for tx in &batch.transactions {
         let ticket = tx.nonce() / 10_000;

@@ -5,33 +5,33 @@
 //! other reads wait for a thread. Writes are never cancelled.
 
 use super::{
-    connections::Connection,
-    workers::{Workers, read_timeout_error},
+    connections::ClientConnection,
+    workers::{RpcWorkers, read_timeout_error},
 };
 use crate::error::RpcResult;
 use std::{cell::Cell, sync::Arc, time::Duration};
 
 /// How long the reads of a request continue after the end of its connection's input.
-const GRACE_PERIOD: Duration = Duration::from_secs(1);
+const ABANDONMENT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Interval between checks of whether the client of a running or queued read has disconnected.
-pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const ABANDONMENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
-    static REQUEST: Request;
+    static REQUEST: AbandonmentState;
 }
 
 /// Tracks whether the client has abandoned the running HTTP request.
-struct Request {
-    connection: Arc<Connection>,
+struct AbandonmentState {
+    connection: Arc<ClientConnection>,
     /// Whether the request was found abandoned. It stays set, so that the remaining reads of a
     /// batch do not start when the contention ends.
     is_cancelled: Cell<bool>,
 }
 
-impl Request {
-    fn is_abandoned(&self, workers: &Workers) -> bool {
+impl AbandonmentState {
+    fn is_abandoned(&self, workers: &RpcWorkers) -> bool {
         let closed_at = self.connection.input_closed_at.get();
-        if closed_at.is_some_and(|closed_at| closed_at.elapsed() >= GRACE_PERIOD)
+        if closed_at.is_some_and(|closed_at| closed_at.elapsed() >= ABANDONMENT_GRACE_PERIOD)
             && workers.is_contended()
         {
             self.is_cancelled.set(true);
@@ -41,23 +41,23 @@ impl Request {
 }
 
 /// Runs the calls of an HTTP request that arrived on `connection`, in the scope that
-/// [`unless_abandoned`] checks.
-pub(crate) fn run_for<F: Future>(
-    connection: Arc<Connection>,
+/// [`cancel_if_abandoned`] checks.
+pub(crate) fn run_with_abandonment_check<F: Future>(
+    connection: Arc<ClientConnection>,
     calls: F,
 ) -> impl Future<Output = F::Output> {
-    REQUEST.scope(Request { connection, is_cancelled: Cell::new(false) }, calls)
+    REQUEST.scope(AbandonmentState { connection, is_cancelled: Cell::new(false) }, calls)
 }
 
 /// Runs a read, and cancels it if the current request is abandoned. It never cancels outside
-/// [`run_for`].
-pub(crate) async fn unless_abandoned<T>(
-    workers: &Workers,
+/// [`run_with_abandonment_check`].
+pub(crate) async fn cancel_if_abandoned<T>(
+    workers: &RpcWorkers,
     read: impl Future<Output = RpcResult<T>> + Send,
 ) -> RpcResult<T> {
     let abandoned = async {
         while !REQUEST.try_with(|request| request.is_abandoned(workers)).unwrap_or(false) {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(ABANDONMENT_CHECK_INTERVAL).await;
         }
     };
     tokio::select! {

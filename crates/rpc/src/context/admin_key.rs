@@ -1,6 +1,6 @@
 //! The key that the `perm_` methods require.
 
-use super::guests::{KEY_LEN_MIN, TestKey};
+use super::guests::{ACCESS_KEY_LEN_MIN, TestKey};
 use std::str::FromStr;
 
 tokio::task_local! {
@@ -18,7 +18,7 @@ impl FromStr for AdminKey {
     fn from_str(key: &str) -> Result<Self, String> {
         let invalid = |_| {
             format!(
-                "an admin key must have at least {KEY_LEN_MIN} characters, using only letters, digits, `-` and `_`"
+                "an admin key must have at least {ACCESS_KEY_LEN_MIN} characters, using only letters, digits, `-` and `_`"
             )
         };
         key.parse().map(Self).map_err(invalid)
@@ -27,8 +27,8 @@ impl FromStr for AdminKey {
 
 impl AdminKey {
     /// Returns whether an HTTP request carries this admin key.
-    pub(crate) fn is_in<B>(&self, request: &http::Request<B>) -> bool {
-        self.0.is_in(request)
+    pub(crate) fn is_in_request<B>(&self, request: &http::Request<B>) -> bool {
+        self.0.is_in_request(request)
     }
 }
 

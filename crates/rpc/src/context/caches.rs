@@ -4,42 +4,42 @@
 use super::call_database::BlockWrites;
 use alloy_primitives::B256;
 use blockraft_execution::CodeCache;
-use blockraft_primitives::limits::{RPC_FEE_CACHE_BYTES_MAX, RPC_REPLAY_CACHE_BYTES_MAX};
-use blockraft_storage::{Cache, HistoryVersion};
+use blockraft_primitives::limits::{RPC_FEE_CACHE_BYTES_MAX, RPC_TRACE_STATE_CACHE_BYTES_MAX};
+use blockraft_storage::{BoundedCache, HistoryVersion};
 use parking_lot::RwLock;
 
 /// The caches of one RPC server's read methods.
-pub(crate) struct Caches {
+pub(crate) struct RpcCaches {
     /// Analysed bytecode for calls. Block execution has a separate cache, so that calls neither
     /// evict its code nor hold its lock.
     pub(crate) code: CodeCache,
     /// The distinct tips of a block in ascending order, each with the gas used at that tip or less.
-    pub(crate) tips: Cache<B256, Vec<(u128, u64)>>,
+    pub(crate) block_tips: BoundedCache<B256, Vec<(u128, u64)>>,
     /// The `eth_feeHistory` rewards, by block hash and the bit patterns of the requested
-    /// percentiles. Far more blocks fit here than in `tips`.
-    pub(crate) rewards: Cache<(B256, Vec<u64>), Vec<u128>>,
+    /// percentiles. Far more blocks fit here than in `block_tips`.
+    pub(crate) fee_rewards: BoundedCache<(B256, Vec<u64>), Vec<u128>>,
     /// The writes of re-executed transactions, by block. The hash alone is not enough: after a
     /// revert or a reset, test methods can produce the same block from another state.
-    pub(crate) replays: Cache<(B256, HistoryVersion), RwLock<BlockWrites>>,
+    pub(crate) block_writes: BoundedCache<(B256, HistoryVersion), RwLock<BlockWrites>>,
 }
 
-impl Caches {
+impl RpcCaches {
     pub(super) fn new() -> Self {
         Self {
             code: CodeCache::default(),
-            tips: Cache::new(RPC_FEE_CACHE_BYTES_MAX),
-            rewards: Cache::new(RPC_FEE_CACHE_BYTES_MAX),
-            replays: Cache::new(RPC_REPLAY_CACHE_BYTES_MAX),
+            block_tips: BoundedCache::new(RPC_FEE_CACHE_BYTES_MAX),
+            fee_rewards: BoundedCache::new(RPC_FEE_CACHE_BYTES_MAX),
+            block_writes: BoundedCache::new(RPC_TRACE_STATE_CACHE_BYTES_MAX),
         }
     }
 
     /// Updates the metric of each cache's size.
     pub(crate) fn record_sizes(&self) {
         for (cache, bytes) in [
-            ("call_code", self.code.bytes()),
-            ("fee_tips", self.tips.bytes()),
-            ("fee_rewards", self.rewards.bytes()),
-            ("replayed_states", self.replays.bytes()),
+            ("call_code", self.code.memory_usage_bytes()),
+            ("fee_tips", self.block_tips.memory_bytes()),
+            ("fee_rewards", self.fee_rewards.memory_bytes()),
+            ("replayed_states", self.block_writes.memory_bytes()),
         ] {
             metrics::gauge!("blockraft_cache_bytes", "cache" => cache).set(bytes as f64);
         }

@@ -1,7 +1,7 @@
 //! The database that calls and traces read: the state after a block, and optionally the first
 //! transactions of the next one.
 
-use super::api::Api;
+use super::api::RpcApi;
 use alloy_primitives::{
     Address, B256, U256,
     map::{AddressMap, B256Map, U256Map},
@@ -21,17 +21,17 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub(crate) struct CallDatabase {
     state: StateDatabase<StateView>,
-    code: Option<CodeCache>,
+    code_cache: Option<CodeCache>,
     /// The writes of the next block, and the number of its transactions that are visible.
-    replayed: Option<(Arc<RwLock<BlockWrites>>, usize)>,
+    block_writes: Option<(Arc<RwLock<BlockWrites>>, usize)>,
 }
 
 impl CallDatabase {
-    pub(crate) fn new(api: &Api, view: StateView, spec_id: SpecId) -> Self {
+    pub(crate) fn new(api: &RpcApi, view: StateView, spec_id: SpecId) -> Self {
         // A forked chain must observe every read, to fetch and log the values that a transaction
         // needs.
-        let code_cache = view.forked_hash().is_none().then(|| api.caches.code.clone());
-        Self { state: StateDatabase::new(view, spec_id), code: code_cache, replayed: None }
+        let code_cache = view.fork_block_hash().is_none().then(|| api.caches.code.clone());
+        Self { state: StateDatabase::new(view, spec_id), code_cache, block_writes: None }
     }
 
     /// Returns the state after the block, without the writes of re-executed transactions.
@@ -40,12 +40,15 @@ impl CallDatabase {
     }
 
     /// Makes the first `count` transactions of `writes` visible.
-    pub(crate) fn resume(&mut self, writes: Arc<RwLock<BlockWrites>>, tx_count: usize) {
-        self.replayed = Some((writes, tx_count));
+    pub(crate) fn set_block_writes(&mut self, writes: Arc<RwLock<BlockWrites>>, tx_count: usize) {
+        self.block_writes = Some((writes, tx_count));
     }
 
-    fn replayed<T>(&self, read: impl FnOnce(&BlockWrites, usize) -> Option<T>) -> Option<T> {
-        self.replayed.as_ref().and_then(|(writes, tx_count)| read(&writes.read(), *tx_count))
+    fn read_block_writes<T>(
+        &self,
+        read: impl FnOnce(&BlockWrites, usize) -> Option<T>,
+    ) -> Option<T> {
+        self.block_writes.as_ref().and_then(|(writes, tx_count)| read(&writes.read(), *tx_count))
     }
 }
 
@@ -53,23 +56,27 @@ impl DatabaseRef for CallDatabase {
     type Error = DatabaseError;
 
     fn basic_ref(&self, address: Address) -> Result<Option<AccountInfo>, DatabaseError> {
-        let written = self.replayed(|writes, tx_count| {
-            Some(writes.accounts.get(&address)?.info.at(tx_count)?.1.clone())
+        let written = self.read_block_writes(|writes, tx_count| {
+            Some(writes.accounts.get(&address)?.info.visible_after(tx_count)?.1.clone())
         });
         written.map_or_else(|| self.state.basic_ref(address), Ok)
     }
 
     fn code_by_hash_ref(&self, hash: B256) -> Result<Bytecode, DatabaseError> {
-        match (self.replayed(|writes, _| writes.codes.get(&hash).cloned()), &self.code) {
+        match (
+            self.read_block_writes(|writes, _| writes.codes.get(&hash).cloned()),
+            &self.code_cache,
+        ) {
             (Some(code), _) => Ok(code),
-            (None, Some(cache)) => cache.code(self.reader(), hash),
+            (None, Some(cache)) => cache.get_or_load(self.reader(), hash),
             (None, None) => self.state.code_by_hash_ref(hash),
         }
     }
 
     fn storage_ref(&self, address: Address, slot: U256) -> Result<U256, DatabaseError> {
-        let written =
-            self.replayed(|writes, tx_count| writes.accounts.get(&address)?.slot(&slot, tx_count));
+        let written = self.read_block_writes(|writes, tx_count| {
+            writes.accounts.get(&address)?.slot_after(&slot, tx_count)
+        });
         written.map_or_else(|| self.state.storage_ref(address, slot), Ok)
     }
 
@@ -83,7 +90,7 @@ impl DatabaseRef for CallDatabase {
 #[derive(Debug, Default)]
 pub(crate) struct BlockWrites {
     /// The number of recorded transactions.
-    pub(crate) count: usize,
+    pub(crate) tx_count: usize,
     /// The estimated memory use of the recorded writes, in bytes.
     pub(crate) bytes: usize,
     accounts: AddressMap<AccountWrites>,
@@ -92,16 +99,16 @@ pub(crate) struct BlockWrites {
 
 #[derive(Debug, Default)]
 struct AccountWrites {
-    info: Versions<Option<AccountInfo>>,
+    info: TxVersionedValue<Option<AccountInfo>>,
     /// The creations and destructions of the account, which clear its storage.
-    wipes: Versions<()>,
-    slots: U256Map<Versions<U256>>,
+    storage_wipes: TxVersionedValue<()>,
+    slots: U256Map<TxVersionedValue<U256>>,
 }
 
 /// Values in the order of their writes, each with the number of transactions after which it is
 /// visible.
 #[derive(Debug, Default)]
-struct Versions<T>(Vec<(usize, T)>);
+struct TxVersionedValue<T>(Vec<(usize, T)>);
 
 impl BlockWrites {
     /// Starts with the state that the system calls before the first transaction have left in
@@ -114,27 +121,27 @@ impl BlockWrites {
                 AccountState::StorageCleared | AccountState::NotExisting
             );
             let slots = account.storage.iter().map(|(slot, value)| (*slot, *value));
-            writes.write(*address, account.info().as_ref(), is_wiped, slots);
+            writes.record_account(*address, account.info().as_ref(), is_wiped, slots);
         }
         writes
     }
 
     /// Records the changes of the next transaction.
     pub(crate) fn push(&mut self, changes: &EvmState) {
-        self.count += 1;
+        self.tx_count += 1;
         for (address, account) in changes.iter().filter(|(_, account)| account.is_touched()) {
             if account.is_selfdestructed() {
-                self.write(*address, None, true, std::iter::empty());
+                self.record_account(*address, None, true, std::iter::empty());
             } else {
                 let slots = account
                     .changed_storage_slots()
                     .map(|(slot, value)| (*slot, value.present_value()));
-                self.write(*address, Some(&account.info), account.is_created(), slots);
+                self.record_account(*address, Some(&account.info), account.is_created(), slots);
             }
         }
     }
 
-    fn write(
+    fn record_account(
         &mut self,
         address: Address,
         info: Option<&AccountInfo>,
@@ -153,33 +160,34 @@ impl BlockWrites {
         });
         let info = info.map(|info| AccountInfo { code: None, ..info.clone() });
         if account.info.0.last().is_none_or(|(_, last)| *last != info) {
-            self.bytes += account.info.push(self.count, info);
+            self.bytes += account.info.push(self.tx_count, info);
         }
         if is_wiped {
-            self.bytes += account.wipes.push(self.count, ());
+            self.bytes += account.storage_wipes.push(self.tx_count, ());
         }
         let capacity = account.slots.capacity();
         for (slot, value) in slots {
-            self.bytes += account.slots.entry(slot).or_default().push(self.count, value);
+            self.bytes += account.slots.entry(slot).or_default().push(self.tx_count, value);
         }
-        self.bytes += (account.slots.capacity() - capacity) * size_of::<(U256, Versions<U256>)>();
+        self.bytes +=
+            (account.slots.capacity() - capacity) * size_of::<(U256, TxVersionedValue<U256>)>();
     }
 }
 
 impl AccountWrites {
     /// Returns a slot after `count` transactions; `None` if they have not changed it.
-    fn slot(&self, slot: &U256, tx_count: usize) -> Option<U256> {
-        let wiped = self.wipes.at(tx_count).map(|(version, ())| *version);
-        match self.slots.get(slot).and_then(|versions| versions.at(tx_count)) {
+    fn slot_after(&self, slot: &U256, tx_count: usize) -> Option<U256> {
+        let wiped = self.storage_wipes.visible_after(tx_count).map(|(version, ())| *version);
+        match self.slots.get(slot).and_then(|versions| versions.visible_after(tx_count)) {
             Some((version, value)) if Some(*version) >= wiped => Some(*value),
             _ => wiped.map(|_| U256::ZERO),
         }
     }
 }
 
-impl<T> Versions<T> {
+impl<T> TxVersionedValue<T> {
     /// Returns the version that is visible after `count` transactions.
-    fn at(&self, tx_count: usize) -> Option<&(usize, T)> {
+    fn visible_after(&self, tx_count: usize) -> Option<&(usize, T)> {
         self.0[..self.0.partition_point(|(version, _)| *version <= tx_count)].last()
     }
 

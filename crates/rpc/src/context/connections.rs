@@ -1,7 +1,7 @@
 //! The connections of one port: their number, their share of the port's memory budget, and their
 //! eviction.
 
-use blockraft_primitives::limits::{RPC_CONNECTION_BYTES_MAX, RPC_WAITING_BYTES_MAX};
+use blockraft_primitives::limits::{RPC_BUFFERED_BYTES_MAX, RPC_CONNECTION_BUFFER_BYTES_MAX};
 use hyper::upgrade::OnUpgrade;
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
@@ -17,61 +17,61 @@ use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 /// The size in bytes from which a request or response counts against the port's memory budget.
-pub(crate) const LONG_BYTES: usize = 64 * 1024;
+pub(crate) const LARGE_BUFFER_BYTES: usize = 64 * 1024;
 /// A client that reads nothing for this long is evicted when memory is needed.
-const STALLED: Duration = Duration::from_secs(2);
+const STALL_EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a response may wait for memory. Stalled clients are evicted by then.
-const MEMORY_WAIT: Duration = Duration::from_secs(3);
+const MEMORY_RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between attempts to reserve memory.
-const MEMORY_RETRY: Duration = Duration::from_millis(20);
+const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum interval between scans for stalled clients.
-const SEARCH_PAUSE_MS: u64 = 100;
+const STALL_SCAN_INTERVAL_MS: u64 = 100;
 /// Per-client buffer limit once the port's memory budget is half used.
-const CROWDED_BYTES_MAX: usize = 64 * 1024;
+const MEMORY_PRESSURE_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of responses that wait for memory at the same time.
 const MEMORY_WAITER_COUNT_MAX: usize = 8;
 
 /// The open client connections of an RPC port, and their shared memory budget.
-pub(crate) struct Connections {
+pub(crate) struct PortConnections {
     count_max: usize,
     /// Cancelled to close all connections.
-    ended: CancellationToken,
-    started: Instant,
+    shutdown: CancellationToken,
+    started_at: Instant,
     open: Mutex<OpenConnections>,
-    /// The bytes reserved by all connections together, at most `RPC_WAITING_BYTES_MAX`.
-    waiting_bytes: AtomicUsize,
-    waiters: Semaphore,
+    /// The bytes reserved by all connections together, at most `RPC_BUFFERED_BYTES_MAX`.
+    reserved_bytes: AtomicUsize,
+    memory_waiter_permits: Semaphore,
     /// Time of the last scan for stalled clients, in milliseconds since the port was opened.
-    searched_at_ms: AtomicU64,
+    last_stall_scan_ms: AtomicU64,
 }
 
 #[derive(Default)]
 struct OpenConnections {
     next_id: u64,
-    by_id: BTreeMap<u64, Arc<Connection>>,
+    by_id: BTreeMap<u64, Arc<ClientConnection>>,
 }
 
 /// The state of one connection, shared by the tasks that serve it.
-pub(crate) struct Connection {
-    port: Arc<Connections>,
+pub(crate) struct ClientConnection {
+    port: Arc<PortConnections>,
     id: u64,
     /// Cancelled when the connection is evicted, or the port closes.
-    pub(crate) cut: CancellationToken,
-    calls: AtomicUsize,
+    pub(crate) close_token: CancellationToken,
+    running_call_count: AtomicUsize,
     /// The bytes reserved for requests that have no response yet.
     request_bytes: AtomicUsize,
     /// The bytes reserved for responses that the client has not read.
     response_bytes: AtomicUsize,
     /// Time of the last request or I/O, in milliseconds since the port was opened.
-    moved_at_ms: AtomicU64,
-    has_asked: AtomicBool,
+    last_activity_ms: AtomicU64,
+    has_sent_request: AtomicBool,
     has_subscriptions: AtomicBool,
     /// Whether the last request got its response before its body had been read.
     pub(crate) has_unread_body: AtomicBool,
     /// When the client closed the connection, or its sending side.
     pub(crate) input_closed_at: OnceLock<Instant>,
     /// Whether the last request, or the handshake of a WebSocket, had the test key.
-    pub(crate) has_key: AtomicBool,
+    pub(crate) has_test_key: AtomicBool,
     /// Whether the last request, or the handshake of a WebSocket, had the admin key.
     pub(crate) has_admin_key: AtomicBool,
     /// Whether its WebSocket handshake has agreed on the protocol of
@@ -82,10 +82,10 @@ pub(crate) struct Connection {
 }
 
 /// Counts a connection against the port's connection limit until it is dropped.
-pub(crate) struct ConnectionPermit(pub(crate) Arc<Connection>);
+pub(crate) struct ConnectionPermit(pub(crate) Arc<ClientConnection>);
 
 /// Marks a connection as busy with a call, and therefore not idle, until it is dropped.
-pub(crate) struct CallGuard(Arc<Connection>);
+pub(crate) struct RunningCallGuard(Arc<ClientConnection>);
 
 /// The kind of buffer that a reservation is for.
 #[derive(Clone, Copy)]
@@ -96,46 +96,46 @@ enum BufferKind {
 
 /// A connection's share of the port's memory budget, which is released on drop.
 pub(crate) struct MemoryReservation {
-    connection: Arc<Connection>,
-    part: BufferKind,
+    connection: Arc<ClientConnection>,
+    kind: BufferKind,
     pub(crate) bytes: usize,
 }
 
-impl Connections {
+impl PortConnections {
     pub(crate) fn new(count_max: usize, shutdown: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             count_max,
-            ended: shutdown,
-            started: Instant::now(),
+            shutdown,
+            started_at: Instant::now(),
             open: Mutex::default(),
-            waiting_bytes: AtomicUsize::new(0),
-            waiters: Semaphore::new(MEMORY_WAITER_COUNT_MAX),
-            searched_at_ms: AtomicU64::new(0),
+            reserved_bytes: AtomicUsize::new(0),
+            memory_waiter_permits: Semaphore::new(MEMORY_WAITER_COUNT_MAX),
+            last_stall_scan_ms: AtomicU64::new(0),
         })
     }
 
     /// Admits a connection. At the limit, the one that has been idle for longest is evicted; `None`
     /// if none is idle.
-    pub(crate) fn open(self: &Arc<Self>) -> Option<ConnectionPermit> {
+    pub(crate) fn register(self: &Arc<Self>) -> Option<ConnectionPermit> {
         let mut open = self.open.lock();
-        if open.by_id.len() >= self.count_max && !open.make_room() {
+        if open.by_id.len() >= self.count_max && !open.evict_idle() {
             return None;
         }
         open.next_id += 1;
         let id = open.next_id;
-        let connection = Arc::new(Connection {
+        let connection = Arc::new(ClientConnection {
             port: self.clone(),
             id,
-            cut: self.ended.child_token(),
-            calls: AtomicUsize::new(0),
+            close_token: self.shutdown.child_token(),
+            running_call_count: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
             response_bytes: AtomicUsize::new(0),
-            moved_at_ms: AtomicU64::new(self.now_ms()),
-            has_asked: AtomicBool::new(false),
+            last_activity_ms: AtomicU64::new(self.now_ms()),
+            has_sent_request: AtomicBool::new(false),
             has_subscriptions: AtomicBool::new(false),
             has_unread_body: AtomicBool::new(false),
             input_closed_at: OnceLock::new(),
-            has_key: AtomicBool::new(false),
+            has_test_key: AtomicBool::new(false),
             has_admin_key: AtomicBool::new(false),
             is_resumable: AtomicBool::new(false),
             upgrade: Mutex::default(),
@@ -146,25 +146,25 @@ impl Connections {
     }
 
     /// Closes the connection that has been idle the longest, if any.
-    pub(crate) fn make_room(&self) {
-        self.open.lock().make_room();
+    pub(crate) fn evict_idle(&self) {
+        self.open.lock().evict_idle();
     }
 
     /// Closes connections whose clients have stopped reading.
-    fn cut_stalled(&self) {
+    fn evict_stalled(&self) {
         // Many connections may need memory at once, and one scan serves them all.
         let now_ms = self.now_ms();
-        if now_ms < self.searched_at_ms.load(Relaxed) + SEARCH_PAUSE_MS {
+        if now_ms < self.last_stall_scan_ms.load(Relaxed) + STALL_SCAN_INTERVAL_MS {
             return;
         }
-        self.searched_at_ms.store(now_ms, Relaxed);
-        let cutoff_ms = now_ms.saturating_sub(STALLED.as_millis() as u64);
+        self.last_stall_scan_ms.store(now_ms, Relaxed);
+        let cutoff_ms = now_ms.saturating_sub(STALL_EVICTION_TIMEOUT.as_millis() as u64);
         self.open.lock().by_id.retain(|_, connection| {
             let has_unread = connection.response_bytes.load(Relaxed) > 0;
-            let is_sending =
-                connection.request_bytes.load(Relaxed) > 0 && connection.calls.load(Relaxed) == 0;
+            let is_sending = connection.request_bytes.load(Relaxed) > 0
+                && connection.running_call_count.load(Relaxed) == 0;
             let is_stalled =
-                (has_unread || is_sending) && connection.moved_at_ms.load(Relaxed) < cutoff_ms;
+                (has_unread || is_sending) && connection.last_activity_ms.load(Relaxed) < cutoff_ms;
             if is_stalled {
                 connection.evict("unread");
             }
@@ -173,17 +173,20 @@ impl Connections {
     }
 
     fn now_ms(&self) -> u64 {
-        self.started.elapsed().as_millis() as u64
+        self.started_at.elapsed().as_millis() as u64
     }
 }
 
 impl OpenConnections {
     /// Evicts the connection that has been idle for longest. Subscribers go last, because idleness
     /// is normal for them.
-    fn make_room(&mut self) -> bool {
-        let idle = self.by_id.values().filter(|connection| connection.calls.load(Relaxed) == 0);
+    fn evict_idle(&mut self) -> bool {
+        let idle = self
+            .by_id
+            .values()
+            .filter(|connection| connection.running_call_count.load(Relaxed) == 0);
         let longest_idle = idle.min_by_key(|connection| {
-            (connection.has_subscriptions.load(Relaxed), connection.moved_at_ms.load(Relaxed))
+            (connection.has_subscriptions.load(Relaxed), connection.last_activity_ms.load(Relaxed))
         });
         let Some(longest_idle) = longest_idle.cloned() else { return false };
         longest_idle.evict("idle");
@@ -199,31 +202,33 @@ impl Drop for ConnectionPermit {
     }
 }
 
-impl Connection {
+impl ClientConnection {
     fn evict(&self, reason: &'static str) {
         counter!("blockraft_rpc_server_connections_cut_total", "reason" => reason).increment(1);
-        self.cut.cancel();
+        self.close_token.cancel();
     }
 
     /// Resets the idle time, after a request or after I/O.
     pub(crate) fn record_activity(&self) {
-        self.moved_at_ms.store(self.port.now_ms(), Relaxed);
+        self.last_activity_ms.store(self.port.now_ms(), Relaxed);
     }
 
     /// Returns the time since the last activity.
     pub(crate) fn idle_time(&self) -> Duration {
-        Duration::from_millis(self.port.now_ms().saturating_sub(self.moved_at_ms.load(Relaxed)))
+        Duration::from_millis(
+            self.port.now_ms().saturating_sub(self.last_activity_ms.load(Relaxed)),
+        )
     }
 
     /// Records that the client has sent a request.
     pub(crate) fn record_request(&self) {
-        self.has_asked.store(true, Relaxed);
+        self.has_sent_request.store(true, Relaxed);
         self.record_activity();
     }
 
     /// Returns whether the client has sent any request on this connection.
-    pub(crate) fn has_asked(&self) -> bool {
-        self.has_asked.load(Relaxed)
+    pub(crate) fn has_sent_request(&self) -> bool {
+        self.has_sent_request.load(Relaxed)
     }
 
     pub(crate) fn set_has_subscriptions(&self, has_subscriptions: bool) {
@@ -231,33 +236,40 @@ impl Connection {
     }
 
     /// Marks the connection as busy until the returned value is dropped.
-    pub(crate) fn begin_call(self: &Arc<Self>) -> CallGuard {
-        self.calls.fetch_add(1, Relaxed);
-        CallGuard(self.clone())
+    pub(crate) fn start_call(self: &Arc<Self>) -> RunningCallGuard {
+        self.running_call_count.fetch_add(1, Relaxed);
+        RunningCallGuard(self.clone())
     }
 
     /// Returns whether more responses may be buffered for this client before it reads the pending
     /// ones.
-    pub(crate) fn has_room(&self) -> bool {
-        let is_under_pressure = self.port.waiting_bytes.load(Relaxed) > RPC_WAITING_BYTES_MAX / 2;
-        let bytes_max =
-            if is_under_pressure { CROWDED_BYTES_MAX } else { RPC_CONNECTION_BYTES_MAX };
+    pub(crate) fn has_response_capacity(&self) -> bool {
+        let is_under_pressure = self.port.reserved_bytes.load(Relaxed) > RPC_BUFFERED_BYTES_MAX / 2;
+        let bytes_max = if is_under_pressure {
+            MEMORY_PRESSURE_BUFFER_BYTES_MAX
+        } else {
+            RPC_CONNECTION_BUFFER_BYTES_MAX
+        };
         self.response_bytes.load(Relaxed) < bytes_max
     }
 
     /// Whether more requests may be read while earlier ones are running.
-    pub(crate) fn may_ask(&self) -> bool {
-        self.has_room() && self.request_bytes.load(Relaxed) < RPC_CONNECTION_BYTES_MAX
+    pub(crate) fn has_request_capacity(&self) -> bool {
+        self.has_response_capacity()
+            && self.request_bytes.load(Relaxed) < RPC_CONNECTION_BUFFER_BYTES_MAX
     }
 
     /// Reserves memory for a response; `None` if the port's memory budget is exhausted.
-    pub(crate) fn hold(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
-        self.hold_part(BufferKind::Response, bytes)
+    pub(crate) fn try_reserve_response(
+        self: &Arc<Self>,
+        bytes: usize,
+    ) -> Option<MemoryReservation> {
+        self.try_reserve(BufferKind::Response, bytes)
     }
 
     /// Grows the reservation for a running request's buffer towards `bytes`, in steps of at least
-    /// [`LONG_BYTES`]. Returns `false` if the port's memory budget is exhausted.
-    pub(crate) fn hold_growing(
+    /// [`LARGE_BUFFER_BYTES`]. Returns `false` if the port's memory budget is exhausted.
+    pub(crate) fn try_grow_request_reservation(
         self: &Arc<Self>,
         reservation: &mut Option<MemoryReservation>,
         bytes: usize,
@@ -265,21 +277,21 @@ impl Connection {
         let missing_bytes =
             bytes.saturating_sub(reservation.as_ref().map_or(0, |reservation| reservation.bytes));
         match reservation {
-            _ if missing_bytes < LONG_BYTES => true,
-            Some(reservation) => reservation.grow(missing_bytes),
+            _ if missing_bytes < LARGE_BUFFER_BYTES => true,
+            Some(reservation) => reservation.try_grow(missing_bytes),
             None => {
-                *reservation = self.hold_part(BufferKind::Request, missing_bytes);
+                *reservation = self.try_reserve(BufferKind::Request, missing_bytes);
                 reservation.is_some()
             }
         }
     }
 
-    fn hold_part(self: &Arc<Self>, kind: BufferKind, bytes: usize) -> Option<MemoryReservation> {
-        let mut reservation = MemoryReservation { connection: self.clone(), part: kind, bytes: 0 };
-        reservation.grow(bytes).then_some(reservation)
+    fn try_reserve(self: &Arc<Self>, kind: BufferKind, bytes: usize) -> Option<MemoryReservation> {
+        let mut reservation = MemoryReservation { connection: self.clone(), kind, bytes: 0 };
+        reservation.try_grow(bytes).then_some(reservation)
     }
 
-    fn bytes_of(&self, kind: BufferKind) -> &AtomicUsize {
+    fn byte_counter(&self, kind: BufferKind) -> &AtomicUsize {
         match kind {
             BufferKind::Request => &self.request_bytes,
             BufferKind::Response => &self.response_bytes,
@@ -287,44 +299,47 @@ impl Connection {
     }
 
     /// Reserves memory for a response, waiting briefly for stalled clients to be evicted.
-    pub(crate) async fn hold_answer(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
-        if let Some(reservation) = self.hold(bytes) {
+    pub(crate) async fn reserve_response(
+        self: &Arc<Self>,
+        bytes: usize,
+    ) -> Option<MemoryReservation> {
+        if let Some(reservation) = self.try_reserve_response(bytes) {
             return Some(reservation);
         }
         // Waiting responses are in memory too, so their number is limited.
-        let _waiter = self.port.waiters.try_acquire().ok()?;
+        let _waiter = self.port.memory_waiter_permits.try_acquire().ok()?;
         let attempts = async {
             loop {
-                tokio::time::sleep(MEMORY_RETRY).await;
-                if let Some(reservation) = self.hold(bytes) {
+                tokio::time::sleep(MEMORY_RETRY_INTERVAL).await;
+                if let Some(reservation) = self.try_reserve_response(bytes) {
                     return reservation;
                 }
             }
         };
-        tokio::time::timeout(MEMORY_WAIT, attempts).await.ok()
+        tokio::time::timeout(MEMORY_RESERVATION_TIMEOUT, attempts).await.ok()
     }
 }
 
-impl Drop for CallGuard {
+impl Drop for RunningCallGuard {
     fn drop(&mut self) {
         self.0.record_activity();
-        self.0.calls.fetch_sub(1, Relaxed);
+        self.0.running_call_count.fetch_sub(1, Relaxed);
     }
 }
 
 impl MemoryReservation {
     /// Reserves `bytes` more. Returns `false` if the port's memory budget is exhausted.
-    pub(crate) fn grow(&mut self, bytes: usize) -> bool {
+    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
         let port = &self.connection.port;
         let add = |reserved: usize| {
             let reserved = reserved + bytes;
-            (reserved <= RPC_WAITING_BYTES_MAX).then_some(reserved)
+            (reserved <= RPC_BUFFERED_BYTES_MAX).then_some(reserved)
         };
-        if port.waiting_bytes.fetch_update(Relaxed, Relaxed, add).is_err() {
-            port.cut_stalled();
+        if port.reserved_bytes.fetch_update(Relaxed, Relaxed, add).is_err() {
+            port.evict_stalled();
             return false;
         }
-        if self.connection.bytes_of(self.part).fetch_add(bytes, Relaxed) == 0 {
+        if self.connection.byte_counter(self.kind).fetch_add(bytes, Relaxed) == 0 {
             // Restart the stall timer, because the client has had no chance to read yet.
             self.connection.record_activity();
         }
@@ -335,16 +350,16 @@ impl MemoryReservation {
     /// Shrinks the reservation to `bytes`, and releases the rest.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
         let released = self.bytes.saturating_sub(bytes);
-        self.connection.bytes_of(self.part).fetch_sub(released, Relaxed);
-        self.connection.port.waiting_bytes.fetch_sub(released, Relaxed);
+        self.connection.byte_counter(self.kind).fetch_sub(released, Relaxed);
+        self.connection.port.reserved_bytes.fetch_sub(released, Relaxed);
         self.bytes -= released;
     }
 }
 
 impl Drop for MemoryReservation {
     fn drop(&mut self) {
-        self.connection.bytes_of(self.part).fetch_sub(self.bytes, Relaxed);
-        self.connection.port.waiting_bytes.fetch_sub(self.bytes, Relaxed);
+        self.connection.byte_counter(self.kind).fetch_sub(self.bytes, Relaxed);
+        self.connection.port.reserved_bytes.fetch_sub(self.bytes, Relaxed);
     }
 }
 
@@ -353,62 +368,70 @@ mod tests {
     use super::*;
 
     /// Returns the connections of a port that was opened ten seconds ago.
-    fn port(count_max: usize) -> Arc<Connections> {
-        let mut port = Connections::new(count_max, CancellationToken::new());
-        Arc::get_mut(&mut port).expect("there is no connection").started -= Duration::from_secs(10);
+    fn test_port(count_max: usize) -> Arc<PortConnections> {
+        let mut port = PortConnections::new(count_max, CancellationToken::new());
+        Arc::get_mut(&mut port).expect("there is no connection").started_at -=
+            Duration::from_secs(10);
         port
     }
 
     /// Opens a connection whose last activity was at the given time.
-    fn open(port: &Arc<Connections>, last_activity_ms: u64) -> Option<ConnectionPermit> {
-        let permit = port.open()?;
-        permit.0.moved_at_ms.store(last_activity_ms, Relaxed);
+    fn open_connection(
+        port: &Arc<PortConnections>,
+        last_activity_ms: u64,
+    ) -> Option<ConnectionPermit> {
+        let permit = port.register()?;
+        permit.0.last_activity_ms.store(last_activity_ms, Relaxed);
         Some(permit)
     }
 
     #[test]
     fn the_connection_that_is_idle_for_longest_is_evicted() {
-        let port = port(3);
+        let port = test_port(3);
         let mut permits: Vec<ConnectionPermit> =
-            (1..=3).filter_map(|at_ms| open(&port, at_ms)).collect();
-        let busy = permits[0].0.begin_call();
+            (1..=3).filter_map(|at_ms| open_connection(&port, at_ms)).collect();
+        let busy = permits[0].0.start_call();
         permits[1].0.set_has_subscriptions(true);
         let is_evicted = |permits: &[ConnectionPermit]| -> Vec<bool> {
-            permits.iter().map(|permit| permit.0.cut.is_cancelled()).collect()
+            permits.iter().map(|permit| permit.0.close_token.is_cancelled()).collect()
         };
-        permits.push(open(&port, 4).expect("the third is idle"));
+        permits.push(open_connection(&port, 4).expect("the third is idle"));
         assert_eq!(is_evicted(&permits), [false, false, true, false]);
-        let _also_busy = permits[3].0.begin_call();
-        permits.push(open(&port, 5).expect("the subscriber is idle"));
+        let _also_busy = permits[3].0.start_call();
+        permits.push(open_connection(&port, 5).expect("the subscriber is idle"));
         assert_eq!(is_evicted(&permits), [false, true, true, false, false]);
-        let _busy_too = permits[4].0.begin_call();
-        assert!(port.open().is_none(), "all are busy");
+        let _busy_too = permits[4].0.start_call();
+        assert!(port.register().is_none(), "all are busy");
         drop(busy);
-        assert!(port.open().is_some());
-        assert!(permits[0].0.cut.is_cancelled());
+        assert!(port.register().is_some());
+        assert!(permits[0].0.close_token.is_cancelled());
     }
 
     #[test]
     fn clients_that_do_not_read_are_evicted_when_memory_is_needed() {
-        let port = port(3);
+        let port = test_port(3);
         let [silent, reading, requesting] =
-            [(); 3].map(|()| open(&port, 0).expect("there is room"));
-        let half = RPC_WAITING_BYTES_MAX / 2;
-        let unread = silent.0.hold(half).expect("nothing waits yet");
-        let read = reading.0.hold(half).expect("half of it is free");
-        assert!(requesting.0.hold(1000).is_none(), "too much waits");
-        assert!(!silent.0.cut.is_cancelled(), "it has just got its answer");
-        silent.0.moved_at_ms.store(1000, Relaxed);
-        port.searched_at_ms.store(0, Relaxed);
-        assert!(requesting.0.hold(1000).is_none(), "it still waits");
-        assert!(silent.0.cut.is_cancelled() && !reading.0.cut.is_cancelled());
+            [(); 3].map(|()| open_connection(&port, 0).expect("there is room"));
+        let half = RPC_BUFFERED_BYTES_MAX / 2;
+        let unread = silent.0.try_reserve_response(half).expect("nothing waits yet");
+        let read = reading.0.try_reserve_response(half).expect("half of it is free");
+        assert!(requesting.0.try_reserve_response(1000).is_none(), "too much waits");
+        assert!(!silent.0.close_token.is_cancelled(), "it has just got its answer");
+        silent.0.last_activity_ms.store(1000, Relaxed);
+        port.last_stall_scan_ms.store(0, Relaxed);
+        assert!(requesting.0.try_reserve_response(1000).is_none(), "it still waits");
+        assert!(silent.0.close_token.is_cancelled() && !reading.0.close_token.is_cancelled());
         // The connection's task releases its memory like this after an eviction.
         drop(unread);
-        let mut reservation = requesting.0.hold(1000).expect("there is memory again");
+        let mut reservation =
+            requesting.0.try_reserve_response(1000).expect("there is memory again");
         reservation.shrink_to(10);
-        assert_eq!(port.waiting_bytes.load(Relaxed), half + 10);
-        assert!(!reading.0.has_room() && requesting.0.has_room(), "clients that read go on");
+        assert_eq!(port.reserved_bytes.load(Relaxed), half + 10);
+        assert!(
+            !reading.0.has_response_capacity() && requesting.0.has_response_capacity(),
+            "clients that read go on"
+        );
         drop((read, reservation));
-        assert_eq!(port.waiting_bytes.load(Relaxed), 0);
+        assert_eq!(port.reserved_bytes.load(Relaxed), 0);
     }
 }

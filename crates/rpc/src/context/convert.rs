@@ -8,19 +8,22 @@ use alloy_rpc_types_eth::{
     Block, BlockTransactions, Header as RpcHeader, Log, Transaction as RpcTransaction,
     TransactionReceipt,
 };
-use blockraft_primitives::{ChainSpec, SealedBlock, Transaction, without_sidecar};
+use blockraft_primitives::{ChainSpec, SealedBlock, Transaction, without_blob_sidecar};
 use blockraft_storage::IncludedTransaction;
 
 /// Converts a block to its RPC form, with full transactions or only their hashes.
-pub(crate) fn block(block: &SealedBlock, full: bool) -> Block {
+pub(crate) fn to_rpc_block(block: &SealedBlock, full: bool) -> Block {
     let transactions = if full {
         let indices = 0..block.transactions.len();
-        BlockTransactions::Full(indices.map(|index| transaction(block, index)).collect())
+        BlockTransactions::Full(indices.map(|index| to_rpc_transaction(block, index)).collect())
     } else {
-        BlockTransactions::Hashes(hashes(block))
+        BlockTransactions::Hashes(block_transaction_hashes(block))
     };
     Block {
-        header: RpcHeader { size: Some(U256::from(block.rlp_length())), ..header(&block.header) },
+        header: RpcHeader {
+            size: Some(U256::from(block.rlp_length())),
+            ..to_rpc_header(&block.header)
+        },
         uncles: block.ommers.iter().map(Sealable::hash_slow).collect(),
         transactions,
         withdrawals: block.withdrawals.clone(),
@@ -28,7 +31,7 @@ pub(crate) fn block(block: &SealedBlock, full: bool) -> Block {
 }
 
 /// Converts a header to its RPC form. Fields that the block's hardfork does not have are absent.
-pub(crate) fn header(header: &Sealed<Header>) -> RpcHeader {
+pub(crate) fn to_rpc_header(header: &Sealed<Header>) -> RpcHeader {
     RpcHeader {
         hash: header.hash(),
         inner: header.inner().clone(),
@@ -39,7 +42,7 @@ pub(crate) fn header(header: &Sealed<Header>) -> RpcHeader {
 
 /// Converts an ommer to an RPC block with an empty body, because the bodies of ommers are not
 /// stored.
-pub(crate) fn ommer(ommer: &Header) -> Block<RpcTransaction> {
+pub(crate) fn to_rpc_ommer(ommer: &Header) -> Block<RpcTransaction> {
     let block = SealedBlock {
         header: ommer.clone().seal_slow(),
         transactions: Vec::new(),
@@ -47,27 +50,27 @@ pub(crate) fn ommer(ommer: &Header) -> Block<RpcTransaction> {
         ommers: Vec::new(),
         withdrawals: None,
     };
-    Block { transactions: BlockTransactions::Uncle, ..self::block(&block, false) }
+    Block { transactions: BlockTransactions::Uncle, ..self::to_rpc_block(&block, false) }
 }
 
 /// The hashes of a block's transactions.
-pub(crate) fn hashes(block: &SealedBlock) -> Vec<B256> {
+pub(crate) fn block_transaction_hashes(block: &SealedBlock) -> Vec<B256> {
     block.transactions.iter().map(|tx| *tx.tx_hash()).collect()
 }
 
 /// Converts a block's transaction at `index` to its RPC form.
-pub(crate) fn transaction(block: &SealedBlock, index: usize) -> RpcTransaction {
-    transaction_in(&block.header, index, &block.transactions[index])
+pub(crate) fn to_rpc_transaction(block: &SealedBlock, index: usize) -> RpcTransaction {
+    to_rpc_transaction_with_header(&block.header, index, &block.transactions[index])
 }
 
 /// Converts a transaction to its RPC form, given its block's header and its index there.
-pub(crate) fn transaction_in(
+pub(crate) fn to_rpc_transaction_with_header(
     header: &Sealed<Header>,
     index: usize,
     tx: &Transaction,
 ) -> RpcTransaction {
     RpcTransaction {
-        inner: without_sidecar(tx).as_ref().clone(),
+        inner: without_blob_sidecar(tx).as_ref().clone(),
         block_hash: Some(header.hash()),
         block_number: Some(header.number),
         transaction_index: Some(index as u64),
@@ -78,9 +81,9 @@ pub(crate) fn transaction_in(
 
 /// Converts a pooled transaction to its RPC form. Its price is the highest that it may pay, since
 /// it has no block yet.
-pub(crate) fn pending_transaction(tx: &Transaction) -> RpcTransaction {
+pub(crate) fn to_rpc_pool_transaction(tx: &Transaction) -> RpcTransaction {
     RpcTransaction {
-        inner: without_sidecar(tx).as_ref().clone(),
+        inner: without_blob_sidecar(tx).as_ref().clone(),
         block_hash: None,
         block_number: None,
         transaction_index: None,
@@ -90,26 +93,33 @@ pub(crate) fn pending_transaction(tx: &Transaction) -> RpcTransaction {
 }
 
 /// Returns a transaction of the pending block, with the price that it pays there.
-pub(crate) fn pending_block_transaction(block: &SealedBlock, index: usize) -> RpcTransaction {
+pub(crate) fn to_rpc_pending_block_transaction(
+    block: &SealedBlock,
+    index: usize,
+) -> RpcTransaction {
     RpcTransaction {
         effective_gas_price: Some(block.effective_gas_price(index)),
-        ..pending_transaction(&block.transactions[index])
+        ..to_rpc_pool_transaction(&block.transactions[index])
     }
 }
 
 /// Converts the receipt of a block's transaction at `index` to its RPC form. `first_log` is the
 /// index in the block of its first log.
-pub(crate) fn receipt(
+pub(crate) fn to_rpc_receipt(
     spec: &ChainSpec,
     block: &SealedBlock,
     index: usize,
     first_log: usize,
 ) -> TransactionReceipt {
-    receipt_in(spec, &block.header, IncludedTransaction::of(block, index, first_log))
+    to_rpc_receipt_with_header(
+        spec,
+        &block.header,
+        IncludedTransaction::from_block(block, index, first_log),
+    )
 }
 
 /// Converts a transaction's receipt to its RPC form, given its block's header.
-pub(crate) fn receipt_in(
+pub(crate) fn to_rpc_receipt_with_header(
     spec: &ChainSpec,
     header: &Sealed<Header>,
     included: IncludedTransaction,
@@ -119,7 +129,7 @@ pub(crate) fn receipt_in(
     let tx = included.transaction.clone();
     let logs_bloom = included.receipt.bloom_slow();
     let receipt =
-        Receipt { status, cumulative_gas_used, logs: logs_in(header, included).collect() };
+        Receipt { status, cumulative_gas_used, logs: to_rpc_logs(header, included).collect() };
     let blob_gas_price = tx.blob_gas_used().and_then(|_| {
         spec.blob_params(header.timestamp).and_then(|params| header.blob_fee(params))
     });
@@ -140,38 +150,46 @@ pub(crate) fn receipt_in(
 }
 
 /// Converts all receipts of a block to their RPC form.
-pub(crate) fn receipts(spec: &ChainSpec, block: &SealedBlock) -> Vec<TransactionReceipt> {
+pub(crate) fn to_rpc_receipts(spec: &ChainSpec, block: &SealedBlock) -> Vec<TransactionReceipt> {
     let mut first_log = 0;
     let mut receipts = Vec::with_capacity(block.receipts.len());
     for (index, stored) in block.receipts.iter().enumerate() {
-        receipts.push(receipt(spec, block, index, first_log));
+        receipts.push(to_rpc_receipt(spec, block, index, first_log));
         first_log += stored.logs.len();
     }
     receipts
 }
 
 /// Converts a transaction's logs to their RPC form, in order, given its block's header.
-pub(crate) fn logs_in(
+pub(crate) fn to_rpc_logs(
     header: &Sealed<Header>,
     included: IncludedTransaction,
 ) -> impl Iterator<Item = Log> {
     let tx_index = included.index;
     let tx_hash = *included.transaction.tx_hash();
     let logs = (included.first_log_index..).zip(included.receipt.logs);
-    logs.map(move |(log_index, inner)| log(header, tx_index, tx_hash, log_index, inner))
+    logs.map(move |(log_index, inner)| {
+        to_rpc_log_with_header(header, tx_index, tx_hash, log_index, inner)
+    })
 }
 
 /// Converts a log to its RPC form. `tx_index` and `log_index` count from the start of the block.
-pub(crate) fn place(
+pub(crate) fn to_rpc_log(
     block: &SealedBlock,
     tx_index: usize,
     log_index: usize,
     inner: alloy_primitives::Log,
 ) -> Log {
-    log(&block.header, tx_index, *block.transactions[tx_index].tx_hash(), log_index, inner)
+    to_rpc_log_with_header(
+        &block.header,
+        tx_index,
+        *block.transactions[tx_index].tx_hash(),
+        log_index,
+        inner,
+    )
 }
 
-fn log(
+fn to_rpc_log_with_header(
     header: &Sealed<Header>,
     tx_index: usize,
     tx_hash: B256,
@@ -191,7 +209,7 @@ fn log(
 }
 
 /// Returns a receipt in its consensus form, as stored in the receipt trie.
-pub(crate) fn consensus_receipt(block: &SealedBlock, index: usize) -> ReceiptEnvelope {
+pub(crate) fn to_consensus_receipt(block: &SealedBlock, index: usize) -> ReceiptEnvelope {
     ReceiptEnvelope::from_typed(
         block.transactions[index].tx_type(),
         block.receipts[index].clone().with_bloom(),
@@ -212,15 +230,15 @@ mod tests {
 
     /// Transactions of every type as geth returns them, with their bytes: from the cases of
     /// ethereum/execution-apis (CC0).
-    const OF_GETH: &str = include_str!("../../testdata/transactions.json");
+    const GETH_TRANSACTIONS: &str = include_str!("../../testdata/transactions.json");
 
-    fn number(value: &Value) -> u64 {
+    fn parse_quantity(value: &Value) -> u64 {
         serde_json::from_value::<U64>(value.clone()).expect("a quantity").to()
     }
 
     #[test]
     fn transaction_json_matches_geth() {
-        for case in serde_json::from_str::<Vec<Value>>(OF_GETH).expect("JSON") {
+        for case in serde_json::from_str::<Vec<Value>>(GETH_TRANSACTIONS).expect("JSON") {
             let expected = &case["json"];
             let raw: Bytes = serde_json::from_value(case["raw"].clone()).expect("bytes");
             let tx = TxEnvelope::decode_2718(&mut raw.as_ref()).expect("a transaction");
@@ -228,13 +246,13 @@ mod tests {
             let tx: Transaction = Arc::new(Recovered::new_unchecked(tx, sender));
             let tip = tx.max_priority_fee_per_gas().map_or(0, |tip| tip as u64);
             let header = Header {
-                number: number(&expected["blockNumber"]),
-                timestamp: number(&expected["blockTimestamp"]),
-                base_fee_per_gas: Some(number(&expected["gasPrice"]) - tip),
+                number: parse_quantity(&expected["blockNumber"]),
+                timestamp: parse_quantity(&expected["blockTimestamp"]),
+                base_fee_per_gas: Some(parse_quantity(&expected["gasPrice"]) - tip),
                 ..Default::default()
             };
             let hash = serde_json::from_value(expected["blockHash"].clone()).expect("a hash");
-            let index = number(&expected["transactionIndex"]) as usize;
+            let index = parse_quantity(&expected["transactionIndex"]) as usize;
             let block = SealedBlock {
                 header: Sealed::new_unchecked(header, hash),
                 transactions: vec![tx; index + 1],
@@ -242,7 +260,7 @@ mod tests {
                 ommers: Vec::new(),
                 withdrawals: None,
             };
-            let got = serde_json::to_value(transaction(&block, index)).expect("JSON");
+            let got = serde_json::to_value(to_rpc_transaction(&block, index)).expect("JSON");
             assert_eq!(&got, expected);
         }
     }
@@ -254,7 +272,7 @@ mod tests {
             withdrawals_root: Some(B256::ZERO),
             ..Default::default()
         };
-        let tx: Bytes = serde_json::from_str::<Vec<Value>>(OF_GETH)
+        let tx: Bytes = serde_json::from_str::<Vec<Value>>(GETH_TRANSACTIONS)
             .and_then(|cases| serde_json::from_value(cases[0]["raw"].clone()))
             .expect("bytes");
         let tx = TxEnvelope::decode_2718(&mut tx.as_ref()).expect("a transaction");
@@ -267,7 +285,7 @@ mod tests {
                 ommers: vec![Header::default(); count % 3],
                 withdrawals: Some(vec![Default::default(); count % 40].into()),
             };
-            let bytes = block.rlp();
+            let bytes = block.to_rlp();
             assert_eq!(bytes.len(), block.rlp_length());
             let decoded = <alloy_consensus::Block<TxEnvelope> as alloy_rlp::Decodable>::decode(
                 &mut bytes.as_slice(),

@@ -3,24 +3,24 @@
 //! occupies no worker, and does not count against the call's timeout.
 
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     error::{RpcError, RpcResult},
 };
 use blockraft_storage::StateView;
-use blockraft_upstream::{Base, Trial};
+use blockraft_upstream::{ForkBackend, TrialRunStateReader};
 use std::{cell::RefCell, future::ready, sync::Arc};
 use tokio::task::block_in_place;
 
 thread_local! {
     /// The trial of the method that this thread runs.
-    static TRIAL: RefCell<Option<Arc<Trial>>> = const { RefCell::new(None) };
+    static TRIAL: RefCell<Option<Arc<TrialRunStateReader>>> = const { RefCell::new(None) };
 }
 
 /// Makes the states that this thread opens part of a trial, until it is dropped.
 pub(crate) struct TrialScope(());
 
 impl TrialScope {
-    pub(crate) fn enter(trial: Arc<Trial>) -> Self {
+    pub(crate) fn enter(trial: Arc<TrialRunStateReader>) -> Self {
         TRIAL.set(Some(trial));
         Self(())
     }
@@ -34,12 +34,12 @@ impl Drop for TrialScope {
 
 /// Makes a view read base values through this thread's trial, if there is one. Outside a trial, a
 /// view waits for each missing value.
-pub(crate) fn in_trial(view: StateView) -> StateView {
+pub(crate) fn attach_current_trial(view: StateView) -> StateView {
     match TRIAL.with_borrow(Clone::clone) {
         // A reset may have replaced the chain since the trial began. The view then reads its own
         // base.
-        Some(trial) if view.forked_hash().is_none_or(|hash| hash == trial.forked_hash()) => {
-            view.with_base(trial)
+        Some(trial) if view.fork_block_hash().is_none_or(|hash| hash == trial.origin_hash()) => {
+            view.with_fork_base(trial)
         }
         _ => view,
     }
@@ -47,51 +47,56 @@ pub(crate) fn in_trial(view: StateView) -> StateView {
 
 /// Returns whether this thread's method has guessed a base value, in which case its result is
 /// discarded.
-pub(crate) fn has_guessed() -> bool {
+pub(crate) fn has_guessed_base_value() -> bool {
     TRIAL.with_borrow(|trial| trial.as_ref().is_some_and(|trial| trial.has_guessed()))
 }
 
 /// Repeats `run`, fetching the base values that it guessed, until it needs no guess. `run` must
 /// enter the trial on the thread that reads.
-pub(crate) async fn repeat<T, F: Future<Output = RpcResult<T>>>(
-    base: &Base,
-    trial: Arc<Trial>,
-    run: impl Fn(Arc<Trial>) -> F,
+pub(crate) async fn retry_until_fetched<T, F: Future<Output = RpcResult<T>>>(
+    base: &ForkBackend,
+    trial: Arc<TrialRunStateReader>,
+    run: impl Fn(Arc<TrialRunStateReader>) -> F,
 ) -> RpcResult<T> {
     loop {
         let result = run(trial.clone()).await;
-        match trial.take_missing() {
+        match trial.take_missing_keys() {
             missing if missing.is_empty() => return result,
             missing => base.fetch_guessed(&missing).await?,
         }
     }
 }
 
-impl Api {
+impl RpcApi {
     /// Returns the source of the upstream chain's state, if this chain is a fork.
-    pub(crate) fn fork(&self) -> Option<Base> {
-        self.development.as_ref()?.fork()
+    pub(crate) fn fork_backend(&self) -> Option<ForkBackend> {
+        self.development.as_ref()?.fork_backend()
     }
 
     /// Runs `mine`, which makes blocks on a client's request. On a fork it fails rather than leave
     /// out a pooled transaction that waits for the upstream.
-    pub(crate) async fn with_base_values<T>(
+    pub(crate) async fn mine_with_base_values<T>(
         &self,
         mine: impl Future<Output = RpcResult<T>>,
     ) -> RpcResult<T> {
-        let Some(base) = self.fork() else { return mine.await };
-        let pooled = self.pool.read().status().0;
+        let Some(base) = self.fork_backend() else { return mine.await };
+        let pooled = self.pool.read().executable_and_queued_counts().0;
         if pooled > 0 {
             let run = |trial| {
                 // Only the reads matter. The builder reports a block that cannot be built.
                 let _ = block_in_place(|| self.build_pending(Some(trial)));
                 ready(Ok(()))
             };
-            Box::pin(repeat(&base, Trial::of_block(&base, pooled), run)).await?;
+            Box::pin(retry_until_fetched(
+                &base,
+                TrialRunStateReader::for_block(&base, pooled),
+                run,
+            ))
+            .await?;
             base.wait_until_logged().await?;
         }
         let mined = mine.await?;
-        let held = base.held();
+        let held = base.deferred_sender_reasons();
         let pool = self.pool.read();
         let waiting =
             pool.transactions().find_map(|tx| Some((tx.tx_hash(), held.get(&tx.signer())?)));

@@ -2,12 +2,12 @@
 //! unauthenticated: they may only read and send signed transactions.
 
 use alloy_primitives::{B256, keccak256};
-use blockraft_upstream::Budget;
+use blockraft_upstream::UpstreamCallBudget;
 use http::header::AUTHORIZATION;
 use std::{fmt, str::FromStr};
 
 /// The minimum length of a test key or admin key, in characters.
-pub(super) const KEY_LEN_MIN: usize = 8;
+pub(super) const ACCESS_KEY_LEN_MIN: usize = 8;
 
 tokio::task_local! {
     static UNAUTHENTICATED: ();
@@ -24,11 +24,11 @@ impl FromStr for TestKey {
     fn from_str(key: &str) -> Result<Self, String> {
         let is_url_safe =
             key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-        if is_url_safe && key.len() >= KEY_LEN_MIN {
+        if is_url_safe && key.len() >= ACCESS_KEY_LEN_MIN {
             Ok(Self(keccak256(key)))
         } else {
             Err(format!(
-                "a test key must have at least {KEY_LEN_MIN} characters, using only letters, digits, `-` and `_`"
+                "a test key must have at least {ACCESS_KEY_LEN_MIN} characters, using only letters, digits, `-` and `_`"
             ))
         }
     }
@@ -37,7 +37,7 @@ impl FromStr for TestKey {
 impl TestKey {
     /// Returns whether a request has the key: as its bearer token, or as the end of its path,
     /// because wallets cannot set headers.
-    pub(super) fn is_in<B>(&self, request: &http::Request<B>) -> bool {
+    pub(super) fn is_in_request<B>(&self, request: &http::Request<B>) -> bool {
         let authorization =
             request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
         let token = authorization
@@ -61,28 +61,31 @@ impl fmt::Debug for TestKey {
 /// Checks requests for the test key, and runs the calls of unauthenticated clients within a shared
 /// budget of upstream requests.
 #[derive(Debug)]
-pub(crate) struct Guests {
+pub(crate) struct TestKeyAuth {
     key: TestKey,
-    budget: Budget,
+    upstream_budget: UpstreamCallBudget,
 }
 
-impl Guests {
+impl TestKeyAuth {
     pub(crate) fn new(key: TestKey) -> Self {
-        Self { key, budget: Budget::default() }
+        Self { key, upstream_budget: UpstreamCallBudget::default() }
     }
 
     /// Returns whether a request has the test key.
-    pub(crate) fn has_key<B>(&self, request: &http::Request<B>) -> bool {
-        self.key.is_in(request)
+    pub(crate) fn is_authenticated<B>(&self, request: &http::Request<B>) -> bool {
+        self.key.is_in_request(request)
     }
 
     /// Runs an unauthenticated client's calls, which must not leave this task.
-    pub(crate) fn run<F: Future>(&self, calls: F) -> impl Future<Output = F::Output> + use<F> {
-        UNAUTHENTICATED.scope((), self.budget.charge(calls))
+    pub(crate) fn run_unauthenticated<F: Future>(
+        &self,
+        calls: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        UNAUTHENTICATED.scope((), self.upstream_budget.run_charged(calls))
     }
 }
 
 /// Returns whether the running call comes from a client that lacks the node's test key.
-pub(crate) fn is_guest() -> bool {
+pub(crate) fn is_unauthenticated() -> bool {
     UNAUTHENTICATED.try_with(|()| ()).is_ok()
 }

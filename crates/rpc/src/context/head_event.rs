@@ -1,21 +1,21 @@
 //! Head change events, with derived values that are computed once for all subscribers.
 
-use super::relay::Relay;
+use super::relay::EventRelay;
 use alloy_primitives::{B256, map::B256Map};
-use blockraft_api::{HeadChange, HeadCursor, HeadHistory, HeadUpdate};
+use blockraft_api::{HeadChange, HeadHistory, HeadHistoryCursor, HeadUpdate};
 use blockraft_primitives::SealedBlock;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::broadcast;
 
 /// The number of log fields that a filter may constrain: its address, and four topics.
-const FIELD_COUNT: usize = 5;
+const LOG_FILTER_FIELD_COUNT: usize = 5;
 /// The maximum number of head changes queued for one resumable subscription. After an overflow, it
 /// continues from the head history.
 const CURSOR_QUEUE_LEN_MAX: usize = 256;
 
 /// The values that a filter allows in each field, with addresses padded to words. An empty list
 /// allows all.
-pub(crate) type AllowedValues = [Vec<B256>; FIELD_COUNT];
+pub(crate) type LogFilterValues = [Vec<B256>; LOG_FILTER_FIELD_COUNT];
 
 /// A change of the head. Each derived value is computed when the first subscriber needs it.
 pub(crate) struct HeadEvent {
@@ -23,25 +23,25 @@ pub(crate) struct HeadEvent {
     /// The `newHeads` notification of an added block.
     pub(crate) header_json: OnceLock<String>,
     /// One index per filter field, which maps a value to the added block's logs that have it.
-    by_field: [OnceLock<B256Map<Vec<LogPosition>>>; FIELD_COUNT],
+    logs_by_field: [OnceLock<B256Map<Vec<EventLogPosition>>>; LOG_FILTER_FIELD_COUNT],
 }
 
 /// A change of the head with the cursor after it, for subscriptions that can continue on another
 /// member.
 #[derive(Clone)]
-pub(crate) struct CursorEvent {
+pub(crate) struct ResumableHeadEvent {
     pub(crate) event: Arc<HeadEvent>,
-    pub(crate) cursor: HeadCursor,
+    pub(crate) cursor: HeadHistoryCursor,
 }
 
 /// The source of resumable subscriptions to blocks and logs.
-pub(crate) type CursorRelay = Relay<HeadUpdate, CursorEvent>;
+pub(crate) type ResumableHeadRelay = EventRelay<HeadUpdate, ResumableHeadEvent>;
 
-impl CursorRelay {
+impl ResumableHeadRelay {
     /// Creates the relay of a history's updates. Without a history it has no events.
-    pub(crate) fn of(history: Option<&HeadHistory>) -> Self {
+    pub(crate) fn from_history(history: Option<&HeadHistory>) -> Self {
         let updates = history.map_or_else(|| broadcast::Sender::new(1), |it| it.updates.clone());
-        let prepare = |update: HeadUpdate| CursorEvent {
+        let prepare = |update: HeadUpdate| ResumableHeadEvent {
             event: HeadEvent::new(update.change),
             cursor: update.cursor,
         };
@@ -51,37 +51,44 @@ impl CursorRelay {
 
 /// The position of a log in its block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct LogPosition {
+pub(crate) struct EventLogPosition {
     pub(crate) log_index: usize,
     pub(crate) tx_index: usize,
     /// The index of the log in its receipt.
-    pub(crate) offset: usize,
+    pub(crate) receipt_log_index: usize,
 }
 
-impl LogPosition {
+impl EventLogPosition {
     /// Returns the positions of all logs of a block, in order.
-    pub(crate) fn all(block: &SealedBlock) -> impl Iterator<Item = Self> {
+    pub(crate) fn all_in_block(block: &SealedBlock) -> impl Iterator<Item = Self> {
         let receipts = block.receipts.iter().enumerate();
         let logs = receipts.flat_map(|(tx_index, receipt)| {
-            (0..receipt.logs.len()).map(move |offset| (tx_index, offset))
+            (0..receipt.logs.len()).map(move |receipt_log_index| (tx_index, receipt_log_index))
         });
-        logs.enumerate().map(|(log_index, (tx_index, offset))| Self { log_index, tx_index, offset })
+        logs.enumerate().map(|(log_index, (tx_index, receipt_log_index))| Self {
+            log_index,
+            tx_index,
+            receipt_log_index,
+        })
     }
 
     pub(crate) fn log(self, block: &SealedBlock) -> &alloy_primitives::Log {
-        &block.receipts[self.tx_index].logs[self.offset]
+        &block.receipts[self.tx_index].logs[self.receipt_log_index]
     }
 }
 
 impl HeadEvent {
     pub(crate) fn new(change: HeadChange) -> Arc<Self> {
-        Arc::new(Self { change, header_json: OnceLock::new(), by_field: Default::default() })
+        Arc::new(Self { change, header_json: OnceLock::new(), logs_by_field: Default::default() })
     }
 
     /// Returns lists that together hold every log which may match: those of the most selective
     /// field. `None` if no field is constrained, or the event is not an added block.
-    pub(crate) fn candidates(&self, allowed: &AllowedValues) -> Option<Vec<&[LogPosition]>> {
-        let HeadChange::Added(block) = &self.change else { return None };
+    pub(crate) fn candidate_logs(
+        &self,
+        allowed: &LogFilterValues,
+    ) -> Option<Vec<&[EventLogPosition]>> {
+        let HeadChange::BlockAdded(block) = &self.change else { return None };
         let mut best = None;
         let mut best_count = usize::MAX;
         // Later topics tend to be more selective, which saves indexing the other fields.
@@ -89,7 +96,7 @@ impl HeadEvent {
             if values.is_empty() || best_count == 0 {
                 continue;
             }
-            let index = self.by_field[field].get_or_init(|| index_field(block, field));
+            let index = self.logs_by_field[field].get_or_init(|| index_logs_by_field(block, field));
             let lists: Vec<_> =
                 values.iter().filter_map(|value| index.get(value)).map(Vec::as_slice).collect();
             let count = lists.iter().map(|list| list.len()).sum();
@@ -101,9 +108,9 @@ impl HeadEvent {
     }
 }
 
-fn index_field(block: &SealedBlock, field: usize) -> B256Map<Vec<LogPosition>> {
+fn index_logs_by_field(block: &SealedBlock, field: usize) -> B256Map<Vec<EventLogPosition>> {
     let mut index = B256Map::<Vec<_>>::default();
-    for position in LogPosition::all(block) {
+    for position in EventLogPosition::all_in_block(block) {
         let log = position.log(block);
         let value = match field.checked_sub(1) {
             None => Some(log.address.into_word()),

@@ -7,68 +7,68 @@
 mod extension;
 
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     error::{RpcError, RpcResult},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_execution::{
-    BlockAttributes, BuildInput, BuiltBlock, Deadline, ExecutionOptions, RingBuffers, build,
-    next_header,
+    BlockAttributes, BlockBuildInput, BuiltBlock, ExecutionDeadline, ExecutionOptions,
+    RingBufferSkippingState, build_block_parallel, next_block_header,
 };
 use blockraft_primitives::{
-    AdmissionId, DiffIndex, SealedBlock, Transaction,
-    limits::{BLOCK_TX_COUNT_MAX, PENDING_RUN_MS_MAX},
-    without_sidecar,
+    AdmissionId, SealedBlock, StateDiffIndex, Transaction,
+    limits::{BLOCK_TX_COUNT_MAX, PENDING_BLOCK_BUILD_MS_MAX},
+    without_blob_sidecar,
 };
 use blockraft_storage::StateView;
-use blockraft_txpool::{PendingNonces, Priority};
-use extension::Extension;
+use blockraft_txpool::{BlockCandidateOrder, InFlightNonces};
+use extension::ExtendableBlock;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The pool's transactions that fit the next block, executed on the head.
 #[derive(Debug)]
-pub(crate) struct Pending {
+pub(crate) struct PendingBlock {
     /// The block as it was built. Its hash is zero, and its state root is the parent's.
     block: Arc<SealedBlock>,
-    /// The result of [`Api::progress`] before the block was built.
-    block_progress: Progress,
+    /// The result of [`Api::applied_watermark`] before the block was built.
+    block_watermark: AppliedWatermark,
     /// The state after the block, and after the transactions that have extended it.
     view: StateView,
-    /// The result of [`Api::progress`] before the state was built or last extended.
-    state_progress: Progress,
+    /// The result of [`Api::applied_watermark`] before the state was built or last extended.
+    state_watermark: AppliedWatermark,
     /// The totals needed to append new transactions; `None` if the state cannot be extended.
-    extension: Option<Extension>,
+    extension: Option<ExtendableBlock>,
 }
 
 /// The index of the last applied log entry, and the pool's next admission id.
-type Progress = (u64, AdmissionId);
+type AppliedWatermark = (u64, AdmissionId);
 
-impl Api {
+impl RpcApi {
     /// Returns the pending block. It includes every transaction that was acknowledged before the
     /// call and fits. Blocking.
     pub(crate) fn pending_block(&self) -> RpcResult<Arc<SealedBlock>> {
-        Ok(self.current_pending(|pending, watermark| pending.block_progress >= watermark)?.1)
+        Ok(self.get_or_build_pending(|pending, watermark| pending.block_watermark >= watermark)?.1)
     }
 
     /// Returns the state after the pending block, and a header with the block's environment.
     /// Blocking.
     pub(crate) fn pending_state(&self) -> RpcResult<(StateView, Header)> {
-        let (view, block) = self.current_pending(|pending, watermark| {
-            pending.state_progress >= watermark || self.extend_pending(pending).is_some()
+        let (view, block) = self.get_or_build_pending(|pending, watermark| {
+            pending.state_watermark >= watermark || self.extend_pending(pending).is_some()
         })?;
         Ok((view, block.header.inner().clone()))
     }
 
     /// Returns the cached state and block if `catch_up` brings them up to the current watermark,
     /// and otherwise builds them.
-    fn current_pending(
+    fn get_or_build_pending(
         &self,
-        catch_up: impl FnOnce(&mut Pending, Progress) -> bool,
+        catch_up: impl FnOnce(&mut PendingBlock, AppliedWatermark) -> bool,
     ) -> RpcResult<(StateView, Arc<SealedBlock>)> {
-        let watermark = self.progress();
-        let timestamp = self.next_timestamp(&self.store.head());
+        let watermark = self.applied_watermark();
+        let timestamp = self.next_block_timestamp(&self.store.head());
         // Held during a build, so that the requests that wait share the next one.
         let mut cached = self.pending_cache.lock();
         let current = cached.take().filter(|pending| pending.block.header.timestamp >= timestamp);
@@ -81,48 +81,49 @@ impl Api {
     /// Returns the header of the block after `head`, as far as it is known without its
     /// transactions.
     pub(crate) fn next_header(&self, head: &Sealed<Header>) -> Header {
-        next_header(&self.spec(), head, &self.next_attributes(head))
+        next_block_header(&self.chain_spec(), head, &self.next_block_attributes(head))
     }
 
     /// Builds the pending block. If `trial` is given, a fork's base values are read through it.
     pub(super) fn build_pending(
         &self,
-        trial: Option<Arc<blockraft_upstream::Trial>>,
-    ) -> RpcResult<Pending> {
-        let spec = self.spec();
-        let watermark = self.progress();
+        trial: Option<Arc<blockraft_upstream::TrialRunStateReader>>,
+    ) -> RpcResult<PendingBlock> {
+        let spec = self.chain_spec();
+        let watermark = self.applied_watermark();
         // Head, edits and pool change together under the pool's lock.
         let pool = self.pool.read();
         let parent = self.store.head();
-        let development = self.store.development();
-        let mut head_view = self.store.view(parent.number)?;
+        let development = self.store.development_state();
+        let mut head_view = self.store.state_view(parent.number)?;
         if let Some(trial) = trial {
-            head_view = head_view.with_base(trial);
+            head_view = head_view.with_fork_base(trial);
         }
-        let attributes = self.next_attributes(&parent);
-        let header = next_header(&spec, &parent, &attributes);
-        let pool_candidates = pool.candidates_after(
-            &PendingNonces::new(),
-            Priority::of(&spec, &development.controls),
+        let attributes = self.next_block_attributes(&parent);
+        let header = next_block_header(&spec, &parent, &attributes);
+        let pool_candidates = pool.block_candidates_after(
+            &InFlightNonces::new(),
+            BlockCandidateOrder::for_chain(&spec, &development.controls),
             header.base_fee_per_gas.map_or(0, u128::from),
             BLOCK_TX_COUNT_MAX,
             header.gas_limit,
         );
-        let inputs = self.pending_basis(&pool);
+        let inputs = self.pending_block_inputs(&pool);
         drop(pool);
         let candidates: Vec<Transaction> =
-            pool_candidates.iter().map(|(_, tx)| without_sidecar(tx)).collect();
+            pool_candidates.iter().map(|(_, tx)| without_blob_sidecar(tx)).collect();
 
-        let input = BuildInput {
+        let input = BlockBuildInput {
             spec: &spec,
             parent: &parent,
             attributes: &attributes,
             candidates: &candidates,
         };
-        let (built, has_timed_out) = self.run_pending(&input, head_view)?;
-        let edits = development.edits_on(parent.number).map(|edits| edits.index.clone());
-        let changes = Arc::new(DiffIndex::over(edits, &built.diff));
-        let extension = Extension::new(inputs, &input, &built, has_timed_out, changes.clone());
+        let (built, has_timed_out) = self.execute_pending(&input, head_view)?;
+        let edits = development.edits_on_block(parent.number).map(|edits| edits.diff_index.clone());
+        let changes = Arc::new(StateDiffIndex::stacked_on(edits, &built.diff));
+        let extension =
+            ExtendableBlock::new(inputs, &input, &built, has_timed_out, changes.clone());
         let header = Header { state_root: parent.state_root, ..built.header };
         let block = SealedBlock {
             header: Sealed::new_unchecked(header, B256::ZERO),
@@ -131,45 +132,49 @@ impl Api {
             ommers: Vec::new(),
             withdrawals: built.withdrawals,
         };
-        let view = self.store.view_with(parent.number, Some(changes))?;
-        Ok(Pending {
+        let view = self.store.state_view_with_edits(parent.number, Some(changes))?;
+        Ok(PendingBlock {
             block: Arc::new(block),
-            block_progress: watermark,
+            block_watermark: watermark,
             view,
-            state_progress: watermark,
+            state_watermark: watermark,
             extension,
         })
     }
 
     /// Executes candidates on a state. Also returns whether the time limit was reached.
-    fn run_pending(
+    fn execute_pending(
         &self,
-        input: &BuildInput<'_>,
+        input: &BlockBuildInput<'_>,
         view: StateView,
     ) -> RpcResult<(BuiltBlock, bool)> {
-        let expires_at = Instant::now() + Duration::from_millis(PENDING_RUN_MS_MAX);
-        let deadline = Some(Deadline::new(move || Instant::now() >= expires_at));
-        let is_fork = self.fork().is_some();
+        let expires_at = Instant::now() + Duration::from_millis(PENDING_BLOCK_BUILD_MS_MAX);
+        let deadline = Some(ExecutionDeadline::new(move || Instant::now() >= expires_at));
+        let is_fork = self.fork_backend().is_some();
         let code_cache = (!is_fork).then(|| self.caches.code.clone());
         let options = ExecutionOptions { deadline, code_cache, ..ExecutionOptions::default() };
-        let built = build(input, &RingBuffers::new(view, is_fork.then_some(input)), options);
+        let built = build_block_parallel(
+            input,
+            &RingBufferSkippingState::new(view, is_fork.then_some(input)),
+            options,
+        );
         Ok((built.map_err(RpcError::internal)?.block, Instant::now() >= expires_at))
     }
 
     /// Returns the index of the last applied entry, and the pool's next id, which advances slightly
     /// before its `Admit` entry counts as applied.
-    fn progress(&self) -> Progress {
-        let applied = self.store.applied().position.map_or(0, |position| position.index);
+    fn applied_watermark(&self) -> AppliedWatermark {
+        let applied = self.store.applied_position().position.map_or(0, |position| position.index);
         (applied, self.pool.read().next_id())
     }
 
-    fn next_attributes(&self, head: &Header) -> BlockAttributes {
-        let options = self.next_options();
-        let controls = &self.store.development().controls;
+    fn next_block_attributes(&self, head: &Header) -> BlockAttributes {
+        let options = self.next_block_options();
+        let controls = &self.store.development_state().controls;
         BlockAttributes {
-            timestamp: self.next_timestamp(head),
+            timestamp: self.next_block_timestamp(head),
             base_fee: controls.next.base_fee,
-            exact_gas_limit: controls.gas_limit.is_some(),
+            use_exact_gas_limit: controls.gas_limit.is_some(),
             difficulty: None,
             prev_randao: controls.next.prev_randao.unwrap_or_default(),
             fee_recipient: options.fee_recipient,
@@ -181,13 +186,16 @@ impl Api {
 
     /// Returns the time that a block built now would have. On a development chain clients set the
     /// clock.
-    fn next_timestamp(&self, head: &Header) -> u64 {
-        let earliest =
-            head.timestamp.saturating_add(u64::from(self.next_options().block_time_ms >= 1000));
+    fn next_block_timestamp(&self, head: &Header) -> u64 {
+        let earliest = head
+            .timestamp
+            .saturating_add(u64::from(self.next_block_options().block_time_ms >= 1000));
         match &self.development {
-            Some(development) => {
-                self.store.development().controls.timestamp(development.now_ms(), head, earliest)
-            }
+            Some(development) => self.store.development_state().controls.next_block_timestamp(
+                development.now_ms(),
+                head,
+                earliest,
+            ),
             None => earliest.max(self.backend.unix_seconds()),
         }
     }

@@ -12,27 +12,27 @@ use tokio::sync::{
 
 /// Receives the node's events of type `T`, converts each to `E` once, and queues it for
 /// subscribers.
-pub(crate) struct Relay<T, E> {
+pub(crate) struct EventRelay<T, E> {
     source: broadcast::Sender<T>,
-    prepare: fn(T) -> E,
+    convert_event: fn(T) -> E,
     /// The maximum number of events queued for one subscriber.
     queue_len_max: usize,
     /// The current subscribers; `None` while there are none, so that events cost nothing.
-    active: Mutex<Option<Subscribers<T, E>>>,
+    active: Mutex<Option<RelaySubscribers<T, E>>>,
     subscribed: Notify,
 }
 
-struct Subscribers<T, E> {
+struct RelaySubscribers<T, E> {
     events: broadcast::Receiver<T>,
-    sinks: Vec<Sink<E>>,
+    sinks: Vec<SubscriberQueue<E>>,
 }
 
-struct Sink<E> {
+struct SubscriberQueue<E> {
     is_wanted: Box<dyn Fn(&E) -> bool + Send>,
     queue: mpsc::Sender<E>,
 }
 
-impl<T: Clone + Send, E: Clone + Send> Relay<T, E> {
+impl<T: Clone + Send, E: Clone + Send> EventRelay<T, E> {
     pub(super) fn new(
         source: broadcast::Sender<T>,
         convert_event: fn(T) -> E,
@@ -40,7 +40,7 @@ impl<T: Clone + Send, E: Clone + Send> Relay<T, E> {
     ) -> Self {
         Self {
             source,
-            prepare: convert_event,
+            convert_event,
             queue_len_max,
             active: Mutex::new(None),
             subscribed: Notify::new(),
@@ -54,18 +54,18 @@ impl<T: Clone + Send, E: Clone + Send> Relay<T, E> {
         is_wanted: impl Fn(&E) -> bool + Send + 'static,
     ) -> mpsc::Receiver<E> {
         let mut active = self.active.lock();
-        let subscribers = active.get_or_insert_with(|| Subscribers {
+        let subscribers = active.get_or_insert_with(|| RelaySubscribers {
             events: self.source.subscribe(),
             sinks: Vec::new(),
         });
         // Earlier events belong to earlier subscribers only.
-        subscribers.deliver(self.prepare);
+        subscribers.deliver(self.convert_event);
         // Clients may subscribe and leave many times between two events.
         if subscribers.sinks.len() == subscribers.sinks.capacity() {
             subscribers.sinks.retain(|sink| !sink.queue.is_closed());
         }
         let (queue, events) = mpsc::channel(self.queue_len_max);
-        subscribers.sinks.push(Sink { is_wanted: Box::new(is_wanted), queue });
+        subscribers.sinks.push(SubscriberQueue { is_wanted: Box::new(is_wanted), queue });
         self.subscribed.notify_one();
         events
     }
@@ -87,16 +87,16 @@ impl<T: Clone + Send, E: Clone + Send> Relay<T, E> {
     fn deliver(&self) -> bool {
         let mut active = self.active.lock();
         let Some(subscribers) = &mut *active else { return false };
-        subscribers.deliver(self.prepare);
+        subscribers.deliver(self.convert_event);
         active.take_if(|subscribers| subscribers.sinks.is_empty()).is_none()
     }
 }
 
-impl<T: Clone, E: Clone> Subscribers<T, E> {
+impl<T: Clone, E: Clone> RelaySubscribers<T, E> {
     fn deliver(&mut self, convert_event: fn(T) -> E) {
         for _ in 0..self.events.len() {
             match self.events.try_recv().map(convert_event) {
-                Ok(event) => self.sinks.retain(|Sink { is_wanted, queue }| {
+                Ok(event) => self.sinks.retain(|SubscriberQueue { is_wanted, queue }| {
                     !queue.is_closed()
                         && (!is_wanted(&event) || queue.try_send(event.clone()).is_ok())
                 }),
@@ -171,7 +171,7 @@ mod tests {
     #[tokio::test]
     async fn queue_overflow_closes_a_subscription_at_its_next_event() {
         let source = broadcast::Sender::new(16);
-        let relay = Relay::new(source.clone(), |event: u8| event, 3);
+        let relay = EventRelay::new(source.clone(), |event: u8| event, 3);
         let mut queue = relay.subscribe(|_| true);
         for (events, expected) in [(0..3, Some(0)), (3..5, None)] {
             for event in events {
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn subscribers_receive_new_matching_events_until_their_queue_overflows() {
         let source = broadcast::Sender::new(16);
-        let relay = Relay::new(source.clone(), |event: u8| event, 3);
+        let relay = EventRelay::new(source.clone(), |event: u8| event, 3);
         let all = relay.subscribe(|_| true);
         source.send(0).unwrap();
         let even = relay.subscribe(|event| event % 2 == 0);

@@ -5,7 +5,7 @@ pub(crate) mod stamp;
 use http::HeaderName;
 
 /// The request header with which a proxy marks a retry.
-pub(crate) const RETRY: HeaderName = HeaderName::from_static("x-blockraft-retry");
+pub(crate) const RETRY_HEADER: HeaderName = HeaderName::from_static("x-blockraft-retry");
 
 tokio::task_local! {
     static RETRYING: ();
@@ -17,6 +17,6 @@ pub(crate) fn run_as_retry<F: Future>(calls: F) -> impl Future<Output = F::Outpu
 }
 
 /// Returns whether the running call belongs to a retried request.
-pub(crate) fn is_retry() -> bool {
+pub(crate) fn is_retried_request() -> bool {
     RETRYING.try_with(|()| ()).is_ok()
 }

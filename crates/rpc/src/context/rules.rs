@@ -3,17 +3,17 @@
 //! They are chosen once, when the server starts. A method that differs as a whole is replaced
 //! instead, see `methods/anvil/`.
 
-use super::{api::Api, workers::CancelToken};
+use super::{api::RpcApi, workers::CancelToken};
 use crate::error::RpcResult;
 use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_primitives::limits::{RPC_GAS_CAP, RPC_REQUEST_BYTES_MAX, RPC_RESPONSE_BYTES_MAX};
 use serde_json::value::RawValue;
 
 /// Fills in the missing fields of a transaction request.
-pub(crate) type CompleteRequest =
-    fn(&Api, TransactionRequest, &CancelToken) -> RpcResult<TransactionRequest>;
+pub(crate) type FillTransactionFn =
+    fn(&RpcApi, TransactionRequest, &CancelToken) -> RpcResult<TransactionRequest>;
 /// Returns the standard form of a method's parameters; `None` if they need no change.
-pub(crate) type NormalizeParams = fn(&str, &RawValue) -> Option<Box<RawValue>>;
+pub(crate) type NormalizeParamsFn = fn(&str, &RawValue) -> Option<Box<RawValue>>;
 
 /// The switches that select how RPC methods respond, as geth or as anvil. None of them affects the
 /// chain.
@@ -26,15 +26,15 @@ pub(crate) struct RpcRules {
     /// Bytes, addresses and hashes in parameters must begin with `0x`.
     pub(crate) requires_hex_prefix: bool,
     /// Converts non-standard forms of parameters to the standard form, so that they are accepted.
-    pub(crate) normalize_params: Option<NormalizeParams>,
+    pub(crate) normalize_params: Option<NormalizeParamsFn>,
     /// Replaces the standard defaults of a transaction that the node signs.
-    pub(crate) complete_request: Option<CompleteRequest>,
+    pub(crate) fill_transaction: Option<FillTransactionFn>,
     /// Sending a transaction a second time is an error. Otherwise it returns the hash again.
-    pub(crate) rejects_known_transactions: bool,
+    pub(crate) refuses_known_transactions: bool,
     /// `eth_getAccount` returns an empty account instead of `null`.
     pub(crate) absent_account_is_empty: bool,
     /// The error for a state read at a future block includes the head's number.
-    pub(crate) missing_block_names_head: bool,
+    pub(crate) reports_head_in_block_error: bool,
     /// The pending block has a hash, a nonce and a miner instead of `null`.
     pub(crate) seals_pending_block: bool,
     /// `newHeads` sends the block with its transaction hashes instead of the header.
@@ -47,9 +47,9 @@ pub(crate) struct RpcRules {
     /// A saved state includes the blocks since the genesis, instead of only the head.
     pub(crate) saves_all_blocks: bool,
     /// Loading a state never lowers a nonce, so the chain's transactions stay valid.
-    pub(crate) load_keeps_transactions: bool,
+    pub(crate) load_state_preserves_nonces: bool,
     /// A fixed timestamp interval takes precedence over the interval of `anvil_mine`.
-    pub(crate) prefers_fixed_interval: bool,
+    pub(crate) prefers_fixed_timestamp_interval: bool,
 }
 
 /// The rules of `eth_call` and of the other methods that run the EVM.
@@ -68,7 +68,7 @@ pub(crate) struct CallRules {
     /// gas costs.
     pub(crate) charges_fee_cap: bool,
     /// Calls have the longer timeout that test suites need.
-    pub(crate) may_run_long: bool,
+    pub(crate) has_extended_timeout: bool,
     /// `eth_createAccessList` returns an error for a failing call, instead of the list with the
     /// failure.
     pub(crate) access_list_needs_success: bool,
@@ -83,23 +83,23 @@ impl RpcRules {
             defaults_to_block_gas: false,
             waives_base_fee: false,
             charges_fee_cap: false,
-            may_run_long: false,
+            has_extended_timeout: false,
             access_list_needs_success: false,
         },
         request_bytes_max: RPC_REQUEST_BYTES_MAX,
         response_bytes_max: RPC_RESPONSE_BYTES_MAX,
         requires_hex_prefix: true,
         normalize_params: None,
-        complete_request: None,
-        rejects_known_transactions: false,
+        fill_transaction: None,
+        refuses_known_transactions: false,
         absent_account_is_empty: false,
-        missing_block_names_head: false,
+        reports_head_in_block_error: false,
         seals_pending_block: false,
         new_heads_are_blocks: false,
         clamps_log_ranges: false,
         first_poll_has_past_logs: false,
         saves_all_blocks: false,
-        load_keeps_transactions: false,
-        prefers_fixed_interval: false,
+        load_state_preserves_nonces: false,
+        prefers_fixed_timestamp_interval: false,
     };
 }

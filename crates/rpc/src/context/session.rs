@@ -3,16 +3,19 @@
 pub(crate) mod resumption;
 
 use super::{
-    connections::{Connection, MemoryReservation},
-    head_event::CursorRelay,
+    connections::{ClientConnection, MemoryReservation},
+    head_event::ResumableHeadRelay,
 };
-use crate::error::{RpcError, RpcResult, TOO_MANY_SUBSCRIPTIONS};
+use crate::error::{RpcError, RpcResult, TOO_MANY_SUBSCRIPTIONS_CODE};
 use alloy_primitives::{B128, U128};
-use blockraft_api::HeadCursor;
-use blockraft_primitives::limits::{RPC_SOCKET_READ_COUNT_MAX, RPC_SUBSCRIPTION_COUNT_MAX};
+use blockraft_api::HeadHistoryCursor;
+use blockraft_primitives::limits::{RPC_SUBSCRIPTION_COUNT_MAX, RPC_WEBSOCKET_READ_COUNT_MAX};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use resumption::{LINE_BYTES_MAX, NewSubscription, SubscriptionChanges, ToForwarder, encode};
+use resumption::{
+    CONTROL_LINE_BYTES_MAX, MemberControlLine, ResumableSubscription, SubscriptionChanges,
+    prepend_control_line,
+};
 use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 use tokio::{
     sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc},
@@ -21,12 +24,12 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 /// Interval between checks of whether a client has read its responses.
-pub(crate) const ROOM_RETRY: Duration = Duration::from_millis(10);
+pub(crate) const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a notification waits for a client to read the ones before it.
-const NOTIFICATION_WAIT: Duration = Duration::from_secs(5);
+const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A frame that is queued for a client.
-pub(crate) enum ServerMessage {
+pub(crate) enum OutgoingFrame {
     Text(String, MemoryReservation),
     Ping,
     Pong(Vec<u8>),
@@ -35,81 +38,90 @@ pub(crate) enum ServerMessage {
 }
 
 /// The state of one WebSocket connection: its outgoing queue, read permits and subscriptions.
-pub(crate) struct Session {
-    pub(crate) connection: Arc<Connection>,
+pub(crate) struct WebSocketSession {
+    pub(crate) connection: Arc<ClientConnection>,
     /// The queue of outgoing frames. The connection's task holds the receiver, and writes the
     /// frames.
-    pub(crate) queue: mpsc::Sender<ServerMessage>,
+    pub(crate) queue: mpsc::Sender<OutgoingFrame>,
     /// The source of subscriptions if the client is a forwarder, with which the member speaks the
     /// protocol of [`resumption`].
-    cursor_relay: Option<Arc<CursorRelay>>,
+    cursor_relay: Option<Arc<ResumableHeadRelay>>,
     /// One permit for each message that may read at a time. A message keeps it until its response
     /// is queued.
-    permits: Arc<Semaphore>,
+    read_permits: Arc<Semaphore>,
     subscriptions: Mutex<BTreeMap<U128, CancellationToken>>,
 }
 
 /// The state of one WebSocket message while it is handled. Its calls carry it in their extensions.
-pub(crate) struct Message {
-    session: Arc<Session>,
-    permit: OnceCell<OwnedSemaphorePermit>,
+pub(crate) struct MessageContext {
+    session: Arc<WebSocketSession>,
+    read_permit: OnceCell<OwnedSemaphorePermit>,
     /// Tasks of new subscriptions. They start after the response, so that the client knows their
     /// ids.
-    accepted: Mutex<Vec<BoxFuture<'static, ()>>>,
+    subscription_tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
     /// The subscriptions that this message added and removed, which a forwarder gets with the
     /// response.
-    changes: Mutex<SubscriptionChanges>,
+    subscription_changes: Mutex<SubscriptionChanges>,
 }
 
 /// The sending side of a subscription.
-pub(crate) struct Subscriber {
-    session: Arc<Session>,
+pub(crate) struct SubscriptionSender {
+    session: Arc<WebSocketSession>,
     id: U128,
-    ended: CancellationToken,
+    unsubscribed: CancellationToken,
 }
 
 /// Why a subscription ended.
-pub(crate) enum EndReason {
+pub(crate) enum SubscriptionEndReason {
     /// The client disconnected or unsubscribed.
-    Gone,
+    ClientClosed,
     /// The client did not read its notifications fast enough.
-    TooSlow,
+    ClientTooSlow,
     /// Events were missed: a snapshot brought too many blocks to notify one by one, or the changes
     /// since a failover are not known.
-    Missed,
+    MissedEvents,
 }
 
-impl Session {
-    pub(crate) fn new(connection: Arc<Connection>, queue: mpsc::Sender<ServerMessage>) -> Self {
-        let permits = Arc::new(Semaphore::new(RPC_SOCKET_READ_COUNT_MAX));
-        Self { connection, queue, cursor_relay: None, permits, subscriptions: Mutex::default() }
+impl WebSocketSession {
+    pub(crate) fn new(
+        connection: Arc<ClientConnection>,
+        queue: mpsc::Sender<OutgoingFrame>,
+    ) -> Self {
+        let read_permits = Arc::new(Semaphore::new(RPC_WEBSOCKET_READ_COUNT_MAX));
+        Self {
+            connection,
+            queue,
+            cursor_relay: None,
+            read_permits,
+            subscriptions: Mutex::default(),
+        }
     }
 
     /// Marks the client as a forwarder, whose subscriptions can be resumed on another member.
-    pub(crate) fn resumable(self, relay: Arc<CursorRelay>) -> Self {
+    pub(crate) fn into_resumable(self, relay: Arc<ResumableHeadRelay>) -> Self {
         Self { cursor_relay: Some(relay), ..self }
     }
 
     /// Queues a response. Without memory for it the connection is closed, or the client would wait
     /// for ever.
     pub(crate) async fn send(&self, text: String) {
-        match self.connection.hold_answer(text.len()).await {
+        match self.connection.reserve_response(text.len()).await {
             // The client may be gone.
             Some(reservation) => {
-                drop(self.queue.send(ServerMessage::Text(text, reservation)).await)
+                drop(self.queue.send(OutgoingFrame::Text(text, reservation)).await)
             }
-            None => self.connection.cut.cancel(),
+            None => self.connection.close_token.cancel(),
         }
     }
 }
 
-impl Message {
-    pub(crate) fn new(session: Arc<Session>) -> Self {
+impl MessageContext {
+    pub(crate) fn new(session: Arc<WebSocketSession>) -> Self {
         Self {
             session,
-            permit: OnceCell::new(),
-            accepted: Mutex::default(),
-            changes: Mutex::default(),
+            read_permit: OnceCell::new(),
+            subscription_tasks: Mutex::default(),
+            subscription_changes: Mutex::default(),
         }
     }
 
@@ -119,31 +131,31 @@ impl Message {
     }
 
     /// Waits for a permit to read, and until the client has read enough of its earlier responses.
-    pub(crate) async fn acquire_permit(&self) {
+    pub(crate) async fn acquire_read_permit(&self) {
         let permit = async {
-            let permit = self.session.permits.clone().acquire_owned().await;
-            while !self.session.connection.has_room() {
-                sleep(ROOM_RETRY).await;
+            let permit = self.session.read_permits.clone().acquire_owned().await;
+            while !self.session.connection.has_response_capacity() {
+                sleep(CAPACITY_POLL_INTERVAL).await;
             }
             permit.expect("the semaphore is never closed")
         };
-        self.permit.get_or_init(|| permit).await;
+        self.read_permit.get_or_init(|| permit).await;
     }
 
     /// Adds a subscription with the task that `make_task` creates, and returns its id.
     pub(crate) fn subscribe(
         &self,
-        make_task: impl FnOnce(Subscriber) -> BoxFuture<'static, ()>,
+        make_task: impl FnOnce(SubscriptionSender) -> BoxFuture<'static, ()>,
     ) -> RpcResult<U128> {
         let id = U128::from_be_bytes(B128::random().0);
-        self.subscribe_as(id, make_task).map(|()| id)
+        self.subscribe_with_id(id, make_task).map(|()| id)
     }
 
     /// Adds a subscription under a given id.
-    pub(crate) fn subscribe_as(
+    pub(crate) fn subscribe_with_id(
         &self,
         id: U128,
-        make_task: impl FnOnce(Subscriber) -> BoxFuture<'static, ()>,
+        make_task: impl FnOnce(SubscriptionSender) -> BoxFuture<'static, ()>,
     ) -> RpcResult<()> {
         let unsubscribed = CancellationToken::new();
         let mut subscriptions = self.session.subscriptions.lock();
@@ -151,54 +163,54 @@ impl Message {
             let text = format!(
                 "too many subscriptions on the connection: at most {RPC_SUBSCRIPTION_COUNT_MAX}"
             );
-            return Err(RpcError::new(TOO_MANY_SUBSCRIPTIONS, text));
+            return Err(RpcError::new(TOO_MANY_SUBSCRIPTIONS_CODE, text));
         }
         if subscriptions.contains_key(&id) {
             return Err(RpcError::server("the subscription already exists"));
         }
         subscriptions.insert(id, unsubscribed.clone());
         self.session.connection.set_has_subscriptions(true);
-        self.accepted.lock().push(make_task(Subscriber {
+        self.subscription_tasks.lock().push(make_task(SubscriptionSender {
             session: self.session.clone(),
             id,
-            ended: unsubscribed,
+            unsubscribed,
         }));
         Ok(())
     }
 
-    /// Adds a subscription to the result of [`Self::take_changes`].
-    pub(crate) fn record_subscription(&self, subscription: NewSubscription) {
-        self.changes.lock().added.push(subscription);
+    /// Adds a subscription to the result of [`Self::take_subscription_changes`].
+    pub(crate) fn record_subscription(&self, subscription: ResumableSubscription) {
+        self.subscription_changes.lock().added.push(subscription);
     }
 
     /// Returns the subscriptions that this message has added and removed.
-    pub(crate) fn take_changes(&self) -> SubscriptionChanges {
-        take(&mut self.changes.lock())
+    pub(crate) fn take_subscription_changes(&self) -> SubscriptionChanges {
+        take(&mut self.subscription_changes.lock())
     }
 
     /// Ends a subscription; returns whether it existed.
     pub(crate) fn unsubscribe(&self, id: &U128) -> bool {
         let unsubscribed = self.session.subscriptions.lock().remove(id);
-        self.changes.lock().removed.push(*id);
+        self.subscription_changes.lock().removed.push(*id);
         unsubscribed.inspect(CancellationToken::cancel).is_some()
     }
 
     /// Returns the tasks of the subscriptions that this message added.
-    pub(crate) fn take_subscriptions(&self) -> Vec<BoxFuture<'static, ()>> {
-        take(&mut self.accepted.lock())
+    pub(crate) fn take_subscription_tasks(&self) -> Vec<BoxFuture<'static, ()>> {
+        take(&mut self.subscription_tasks.lock())
     }
 }
 
-impl Subscriber {
+impl SubscriptionSender {
     /// Returns the source of head changes, if the WebSocket is resumable.
-    pub(crate) fn cursor_relay(&self) -> Option<&CursorRelay> {
+    pub(crate) fn cursor_relay(&self) -> Option<&ResumableHeadRelay> {
         self.session.cursor_relay.as_deref()
     }
 
     /// Completes when the client has unsubscribed or disconnected.
     pub(crate) async fn wait_for_close(&self) {
         tokio::select! {
-            () = self.ended.cancelled() => {}
+            () = self.unsubscribed.cancelled() => {}
             () = self.session.queue.closed() => {}
         }
     }
@@ -208,48 +220,59 @@ impl Subscriber {
         &self,
         bytes: usize,
         result: impl FnOnce() -> String,
-    ) -> Result<(), EndReason> {
+    ) -> Result<(), SubscriptionEndReason> {
         let reservation = self.reserve(bytes).await?;
-        let mut text = self.notification("result", &result());
+        let mut text = self.encode_notification("result", &result());
         if self.session.cursor_relay.is_some() {
-            text = encode(&ToForwarder::Notification(self.id), text);
+            text = prepend_control_line(&MemberControlLine::Notification(self.id), text);
         }
         self.send(text, reservation).await
     }
 
     /// Notifies a forwarder that all notifications up to `cursor` have been sent.
-    pub(crate) async fn checkpoint(&self, cursor: HeadCursor) -> Result<(), EndReason> {
-        let reservation = self.reserve(LINE_BYTES_MAX).await?;
-        let line = ToForwarder::Checkpoint { id: self.id, cursor };
-        self.send(encode(&line, String::new()), reservation).await
+    pub(crate) async fn send_checkpoint(
+        &self,
+        cursor: HeadHistoryCursor,
+    ) -> Result<(), SubscriptionEndReason> {
+        let reservation = self.reserve(CONTROL_LINE_BYTES_MAX).await?;
+        let line = MemberControlLine::Checkpoint { id: self.id, cursor };
+        self.send(prepend_control_line(&line, String::new()), reservation).await
     }
 
     /// Sends a last notification with the reason why the subscription ends.
-    pub(crate) async fn end(self, reason: &str) {
-        let text = self.notification("error", &format!("{reason:?}"));
+    pub(crate) async fn close_with_error(self, reason: &str) {
+        let text = self.encode_notification("error", &format!("{reason:?}"));
         if self.session.cursor_relay.is_some() {
-            self.session.send(encode(&ToForwarder::End { reason: reason.to_owned() }, text)).await;
-        } else if let Some(reservation) = self.session.connection.hold(reason.len()) {
+            self.session
+                .send(prepend_control_line(
+                    &MemberControlLine::End { reason: reason.to_owned() },
+                    text,
+                ))
+                .await;
+        } else if let Some(reservation) = self.session.connection.try_reserve_response(reason.len())
+        {
             let _gone = self.send(text, reservation).await;
         }
     }
 
-    async fn reserve(&self, bytes: usize) -> Result<MemoryReservation, EndReason> {
+    async fn reserve(&self, bytes: usize) -> Result<MemoryReservation, SubscriptionEndReason> {
         let connection = &self.session.connection;
         let reserve_memory = async {
             loop {
-                if connection.has_room()
-                    && let Some(reservation) = connection.hold(bytes)
+                if connection.has_response_capacity()
+                    && let Some(reservation) = connection.try_reserve_response(bytes)
                 {
                     return reservation;
                 }
-                sleep(ROOM_RETRY).await;
+                sleep(CAPACITY_POLL_INTERVAL).await;
             }
         };
-        timeout(NOTIFICATION_WAIT, reserve_memory).await.map_err(|_| EndReason::TooSlow)
+        timeout(NOTIFICATION_TIMEOUT, reserve_memory)
+            .await
+            .map_err(|_| SubscriptionEndReason::ClientTooSlow)
     }
 
-    fn notification(&self, field: &str, value: &str) -> String {
+    fn encode_notification(&self, field: &str, value: &str) -> String {
         format!(
             r#"{{"jsonrpc":"2.0","method":"eth_subscription","params":{{"subscription":"{:#x}","{field}":{value}}}}}"#,
             self.id
@@ -260,20 +283,20 @@ impl Subscriber {
         &self,
         text: String,
         mut reservation: MemoryReservation,
-    ) -> Result<(), EndReason> {
+    ) -> Result<(), SubscriptionEndReason> {
         reservation.shrink_to(text.len());
         let sent = self
             .session
             .queue
-            .send_timeout(ServerMessage::Text(text, reservation), NOTIFICATION_WAIT);
+            .send_timeout(OutgoingFrame::Text(text, reservation), NOTIFICATION_TIMEOUT);
         sent.await.map_err(|error| match error {
-            mpsc::error::SendTimeoutError::Timeout(_) => EndReason::TooSlow,
-            mpsc::error::SendTimeoutError::Closed(_) => EndReason::Gone,
+            mpsc::error::SendTimeoutError::Timeout(_) => SubscriptionEndReason::ClientTooSlow,
+            mpsc::error::SendTimeoutError::Closed(_) => SubscriptionEndReason::ClientClosed,
         })
     }
 }
 
-impl Drop for Subscriber {
+impl Drop for SubscriptionSender {
     fn drop(&mut self) {
         let mut subscriptions = self.session.subscriptions.lock();
         subscriptions.remove(&self.id);

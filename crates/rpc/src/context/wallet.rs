@@ -9,15 +9,15 @@ use tokio::sync::Mutex;
 
 /// The private keys with which a development node signs for its clients.
 #[derive(Debug, Default)]
-pub(crate) struct Wallet {
+pub(crate) struct DevelopmentWallet {
     signers: Vec<PrivateKeySigner>,
     /// Serialises the sending of transactions, so that each gets the next nonce.
-    pub(crate) sending: Mutex<()>,
+    pub(crate) send_lock: Mutex<()>,
 }
 
-impl Wallet {
+impl DevelopmentWallet {
     pub(crate) fn new(signers: Vec<PrivateKeySigner>) -> Self {
-        Self { signers, sending: Mutex::default() }
+        Self { signers, send_lock: Mutex::default() }
     }
 
     pub(crate) fn addresses(&self) -> Vec<Address> {

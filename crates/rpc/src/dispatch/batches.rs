@@ -1,18 +1,21 @@
 //! Middleware that runs a batch in its order, within its limits of time and size.
 
-use super::{Entry, Service, as_call, ids::into_text, reject, routes::Routes};
+use super::{
+    InnerRpcService, RequestEntry, ids::into_response_text, invalid_request_response,
+    notification_to_call, routes::MethodRoutes,
+};
 use crate::{
     context::{
-        connections::{Connection, MemoryReservation},
+        connections::{ClientConnection, MemoryReservation},
         workers::read_timeout_error,
     },
-    error::{RESPONSE_TOO_LARGE, RpcError, RpcResult},
+    error::{RESPONSE_TOO_LARGE_CODE, RpcError, RpcResult},
     methods::{
-        declaration::{Access, Effect},
-        eth::submit::SEND_RAW,
+        declaration::{MethodAccess, MethodEffect},
+        eth::submit::SEND_RAW_TRANSACTION_METHOD,
     },
 };
-use blockraft_primitives::limits::RPC_WAITING_BYTES_MAX;
+use blockraft_primitives::limits::RPC_BUFFERED_BYTES_MAX;
 use futures::{StreamExt, stream};
 use jsonrpsee::{
     MethodResponse,
@@ -24,20 +27,20 @@ use tokio::time::timeout;
 
 /// The maximum number of reads of one batch that run concurrently. More would only hold more
 /// responses in memory.
-const READ_WIDTH: usize = 4;
+const BATCH_CONCURRENT_READS_MAX: usize = 4;
 
 /// The outermost middleware layer, which executes JSON-RPC batches.
-pub(super) struct Batches<S> {
+pub(super) struct BatchLayer<S> {
     inner: S,
-    routes: Arc<Routes>,
+    routes: Arc<MethodRoutes>,
     response_bytes_max: usize,
     timeout: Duration,
 }
 
-impl<S> Batches<S> {
+impl<S> BatchLayer<S> {
     pub(super) fn new(
         inner: S,
-        routes: Arc<Routes>,
+        routes: Arc<MethodRoutes>,
         response_bytes_max: usize,
         timeout: Duration,
     ) -> Self {
@@ -45,7 +48,7 @@ impl<S> Batches<S> {
     }
 }
 
-impl<S: Service> RpcServiceT for Batches<S> {
+impl<S: InnerRpcService> RpcServiceT for BatchLayer<S> {
     type MethodResponse = MethodResponse;
     type NotificationResponse = ();
     /// `None` for a batch of notifications.
@@ -65,17 +68,17 @@ impl<S: Service> RpcServiceT for Batches<S> {
     /// When the response is full or the time is over, the remaining calls are not run, and each
     /// gets an error.
     fn batch<'a>(&self, mut batch: Batch<'a>) -> impl Future<Output = Option<String>> + Send + 'a {
-        let connection = batch.extensions().get::<Arc<Connection>>().cloned();
+        let connection = batch.extensions().get::<Arc<ClientConnection>>().cloned();
         let (ids, entries) = batch.into_iter().map(with_response_id).unzip();
-        let mut responses = Responses::new(ids, self.response_bytes_max, connection);
+        let mut responses = BatchResponseWriter::new(ids, self.response_bytes_max, connection);
         let inner = self.inner.clone();
         let routes = self.routes.clone();
         let batch_timeout = self.timeout;
         async move {
             let outcome =
-                timeout(batch_timeout, run(&inner, &routes, entries, &mut responses)).await;
+                timeout(batch_timeout, run_batch(&inner, &routes, entries, &mut responses)).await;
             if let Err(error) = outcome.unwrap_or_else(|_| Err(read_timeout_error())) {
-                responses.fail_rest(&error.into());
+                responses.fail_remaining(&error.into());
             }
             responses.finish()
         }
@@ -83,7 +86,7 @@ impl<S: Service> RpcServiceT for Batches<S> {
 }
 
 /// Returns an entry with the id of its response; `None` for a notification.
-fn with_response_id(entry: Entry<'_>) -> (Option<Id<'_>>, Entry<'_>) {
+fn with_response_id(entry: RequestEntry<'_>) -> (Option<Id<'_>>, RequestEntry<'_>) {
     match entry {
         Ok(BatchEntry::Call(call)) => (Some(call.id()), Ok(BatchEntry::Call(call))),
         Ok(notification) => (None, Ok(notification)),
@@ -96,49 +99,51 @@ fn with_response_id(entry: Entry<'_>) -> (Option<Id<'_>>, Entry<'_>) {
 
 /// How an entry is ordered against its neighbours. Entries of different kinds never overlap.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum BatchEntryKind {
     /// Runs concurrently with neighbouring reads.
     Read,
     /// A signed transaction. Neighbours are submitted together, so that they are one admission.
-    Send,
+    Submission,
     /// Any other call may change the chain, and runs alone.
     Exclusive,
 }
 
-impl Kind {
-    fn of(entry: &Entry<'_>, routes: &Routes) -> Self {
-        let Some(route) = routes.get(method(entry)) else { return Self::Exclusive };
+impl BatchEntryKind {
+    fn classify(entry: &RequestEntry<'_>, routes: &MethodRoutes) -> Self {
+        let Some(route) = routes.get(entry_method_name(entry)) else { return Self::Exclusive };
         match route.declaration.effect {
-            Effect::Submit => Self::Send,
-            Effect::Read if route.declaration.access == Access::Public => Self::Read,
-            Effect::Read | Effect::Change => Self::Exclusive,
+            MethodEffect::SubmitTransaction => Self::Submission,
+            MethodEffect::Read if route.declaration.access == MethodAccess::Public => Self::Read,
+            MethodEffect::Read | MethodEffect::ChangeChain => Self::Exclusive,
         }
     }
 }
 
 /// Runs entries until the response is full. A call sees the effects of the calls before it.
-async fn run(
-    inner: &impl Service,
-    routes: &Routes,
-    entries: Vec<Entry<'_>>,
-    responses: &mut Responses<'_>,
+async fn run_batch(
+    inner: &impl InnerRpcService,
+    routes: &MethodRoutes,
+    entries: Vec<RequestEntry<'_>>,
+    responses: &mut BatchResponseWriter<'_>,
 ) -> RpcResult<()> {
     let mut entries = entries.into_iter().peekable();
-    while let Some(kind) = entries.peek().map(|entry| Kind::of(entry, routes)) {
-        let group: Vec<_> =
-            iter::from_fn(|| entries.next_if(|entry| Kind::of(entry, routes) == kind)).collect();
-        if group.iter().all(|entry| method(entry) == SEND_RAW) {
+    while let Some(kind) = entries.peek().map(|entry| BatchEntryKind::classify(entry, routes)) {
+        let group: Vec<_> = iter::from_fn(|| {
+            entries.next_if(|entry| BatchEntryKind::classify(entry, routes) == kind)
+        })
+        .collect();
+        if group.iter().all(|entry| entry_method_name(entry) == SEND_RAW_TRANSACTION_METHOD) {
             for response in inner.batch(Batch::from(group)).await {
                 responses.push(response)?;
             }
             continue;
         }
         let concurrency = match kind {
-            Kind::Read => READ_WIDTH,
-            Kind::Send => group.len(),
-            Kind::Exclusive => 1,
+            BatchEntryKind::Read => BATCH_CONCURRENT_READS_MAX,
+            BatchEntryKind::Submission => group.len(),
+            BatchEntryKind::Exclusive => 1,
         };
-        let calls: Vec<_> = group.into_iter().map(|entry| run_entry(inner, entry)).collect();
+        let calls: Vec<_> = group.into_iter().map(|entry| run_batch_entry(inner, entry)).collect();
         let mut calls = stream::iter(calls).buffered(concurrency);
         while let Some(response) = calls.next().await {
             responses.push(response)?;
@@ -148,70 +153,79 @@ async fn run(
 }
 
 /// Runs one entry. A notification has a response too, which is not sent.
-pub(super) async fn run_entry(service: &impl Service, entry: Entry<'_>) -> MethodResponse {
+pub(super) async fn run_batch_entry(
+    service: &impl InnerRpcService,
+    entry: RequestEntry<'_>,
+) -> MethodResponse {
     let request = match entry {
         Ok(BatchEntry::Call(request)) => request,
-        Ok(BatchEntry::Notification(notification)) => as_call(notification),
-        Err(invalid) => return reject(invalid),
+        Ok(BatchEntry::Notification(notification)) => notification_to_call(notification),
+        Err(invalid) => return invalid_request_response(invalid),
     };
     service.call(request).await
 }
 
 /// Returns the method of an entry; empty for an invalid one.
-pub(super) fn method<'a>(entry: &'a Entry<'_>) -> &'a str {
+pub(super) fn entry_method_name<'a>(entry: &'a RequestEntry<'_>) -> &'a str {
     entry.as_ref().map_or("", BatchEntry::method_name)
 }
 
 /// Builds the JSON text of a batch's response, within the size limit and the memory budget.
-struct Responses<'a> {
+struct BatchResponseWriter<'a> {
     text: String,
     /// Ids of the entries that have no response yet; `None` for a notification.
-    ids: std::vec::IntoIter<Option<Id<'a>>>,
+    remaining_ids: std::vec::IntoIter<Option<Id<'a>>>,
     bytes_max: usize,
     /// The connection whose memory budget is charged for the text.
-    connection: Option<Arc<Connection>>,
-    held: Option<MemoryReservation>,
+    connection: Option<Arc<ClientConnection>>,
+    reservation: Option<MemoryReservation>,
 }
 
-impl<'a> Responses<'a> {
+impl<'a> BatchResponseWriter<'a> {
     fn new(
         ids: Vec<Option<Id<'a>>>,
         bytes_max: usize,
-        connection: Option<Arc<Connection>>,
+        connection: Option<Arc<ClientConnection>>,
     ) -> Self {
-        Self { text: String::new(), ids: ids.into_iter(), bytes_max, connection, held: None }
+        Self {
+            text: String::new(),
+            remaining_ids: ids.into_iter(),
+            bytes_max,
+            connection,
+            reservation: None,
+        }
     }
 
     /// Adds the response to the next entry, if it fits. The first response is subject only to its
     /// method's size limit.
     fn push(&mut self, response: MethodResponse) -> RpcResult<()> {
-        if matches!(self.ids.as_slice(), [Some(_), ..]) {
+        if matches!(self.remaining_ids.as_slice(), [Some(_), ..]) {
             let bytes = self.text.len() + response.as_json().get().len() + 2;
             if bytes > self.bytes_max && !self.text.is_empty() {
                 return Err(RpcError::response_too_large(self.bytes_max));
             }
             if let Some(connection) = &self.connection
-                && !connection.hold_growing(&mut self.held, bytes)
+                && !connection.try_grow_request_reservation(&mut self.reservation, bytes)
             {
                 let text = format!(
-                    "response too large: all clients share {RPC_WAITING_BYTES_MAX} bytes; try again"
+                    "response too large: all clients share {RPC_BUFFERED_BYTES_MAX} bytes; try again"
                 );
-                return Err(RpcError::new(RESPONSE_TOO_LARGE, text));
+                return Err(RpcError::new(RESPONSE_TOO_LARGE_CODE, text));
             }
             self.append(response);
         }
-        self.ids.next();
+        self.remaining_ids.next();
         Ok(())
     }
 
     fn append(&mut self, response: MethodResponse) {
         self.text.push(if self.text.is_empty() { '[' } else { ',' });
-        self.text += &into_text(response);
+        self.text += &into_response_text(response);
     }
 
     /// Responds with `error` to all calls that have no response yet.
-    fn fail_rest(&mut self, error: &ErrorObjectOwned) {
-        for id in std::mem::take(&mut self.ids).flatten() {
+    fn fail_remaining(&mut self, error: &ErrorObjectOwned) {
+        for id in std::mem::take(&mut self.remaining_ids).flatten() {
             self.append(MethodResponse::error(id, error.borrow()));
         }
     }
@@ -225,16 +239,17 @@ impl<'a> Responses<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::connections::Connections;
+    use crate::context::connections::PortConnections;
     use jsonrpsee::ResponsePayload;
 
     #[test]
     fn in_flight_batches_share_a_per_port_memory_budget() {
         const MIB: usize = 1 << 20;
-        let client = Connections::new(1, Default::default()).open().unwrap();
-        let _others = client.0.hold(RPC_WAITING_BYTES_MAX - 3 * MIB).unwrap();
-        let [mut first, mut second] =
-            [(); 2].map(|()| Responses::new(vec![Some(Id::Null)], 9 * MIB, Some(client.0.clone())));
+        let client = PortConnections::new(1, Default::default()).register().unwrap();
+        let _others = client.0.try_reserve_response(RPC_BUFFERED_BYTES_MAX - 3 * MIB).unwrap();
+        let [mut first, mut second] = [(); 2].map(|()| {
+            BatchResponseWriter::new(vec![Some(Id::Null)], 9 * MIB, Some(client.0.clone()))
+        });
         let response = || {
             MethodResponse::response(
                 Id::Null,

@@ -2,45 +2,45 @@
 //! and the fee suggestions.
 
 use crate::{
-    context::api::Api,
-    methods::{declaration::FollowerRoute, module::Responder},
+    context::api::RpcApi,
+    methods::{declaration::FollowerRoute, module::ResponseEncoder},
 };
 use alloy_primitives::U64;
-use blockraft_api::FollowBackend;
-use blockraft_upstream::Call;
+use blockraft_api::ChainFollowBackend;
+use blockraft_upstream::UpstreamCall;
 use jsonrpsee::MethodResponse;
 use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;
 
 /// Returns whether a method's result may come from the upstream. The gateway forwards submissions.
-pub(super) fn may_ask_upstream(route: FollowerRoute) -> bool {
+pub(super) fn may_query_upstream(route: FollowerRoute) -> bool {
     !matches!(route, FollowerRoute::Local | FollowerRoute::Submission)
 }
 
 /// Returns the upstream's result where the route calls for it and the upstream responds, and the
 /// local response otherwise.
-pub(super) async fn respond(
-    api: Arc<Api>,
+pub(super) async fn respond_with_upstream_fallback(
+    api: Arc<RpcApi>,
     route: FollowerRoute,
-    call: Call,
+    call: UpstreamCall,
     local: impl Future<Output = MethodResponse>,
-    responder: Responder<'static>,
+    responder: ResponseEncoder<'static>,
 ) -> MethodResponse {
     let local = local.await;
-    let Some(follower) = api.backend.follower().filter(|_| local.is_success()) else {
+    let Some(follower) = api.backend.follow_backend().filter(|_| local.is_success()) else {
         return local;
     };
     let local_result =
         serde_json::from_str::<Value>(local.as_ref()).unwrap_or_default()["result"].take();
     let result = match route {
         FollowerRoute::PendingNonce if call.params[1] == "pending" => {
-            pending_nonce(follower, call, &local_result).await
+            upstream_pending_nonce(follower, call, &local_result).await
         }
         FollowerRoute::UnknownTransaction if local_result.is_null() => {
-            follower.ask(call).await.map(as_pending)
+            follower.query_upstream(call).await.map(clear_block_fields)
         }
-        FollowerRoute::Fee => fee(&api, follower, call).await,
+        FollowerRoute::FeeSuggestion => upstream_fee_suggestion(&api, follower, call).await,
         FollowerRoute::PendingNonce
         | FollowerRoute::UnknownTransaction
         | FollowerRoute::Local
@@ -50,19 +50,19 @@ pub(super) async fn respond(
 }
 
 /// Returns the upstream's nonce, unless a lagging upstream reports one below the local nonce.
-async fn pending_nonce(
-    follower: &dyn FollowBackend,
-    call: Call,
+async fn upstream_pending_nonce(
+    follower: &dyn ChainFollowBackend,
+    call: UpstreamCall,
     local_result: &Value,
 ) -> Option<Value> {
-    let upstream_nonce = follower.ask(call).await?;
+    let upstream_nonce = follower.query_upstream(call).await?;
     (U64::deserialize(&upstream_nonce).ok()? > U64::deserialize(local_result).ok()?)
         .then_some(upstream_nonce)
 }
 
 /// Sets a transaction's block and index fields to null, because that block has not been validated
 /// here.
-fn as_pending(mut transaction: Value) -> Value {
+fn clear_block_fields(mut transaction: Value) -> Value {
     for field in ["blockHash", "blockNumber", "blockTimestamp", "transactionIndex"] {
         if let Some(value) = transaction.get_mut(field) {
             *value = Value::Null;
@@ -72,14 +72,19 @@ fn as_pending(mut transaction: Value) -> Value {
 }
 
 /// Returns the upstream's fee suggestion, which is requested once for each head.
-async fn fee(api: &Api, follower: &dyn FollowBackend, call: Call) -> Option<Value> {
+async fn upstream_fee_suggestion(
+    api: &RpcApi,
+    follower: &dyn ChainFollowBackend,
+    call: UpstreamCall,
+) -> Option<Value> {
     let head = api.store.head().hash();
     let method = call.method.clone();
-    let cached = api.upstream_fees.lock().get(&method).filter(|(hash, _)| *hash == head).cloned();
+    let cached =
+        api.upstream_fee_cache.lock().get(&method).filter(|(hash, _)| *hash == head).cloned();
     if let Some((_, fee)) = cached {
         return Some(fee);
     }
-    let fee = follower.ask(call).await.filter(Value::is_string)?;
-    api.upstream_fees.lock().insert(method, (head, fee.clone()));
+    let fee = follower.query_upstream(call).await.filter(Value::is_string)?;
+    api.upstream_fee_cache.lock().insert(method, (head, fee.clone()));
     Some(fee)
 }

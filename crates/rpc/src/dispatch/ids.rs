@@ -8,14 +8,14 @@
 use jsonrpsee::{MethodResponse, types::Id};
 use serde_json::Deserializer;
 
-const MARKER: char = '\0';
+const RAW_ID_MARKER: char = '\0';
 /// The start of every response, up to its id.
-const HEAD: &str = r#"{"jsonrpc":"2.0","id":"#;
-/// The JSON prefix of an id string that starts with [`MARKER`].
-const MARKED: &str = r#""\u0000"#;
+const RESPONSE_PREFIX: &str = r#"{"jsonrpc":"2.0","id":"#;
+/// The JSON prefix of an id string that starts with [`RAW_ID_MARKER`].
+const RAW_ID_JSON_PREFIX: &str = r#""\u0000"#;
 
 /// Parses a request id from its JSON text; `None` for an object or array.
-pub(super) fn parse(json: &str) -> Option<Id<'_>> {
+pub(super) fn parse_request_id(json: &str) -> Option<Id<'_>> {
     if let Ok(number) = json.parse() {
         return Some(Id::Number(number));
     }
@@ -25,18 +25,20 @@ pub(super) fn parse(json: &str) -> Option<Id<'_>> {
         [b'"', text @ .., b'"'] if !text.contains(&b'\\') => {
             Some(Id::Str(json[1..=text.len()].into()))
         }
-        _ => Some(Id::Str(format!("{MARKER}{json}").into())),
+        _ => Some(Id::Str(format!("{RAW_ID_MARKER}{json}").into())),
     }
 }
 
 /// Returns the text of a response, with its id as the client wrote it.
-pub(super) fn into_text(response: MethodResponse) -> String {
+pub(super) fn into_response_text(response: MethodResponse) -> String {
     let mut text = Box::<str>::from(response.into_json()).into_string();
-    if let Some(rest) = text.strip_prefix(HEAD).filter(|rest| rest.starts_with(MARKED)) {
+    if let Some(rest) =
+        text.strip_prefix(RESPONSE_PREFIX).filter(|rest| rest.starts_with(RAW_ID_JSON_PREFIX))
+    {
         let mut values = Deserializer::from_str(rest).into_iter::<String>();
         let id = values.next().and_then(Result::ok).expect("jsonrpsee wrote a JSON string");
-        let end = HEAD.len() + values.byte_offset();
-        text.replace_range(HEAD.len()..end, &id[MARKER.len_utf8()..]);
+        let end = RESPONSE_PREFIX.len() + values.byte_offset();
+        text.replace_range(RESPONSE_PREFIX.len()..end, &id[RAW_ID_MARKER.len_utf8()..]);
     }
     text
 }
@@ -51,10 +53,16 @@ mod tests {
         let numbers = ["0", "18446744073709551615", "18446744073709551616", "-1", "1.50", "1e3"];
         let others = ["null", "true", r#""""#, r#""é""#, r#""\u00e9\"""#, r#""\u0000-1""#];
         for json in numbers.into_iter().chain(others) {
-            let response =
-                MethodResponse::response(parse(json).unwrap(), ResponsePayload::success(7), 999);
-            assert_eq!(into_text(response), format!(r#"{HEAD}{json},"result":7}}"#));
+            let response = MethodResponse::response(
+                parse_request_id(json).unwrap(),
+                ResponsePayload::success(7),
+                999,
+            );
+            assert_eq!(
+                into_response_text(response),
+                format!(r#"{RESPONSE_PREFIX}{json},"result":7}}"#)
+            );
         }
-        assert_eq!((parse("{}"), parse("[1]")), (None, None));
+        assert_eq!((parse_request_id("{}"), parse_request_id("[1]")), (None, None));
     }
 }

@@ -1,7 +1,7 @@
 //! Calls that other members forward to this one.
 
-use super::Dispatcher;
-use crate::methods::filters::{ClusterFilters, FORWARDED_METHODS};
+use super::RpcDispatcher;
+use crate::methods::filters::{ClusterFilters, FORWARDED_FILTER_METHODS};
 use futures::future::BoxFuture;
 use jsonrpsee::types::Request;
 use std::{
@@ -13,22 +13,22 @@ use tokio_util::task::AbortOnDropHandle;
 /// Serves the RPC calls that other members forward to this one. It holds weak references, so it
 /// does not keep the server alive.
 #[derive(Clone)]
-pub struct MemberCalls(Weak<Dispatcher>, Weak<ClusterFilters>);
+pub struct MemberCallHandler(Weak<RpcDispatcher>, Weak<ClusterFilters>);
 
-impl fmt::Debug for MemberCalls {
+impl fmt::Debug for MemberCallHandler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemberCalls").finish_non_exhaustive()
+        f.debug_struct("MemberCallHandler").finish_non_exhaustive()
     }
 }
 
-impl MemberCalls {
-    pub(crate) fn new(dispatcher: &Arc<Dispatcher>, filters: &Arc<ClusterFilters>) -> Self {
+impl MemberCallHandler {
+    pub(crate) fn new(dispatcher: &Arc<RpcDispatcher>, filters: &Arc<ClusterFilters>) -> Self {
         Self(Arc::downgrade(dispatcher), Arc::downgrade(filters))
     }
 
     /// Returns the response to another member's call or message about a filter; `None` for any
     /// other request.
-    pub fn answer<'a>(&'a self, request: &'a str) -> BoxFuture<'a, Option<String>> {
+    pub fn respond<'a>(&'a self, request: &'a str) -> BoxFuture<'a, Option<String>> {
         // Boxed so that the crates of callers do not compile the dispatcher again.
         Box::pin(async move {
             // The caller runs beside Raft's tasks, and a response may hold the logs of many blocks.
@@ -38,9 +38,9 @@ impl MemberCalls {
             let request = request.to_owned();
             let task = runtime.spawn(async move {
                 let Ok(call) = serde_json::from_str::<Request<'_>>(&request) else {
-                    return filters.respond(&request).await;
+                    return filters.handle_peer_message(&request).await;
                 };
-                if !FORWARDED_METHODS.contains(&call.method_name()) {
+                if !FORWARDED_FILTER_METHODS.contains(&call.method_name()) {
                     return None;
                 }
                 dispatcher.respond(request.as_bytes(), None, None).await

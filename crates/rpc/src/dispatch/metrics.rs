@@ -1,6 +1,6 @@
 //! Middleware that counts and times calls by method.
 
-use super::{Service, as_call, routes::Routes};
+use super::{InnerRpcService, notification_to_call, routes::MethodRoutes};
 use alloy_primitives::map::HashMap;
 use futures::FutureExt;
 use jsonrpsee::{
@@ -13,40 +13,40 @@ use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 
 #[derive(Clone)]
-pub(super) struct Metrics<S> {
+pub(super) struct MetricsLayer<S> {
     inner: S,
     /// A method's series are registered at its first call, so that unused methods stay off the
     /// metrics page.
-    methods: Arc<HashMap<&'static str, OnceLock<Arc<Series>>>>,
+    methods: Arc<HashMap<&'static str, OnceLock<Arc<MethodMetrics>>>>,
 }
 
 /// The metrics of one method.
-struct Series {
+struct MethodMetrics {
     method: &'static str,
     started: Counter,
     successful: Counter,
     duration: Histogram,
 }
 
-impl<S> Metrics<S> {
-    pub(super) fn new(inner: S, routes: &Routes) -> Self {
+impl<S> MetricsLayer<S> {
+    pub(super) fn new(inner: S, routes: &MethodRoutes) -> Self {
         let methods = routes.keys().map(|name| (*name, OnceLock::new())).collect();
         Self { inner, methods: Arc::new(methods) }
     }
 
     /// Counts the start of a call; `None` for a method that is not served.
-    fn start(&self, method: &str) -> Option<Arc<Series>> {
+    fn record_call_start(&self, method: &str) -> Option<Arc<MethodMetrics>> {
         let Some((&method, series)) = self.methods.get_key_value(method) else {
             counter!("blockraft_rpc_server_calls_unknown_total").increment(1);
             return None;
         };
-        let series = series.get_or_init(|| Arc::new(Series::new(method)));
+        let series = series.get_or_init(|| Arc::new(MethodMetrics::new(method)));
         series.started.increment(1);
         Some(series.clone())
     }
 }
 
-impl Series {
+impl MethodMetrics {
     fn new(method: &'static str) -> Self {
         Self {
             method,
@@ -56,7 +56,7 @@ impl Series {
         }
     }
 
-    fn end(&self, response: &MethodResponse, seconds: f64) {
+    fn record_call_end(&self, response: &MethodResponse, seconds: f64) {
         self.duration.record(seconds);
         if response.is_success() {
             self.successful.increment(1);
@@ -67,19 +67,19 @@ impl Series {
     }
 }
 
-impl<S: Service> Service for Metrics<S> {}
+impl<S: InnerRpcService> InnerRpcService for MetricsLayer<S> {}
 
-impl<S: Service> RpcServiceT for Metrics<S> {
+impl<S: InnerRpcService> RpcServiceT for MetricsLayer<S> {
     type MethodResponse = MethodResponse;
     type NotificationResponse = ();
     type BatchResponse = Vec<MethodResponse>;
 
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
-        let series = self.start(&request.method);
+        let series = self.record_call_start(&request.method);
         let started_at = Instant::now();
         self.inner.call(request).map(move |response| {
             if let Some(series) = series {
-                series.end(&response, started_at.elapsed().as_secs_f64());
+                series.record_call_end(&response, started_at.elapsed().as_secs_f64());
             }
             response
         })
@@ -89,18 +89,20 @@ impl<S: Service> RpcServiceT for Metrics<S> {
         &self,
         notification: Notification<'a>,
     ) -> impl Future<Output = ()> + Send + 'a {
-        self.call(as_call(notification)).map(drop)
+        self.call(notification_to_call(notification)).map(drop)
     }
 
     fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
-        let series: Vec<_> =
-            batch.iter().map(|entry| self.start(entry.as_ref().ok()?.method_name())).collect();
+        let series: Vec<_> = batch
+            .iter()
+            .map(|entry| self.record_call_start(entry.as_ref().ok()?.method_name()))
+            .collect();
         let started_at = Instant::now();
         self.inner.batch(batch).map(move |responses| {
             let seconds = started_at.elapsed().as_secs_f64();
             for (series, response) in series.into_iter().zip(&responses) {
                 if let Some(series) = series {
-                    series.end(response, seconds);
+                    series.record_call_end(response, seconds);
                 }
             }
             responses

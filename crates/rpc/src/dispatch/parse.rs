@@ -1,10 +1,10 @@
 //! Reads the text of a request into jsonrpsee's types. Unlike the library's parser, it stops at the
 //! limit of a batch and has geth's errors.
 
-use super::{Entry, ids};
+use super::{RequestEntry, ids};
 use crate::{
-    context::{rules::NormalizeParams, session::Message},
-    error::{INVALID_REQUEST, PARSE_ERROR, RpcError},
+    context::{rules::NormalizeParamsFn, session::MessageContext},
+    error::{INVALID_REQUEST_CODE, PARSE_ERROR_CODE, RpcError},
 };
 use blockraft_primitives::limits::RPC_BATCH_LEN_MAX;
 use jsonrpsee::{
@@ -19,18 +19,18 @@ use serde_json::value::RawValue;
 use std::{borrow::Cow, fmt, sync::Arc};
 
 /// A parsed JSON-RPC request: a single entry or a batch.
-pub(super) enum Parsed<'a> {
+pub(super) enum ParsedRequest<'a> {
     /// One entry, or a text that is refused as a whole.
-    Single(Entry<'a>),
-    Batch(Vec<Entry<'a>>),
+    Single(RequestEntry<'a>),
+    Batch(Vec<RequestEntry<'a>>),
     /// A batch with too many entries. As in geth, the response is an array of one error with the id
     /// of the first call.
     BatchTooLarge(BatchEntryErr<'a>),
 }
 
-impl<'a> Parsed<'a> {
+impl<'a> ParsedRequest<'a> {
     /// Returns the entries that will be run.
-    pub(super) fn entries(&self) -> &[Entry<'a>] {
+    pub(super) fn entries(&self) -> &[RequestEntry<'a>] {
         match self {
             Self::Single(entry) => std::slice::from_ref(entry),
             Self::Batch(entries) => entries,
@@ -39,7 +39,7 @@ impl<'a> Parsed<'a> {
     }
 
     /// Rewrites the parameters of each call into their standard form.
-    pub(super) fn normalize(&mut self, normalize: NormalizeParams) {
+    pub(super) fn normalize_params(&mut self, normalize: NormalizeParamsFn) {
         let entries = match self {
             Self::Single(entry) => std::slice::from_mut(entry),
             Self::Batch(entries) => entries.as_mut_slice(),
@@ -56,32 +56,37 @@ impl<'a> Parsed<'a> {
 }
 
 /// Parses a request. Its calls carry `message` in their extensions.
-pub(super) fn parse<'a>(text: &'a [u8], message: Option<&Arc<Message>>) -> Parsed<'a> {
+pub(super) fn parse_request<'a>(
+    text: &'a [u8],
+    message: Option<&Arc<MessageContext>>,
+) -> ParsedRequest<'a> {
     let text = text.trim_ascii_start();
     if text.first() != Some(&b'[') {
-        return Parsed::Single(entry(text, message));
+        return ParsedRequest::Single(parse_entry(text, message));
     }
-    let mut elements = Elements::default();
+    let mut elements = RawBatchElements::default();
     let read = elements.read(text);
     let count = elements.0.len();
     let mut entries =
-        elements.0.into_iter().map(|element| entry(element.get().as_bytes(), message));
+        elements.0.into_iter().map(|element| parse_entry(element.get().as_bytes(), message));
     if count > RPC_BATCH_LEN_MAX as usize {
         let id = entries.find_map(|entry| match entry {
             Ok(BatchEntry::Call(call)) => Some(call.id),
             _ => None,
         });
-        return Parsed::BatchTooLarge(invalid(id, "batch too large"));
+        return ParsedRequest::BatchTooLarge(invalid_request_error(id, "batch too large"));
     }
     match read {
-        Err(_) => Parsed::Single(Err(parse_error())),
-        Ok(()) if count == 0 => Parsed::Single(Err(invalid(None, "empty batch"))),
-        Ok(()) => Parsed::Batch(entries.collect()),
+        Err(_) => ParsedRequest::Single(Err(parse_error())),
+        Ok(()) if count == 0 => {
+            ParsedRequest::Single(Err(invalid_request_error(None, "empty batch")))
+        }
+        Ok(()) => ParsedRequest::Batch(entries.collect()),
     }
 }
 
 #[derive(Deserialize)]
-struct Fields<'a> {
+struct RawRequestFields<'a> {
     #[serde(borrow)]
     jsonrpc: Cow<'a, str>,
     #[serde(borrow, default, deserialize_with = "deserialize_some")]
@@ -93,20 +98,24 @@ struct Fields<'a> {
 }
 
 #[derive(Deserialize)]
-struct IdField<'a> {
+struct RawRequestId<'a> {
     #[serde(borrow)]
     id: &'a RawValue,
 }
 
-fn entry<'a>(text: &'a [u8], message: Option<&Arc<Message>>) -> Entry<'a> {
-    let fields = serde_json::from_slice::<Fields<'_>>(text).ok();
-    let Some(Fields { id, method, params, .. }) = fields.filter(|fields| fields.jsonrpc == "2.0")
+fn parse_entry<'a>(text: &'a [u8], message: Option<&Arc<MessageContext>>) -> RequestEntry<'a> {
+    let fields = serde_json::from_slice::<RawRequestFields<'_>>(text).ok();
+    let Some(RawRequestFields { id, method, params, .. }) =
+        fields.filter(|fields| fields.jsonrpc == "2.0")
     else {
-        let id = serde_json::from_slice::<IdField<'_>>(text).ok();
+        let id = serde_json::from_slice::<RawRequestId<'_>>(text).ok();
         if id.is_none() && serde_json::from_slice::<IgnoredAny>(text).is_err() {
             return Err(parse_error());
         }
-        return Err(invalid(id.and_then(|field| ids::parse(field.id.get())), "invalid request"));
+        return Err(invalid_request_error(
+            id.and_then(|field| ids::parse_request_id(field.id.get())),
+            "invalid request",
+        ));
     };
     let jsonrpc = TwoPointZero;
     let params = params.map(Cow::Borrowed);
@@ -114,19 +123,19 @@ fn entry<'a>(text: &'a [u8], message: Option<&Arc<Message>>) -> Entry<'a> {
     if let Some(message) = message {
         extensions.insert(message.clone());
     }
-    match id.map(|id| ids::parse(id.get())) {
+    match id.map(|id| ids::parse_request_id(id.get())) {
         Some(Some(id)) => Ok(BatchEntry::Call(Request { jsonrpc, id, method, params, extensions })),
-        Some(None) => Err(invalid(None, "invalid request")),
+        Some(None) => Err(invalid_request_error(None, "invalid request")),
         None => Ok(BatchEntry::Notification(Notification { jsonrpc, method, params, extensions })),
     }
 }
 
-fn invalid<'a>(id: Option<Id<'a>>, text: &str) -> BatchEntryErr<'a> {
-    BatchEntryErr::new(id.unwrap_or(Id::Null), RpcError::new(INVALID_REQUEST, text).into())
+fn invalid_request_error<'a>(id: Option<Id<'a>>, text: &str) -> BatchEntryErr<'a> {
+    BatchEntryErr::new(id.unwrap_or(Id::Null), RpcError::new(INVALID_REQUEST_CODE, text).into())
 }
 
 fn parse_error<'a>() -> BatchEntryErr<'a> {
-    BatchEntryErr::new(Id::Null, RpcError::new(PARSE_ERROR, "parse error").into())
+    BatchEntryErr::new(Id::Null, RpcError::new(PARSE_ERROR_CODE, "parse error").into())
 }
 
 /// Keeps `"id": null` distinct from a missing id.
@@ -138,9 +147,9 @@ fn deserialize_some<'de, D: Deserializer<'de>>(
 
 /// The elements of a batch. Reading stops at the first one beyond the limit.
 #[derive(Default)]
-struct Elements<'a>(Vec<&'a RawValue>);
+struct RawBatchElements<'a>(Vec<&'a RawValue>);
 
-impl<'a> Elements<'a> {
+impl<'a> RawBatchElements<'a> {
     fn read(&mut self, text: &'a [u8]) -> serde_json::Result<()> {
         let mut deserializer = serde_json::Deserializer::from_slice(text);
         deserializer.deserialize_seq(self)?;
@@ -148,7 +157,7 @@ impl<'a> Elements<'a> {
     }
 }
 
-impl<'de> Visitor<'de> for &mut Elements<'de> {
+impl<'de> Visitor<'de> for &mut RawBatchElements<'de> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,8 +1,8 @@
 //! Middleware that makes reads over a WebSocket wait for a permit. A client can send many calls
 //! without reading a response, so the permits bound the memory that it holds.
 
-use super::{Service, as_call, routes::Routes};
-use crate::context::session::Message;
+use super::{InnerRpcService, notification_to_call, routes::MethodRoutes};
+use crate::context::session::MessageContext;
 use futures::{FutureExt, future::Either};
 use jsonrpsee::{
     MethodResponse,
@@ -12,34 +12,34 @@ use jsonrpsee::{
 use std::sync::Arc;
 
 #[derive(Clone)]
-pub(super) struct ReadPermits<S> {
+pub(super) struct ReadPermitLayer<S> {
     inner: S,
-    routes: Arc<Routes>,
+    routes: Arc<MethodRoutes>,
 }
 
-impl<S> ReadPermits<S> {
-    pub(super) fn new(inner: S, routes: Arc<Routes>) -> Self {
+impl<S> ReadPermitLayer<S> {
+    pub(super) fn new(inner: S, routes: Arc<MethodRoutes>) -> Self {
         Self { inner, routes }
     }
 }
 
-impl<S: Service> Service for ReadPermits<S> {}
+impl<S: InnerRpcService> InnerRpcService for ReadPermitLayer<S> {}
 
-impl<S: Service> RpcServiceT for ReadPermits<S> {
+impl<S: InnerRpcService> RpcServiceT for ReadPermitLayer<S> {
     type MethodResponse = MethodResponse;
     type NotificationResponse = ();
     type BatchResponse = Vec<MethodResponse>;
 
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
-        let message = request.extensions.get::<Arc<Message>>();
+        let message = request.extensions.get::<Arc<MessageContext>>();
         let needs_permit =
-            || self.routes.get(&*request.method).is_some_and(|route| route.needs_permit);
+            || self.routes.get(&*request.method).is_some_and(|route| route.needs_read_permit);
         let Some(message) = message.filter(|_| needs_permit()).cloned() else {
             return Either::Left(self.inner.call(request));
         };
         let inner = self.inner.clone();
         Either::Right(Box::pin(async move {
-            message.acquire_permit().await;
+            message.acquire_read_permit().await;
             inner.call(request).await
         }))
     }
@@ -48,7 +48,7 @@ impl<S: Service> RpcServiceT for ReadPermits<S> {
         &self,
         notification: Notification<'a>,
     ) -> impl Future<Output = ()> + Send + 'a {
-        self.call(as_call(notification)).map(drop)
+        self.call(notification_to_call(notification)).map(drop)
     }
 
     /// Passes a batch through: only writes are batched, and they need no permit.

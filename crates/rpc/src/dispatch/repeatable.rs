@@ -2,19 +2,19 @@
 //! declarations, so both see the same methods.
 
 use super::{
-    ids::into_text,
-    parse::{Parsed, parse},
-    reject,
+    ids::into_response_text,
+    invalid_request_response,
+    parse::{ParsedRequest, parse_request},
 };
 use crate::{
-    error::{RpcError, UNAVAILABLE},
+    error::{RpcError, UNAVAILABLE_CODE},
     methods::ALL_METHODS,
 };
 use jsonrpsee::{MethodResponse, core::middleware::BatchEntry};
 
 /// Returns whether executing a request twice changes the chain no more than executing it once.
-pub(crate) fn is_repeatable(text: &[u8]) -> bool {
-    parse(text, None).entries().iter().flatten().all(|entry| {
+pub(crate) fn is_repeatable_request(text: &[u8]) -> bool {
+    parse_request(text, None).entries().iter().flatten().all(|entry| {
         ALL_METHODS
             .get(entry.method_name())
             .is_some_and(|method| method.declaration.is_repeatable())
@@ -22,18 +22,21 @@ pub(crate) fn is_repeatable(text: &[u8]) -> bool {
 }
 
 /// Returns the response in which every call of a request fails with this message.
-pub(crate) fn fail_calls(text: &[u8], message: &str) -> String {
+pub(crate) fn fail_all_calls(text: &[u8], message: &str) -> String {
     let fail = |entry| match entry {
-        Ok(BatchEntry::Call(call)) => {
-            Some(into_text(MethodResponse::error(call.id, RpcError::new(UNAVAILABLE, message))))
-        }
+        Ok(BatchEntry::Call(call)) => Some(into_response_text(MethodResponse::error(
+            call.id,
+            RpcError::new(UNAVAILABLE_CODE, message),
+        ))),
         Ok(BatchEntry::Notification(_)) => None,
-        Err(invalid) => Some(into_text(reject(invalid))),
+        Err(invalid) => Some(into_response_text(invalid_request_response(invalid))),
     };
-    let responses: Vec<_> = match parse(text, None) {
-        Parsed::Single(entry) => return fail(entry).unwrap_or_default(),
-        Parsed::Batch(entries) => entries.into_iter().filter_map(fail).collect(),
-        Parsed::BatchTooLarge(invalid) => vec![into_text(reject(invalid))],
+    let responses: Vec<_> = match parse_request(text, None) {
+        ParsedRequest::Single(entry) => return fail(entry).unwrap_or_default(),
+        ParsedRequest::Batch(entries) => entries.into_iter().filter_map(fail).collect(),
+        ParsedRequest::BatchTooLarge(invalid) => {
+            vec![into_response_text(invalid_request_response(invalid))]
+        }
     };
     if responses.is_empty() { String::new() } else { format!("[{}]", responses.join(",")) }
 }
@@ -61,7 +64,7 @@ mod tests {
             let notification = call.replace(r#""id":1,"#, "");
             let batch = format!(r#"[{{"jsonrpc":"2.0","id":2,"method":"eth_chainId"}},7,{call}]"#);
             for text in [call, notification, batch] {
-                assert_eq!(is_repeatable(text.as_bytes()), expected, "{text}");
+                assert_eq!(is_repeatable_request(text.as_bytes()), expected, "{text}");
             }
         }
     }

@@ -2,19 +2,22 @@
 //! constructor.
 
 use super::{
-    Service, as_call,
-    batches::{method, run_entry},
-    follow,
-    routes::Routes,
+    InnerRpcService,
+    batches::{entry_method_name, run_batch_entry},
+    follow, notification_to_call,
+    routes::MethodRoutes,
 };
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     error::{RpcError, RpcResult},
-    methods::{eth::submit::SEND_RAW, lists::Weights, module::Responder, params},
+    methods::{
+        eth::submit::SEND_RAW_TRANSACTION_METHOD, lists::JsonMemoryWeights,
+        module::ResponseEncoder, params,
+    },
 };
 use alloy_primitives::Bytes;
-use blockraft_api::SubmitError;
-use blockraft_upstream::Call;
+use blockraft_api::TxSubmitError;
+use blockraft_upstream::UpstreamCall;
 use futures::{
     FutureExt,
     future::{Either, join_all, ready},
@@ -28,34 +31,38 @@ use std::sync::Arc;
 
 #[derive(Clone)]
 pub(super) struct MethodService {
-    api: Arc<Api>,
-    routes: Arc<Routes>,
+    api: Arc<RpcApi>,
+    routes: Arc<MethodRoutes>,
     response_bytes_max: usize,
 }
 
 impl MethodService {
-    pub(super) fn new(api: Arc<Api>, routes: Arc<Routes>, response_bytes_max: usize) -> Self {
+    pub(super) fn new(
+        api: Arc<RpcApi>,
+        routes: Arc<MethodRoutes>,
+        response_bytes_max: usize,
+    ) -> Self {
         Self { api, routes, response_bytes_max }
     }
 
     /// Hands calls of `eth_sendRawTransaction` to the gateway as one submission. Each gets the
     /// response that it would get alone.
-    async fn send_all(&self, batch: Batch<'_>) -> Vec<MethodResponse> {
+    async fn submit_batch(&self, batch: Batch<'_>) -> Vec<MethodResponse> {
         let mut raw = Vec::with_capacity(batch.len());
         let mut calls = Vec::with_capacity(batch.len());
         for entry in batch.into_iter().flatten() {
             let request = match entry {
                 BatchEntry::Call(request) => request,
-                BatchEntry::Notification(notification) => as_call(notification),
+                BatchEntry::Notification(notification) => notification_to_call(notification),
             };
-            let parsed = params::parse_for(&self.api, &request.params())
+            let parsed = params::parse_with_server_rules(&self.api, &request.params())
                 .map(|(bytes,): (Bytes,)| raw.push(bytes));
-            calls.push((Responder::new(request.id, self.response_bytes_max), parsed));
+            calls.push((ResponseEncoder::new(request.id, self.response_bytes_max), parsed));
         }
         // A node that is stopping may return no result for the last transactions.
-        let mut results = self.api.submit_all(raw).await.into_iter();
+        let mut results = self.api.submit_transactions(raw).await.into_iter();
         let mut next_result =
-            || -> RpcResult<_> { Ok(results.next().unwrap_or(Err(SubmitError::ShuttingDown))?) };
+            || -> RpcResult<_> { Ok(results.next().unwrap_or(Err(TxSubmitError::ShuttingDown))?) };
         calls
             .into_iter()
             .map(|(responder, parsed)| responder.respond(parsed.and_then(|()| next_result())))
@@ -63,7 +70,7 @@ impl MethodService {
     }
 }
 
-impl Service for MethodService {}
+impl InnerRpcService for MethodService {}
 
 impl RpcServiceT for MethodService {
     type MethodResponse = MethodResponse;
@@ -75,7 +82,7 @@ impl RpcServiceT for MethodService {
         let Some(route) = self.routes.get(&*request.method) else {
             return refuse(request.id, RpcError::method_not_found(&request.method));
         };
-        if let Err(error) = route.check(&request) {
+        if let Err(error) = route.check_access_and_limits(&request) {
             return refuse(request.id, error);
         }
         let Request { id, method, params, extensions, .. } = request;
@@ -88,20 +95,29 @@ impl RpcServiceT for MethodService {
             MethodCallback::Async(call) => {
                 let id = id.into_owned();
                 let params = params.into_owned();
-                let follower_route = route.declaration.follower;
-                let may_forward = follow::may_ask_upstream(follower_route)
-                    && self.api.backend.follower().is_some()
-                    && !params.as_str().is_some_and(|json| Weights::FREE_FORM.is_too_dense(json));
+                let follower_route = route.declaration.follower_route;
+                let may_forward = follow::may_query_upstream(follower_route)
+                    && self.api.backend.follow_backend().is_some()
+                    && !params
+                        .as_str()
+                        .is_some_and(|json| JsonMemoryWeights::FREE_FORM.is_too_dense(json));
                 let forwarded = may_forward.then(|| {
                     let params = params.parse::<Vec<_>>().unwrap_or_default();
-                    let call = Call::new(&method, serde_json::Value::Array(params));
-                    (call, Responder::new(id.clone(), bytes_max))
+                    let call = UpstreamCall::new(&method, serde_json::Value::Array(params));
+                    (call, ResponseEncoder::new(id.clone(), bytes_max))
                 });
                 let local = call(id, params, ConnectionId::default(), bytes_max, extensions);
                 Either::Right(match forwarded {
                     Some((call, responder)) => {
                         let api = self.api.clone();
-                        follow::respond(api, follower_route, call, local, responder).boxed()
+                        follow::respond_with_upstream_fallback(
+                            api,
+                            follower_route,
+                            call,
+                            local,
+                            responder,
+                        )
+                        .boxed()
                     }
                     None => local,
                 })
@@ -118,21 +134,23 @@ impl RpcServiceT for MethodService {
         &self,
         notification: Notification<'a>,
     ) -> impl Future<Output = ()> + Send + 'a {
-        self.call(as_call(notification)).map(drop)
+        self.call(notification_to_call(notification)).map(drop)
     }
 
     fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
         let service = self.clone();
         async move {
-            let are_submissions = batch.iter().all(|entry| method(entry) == SEND_RAW);
+            let are_submissions =
+                batch.iter().all(|entry| entry_method_name(entry) == SEND_RAW_TRANSACTION_METHOD);
             // A grouped submission accepts known transactions.
             if are_submissions
-                && !service.api.rules.rejects_known_transactions
-                && service.routes.contains_key(SEND_RAW)
+                && !service.api.rules.refuses_known_transactions
+                && service.routes.contains_key(SEND_RAW_TRANSACTION_METHOD)
             {
-                return service.send_all(batch).await;
+                return service.submit_batch(batch).await;
             }
-            let calls: Vec<_> = batch.into_iter().map(|entry| run_entry(&service, entry)).collect();
+            let calls: Vec<_> =
+                batch.into_iter().map(|entry| run_batch_entry(&service, entry)).collect();
             join_all(calls).await
         }
     }

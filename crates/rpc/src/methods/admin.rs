@@ -2,27 +2,27 @@
 //! chain's configuration.
 
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     methods::{
         declaration::LOCAL_READ,
-        module::{Module, Run},
+        module::{MethodRegistry, MethodRunMode},
     },
 };
 use blockraft_api::MemberStatus;
 use serde_json::{Value, json};
 
-pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "admin_nodeInfo", LOCAL_READ, |api, ()| Ok(node_info(api)));
-    module.add(Run::Inline, "admin_peers", LOCAL_READ, |api, ()| Ok(peers(api)));
-    module.add(Run::Inline, "debug_chainConfig", LOCAL_READ, |api, ()| {
-        Ok(api.spec().config().clone())
+pub(crate) fn register(module: &mut MethodRegistry) {
+    module.add(MethodRunMode::Inline, "admin_nodeInfo", LOCAL_READ, |api, ()| Ok(node_info(api)));
+    module.add(MethodRunMode::Inline, "admin_peers", LOCAL_READ, |api, ()| Ok(peer_infos(api)));
+    module.add(MethodRunMode::Inline, "debug_chainConfig", LOCAL_READ, |api, ()| {
+        Ok(api.chain_spec().config().clone())
     });
 }
 
 /// Returns the result of `admin_nodeInfo`. There is no peer-to-peer network, hence no `enode` and
 /// no discovery port.
-fn node_info(api: &Api) -> Value {
-    let cluster = api.cluster.borrow();
+fn node_info(api: &RpcApi) -> Value {
+    let cluster = api.cluster_status.borrow();
     let local_member = cluster.members.iter().find(|member| member.id == cluster.node_id);
     let listen_addr = local_member.map_or("", |member| &member.raft_addr);
     let (ip, port) = listen_addr.rsplit_once(':').unwrap_or((listen_addr, "0"));
@@ -38,15 +38,15 @@ fn node_info(api: &Api) -> Value {
         "protocols": { "eth": {
             "network": genesis.spec.chain_id,
             "genesis": genesis.hash(),
-            "config": api.spec().config(),
+            "config": api.chain_spec().config(),
             "head": head.hash(),
         } },
     })
 }
 
 /// Returns the result of `admin_peers`: the other members of the cluster.
-fn peers(api: &Api) -> Vec<Value> {
-    let cluster = api.cluster.borrow();
+fn peer_infos(api: &RpcApi) -> Vec<Value> {
+    let cluster = api.cluster_status.borrow();
     let peer = |member: &MemberStatus| {
         json!({
             "id": member.id.to_string(),

@@ -1,7 +1,7 @@
 //! anvil's dialect: the methods and responses in which anvil differs from geth.
 //!
-//! [`install`] replaces methods and rewrites their responses, and [`rules()`] adjusts the other
-//! methods. The differences that remain are listed in `docs/use/anvil-differences.md`.
+//! [`install`] replaces methods and rewrites their responses, and [`rpc_rules_for_chain()`] adjusts
+//! the other methods. The differences that remain are listed in `docs/use/anvil-differences.md`.
 
 mod blobs;
 mod bundle;
@@ -14,107 +14,119 @@ mod rules;
 mod wall_time;
 mod wallet;
 
-pub(crate) use blobs::Blobs;
-pub(crate) use rules::rules;
+pub(crate) use blobs::RecentBlobCache;
+pub(crate) use rules::rpc_rules_for_chain;
 
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
         declaration::{LOCAL_READ, TEST_COMMAND},
-        development::{IntervalSeconds, mine_at_intervals, node_info, reset, set_rpc_url},
-        eth::logs::{LogFilter, is_small_search},
-        module::{Declared::Replacement, Module, Run},
-        params::{FreeForm, Ignored},
+        development::{
+            AnvilMiningInterval, mine_at_intervals, node_info, reset_chain, set_rpc_url,
+        },
+        eth::logs::{LogFilter, is_small_log_search},
+        module::{DeclarationSource::Replacement, MethodRegistry, MethodRunMode},
+        params::{FreeFormParam, IgnoredParam},
     },
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{B256, U256};
 use blockraft_api::Quantity;
-use blockraft_primitives::{Control, DevelopmentCommand as Command};
-use rules::options;
+use blockraft_primitives::{DevelopmentCommand as Command, DevelopmentControlChange};
+use rules::anvil_options;
 use serde_json::Value;
 use std::sync::Arc;
-use wall_time::WallTime;
+use wall_time::HeadWallTimeRecorder;
 
 /// The lowest suggested tip, and the default for a request without one: 1 gwei.
-const TIP_DEFAULT: u128 = 1_000_000_000;
+const DEFAULT_TIP_WEI: u128 = 1_000_000_000;
 
 /// The recorders that anvil's methods read. Each needs a background task to stay current.
-pub(crate) type Recorders = (Arc<Blobs>, Arc<WallTime>);
+pub(crate) type AnvilRecorders = (Arc<RecentBlobCache>, Arc<HeadWallTimeRecorder>);
 
 /// Converts the methods to anvil's dialect, if the chain uses it.
-pub(crate) fn install(module: &mut Module) -> Option<Recorders> {
+pub(crate) fn install(module: &mut MethodRegistry) -> Option<AnvilRecorders> {
     let api = module.api().clone();
-    options(&api.store)?;
-    let blobs = Arc::new(Blobs::new(&api));
-    let wall_time = Arc::new(WallTime::default());
-    module.provide(blobs.clone());
-    module.provide(wall_time.clone());
-    register_public(module);
+    anvil_options(&api.store)?;
+    let blobs = Arc::new(RecentBlobCache::new(&api));
+    let wall_time = Arc::new(HeadWallTimeRecorder::default());
+    module.provide_service(blobs.clone());
+    module.provide_service(wall_time.clone());
+    register_public_methods(module);
     if api.has_test_methods() {
         register_test_methods(module);
     }
-    module.wrap_all(responses::translated);
+    module.wrap_callbacks(responses::with_anvil_responses);
     Some((blobs, wall_time))
 }
 
 /// Adds and replaces the methods that every node of this dialect serves.
-pub(super) fn register_public(module: &mut Module) {
+pub(super) fn register_public_methods(module: &mut MethodRegistry) {
     blobs::register(module);
     bundle::register(module);
     inspect::register(module);
     wall_time::register(module);
-    wallet::register_public(module);
-    module
-        .add(Run::ShortRead, "eth_gasPrice", Replacement, |api, ()| gas_price(api).map(U256::from));
-    module.add(Run::ShortRead, "eth_maxPriorityFeePerGas", Replacement, |api, ()| {
-        tip(api).map(U256::from)
+    wallet::register_public_methods(module);
+    module.add(MethodRunMode::ShortRead, "eth_gasPrice", Replacement, |api, ()| {
+        suggested_gas_price(api).map(U256::from)
     });
-    module.add_cancellable(Run::Call, "eth_estimateGas", Replacement, estimate::estimate_gas);
+    module.add(MethodRunMode::ShortRead, "eth_maxPriorityFeePerGas", Replacement, |api, ()| {
+        suggested_tip(api).map(U256::from)
+    });
     module.add_cancellable(
-        Run::Search(is_small_search),
+        MethodRunMode::EvmCall,
+        "eth_estimateGas",
+        Replacement,
+        estimate::estimate_gas,
+    );
+    module.add_cancellable(
+        MethodRunMode::Search(is_small_log_search),
         "eth_getLogs",
         Replacement,
         |api, (filter,): (LogFilter,), cancel| {
             // The number of addresses and topics is not limited.
-            api.logs(&filter, cancel)
+            api.get_logs(&filter, cancel)
         },
     );
-    module.add(Run::Inline, "eth_networkId", LOCAL_READ, |api, ()| {
-        Ok(api.spec().chain_id.to_string())
+    module.add(MethodRunMode::Inline, "eth_networkId", LOCAL_READ, |api, ()| {
+        Ok(api.chain_spec().chain_id.to_string())
     });
-    module.add(Run::Inline, "eth_hashrate", LOCAL_READ, |_, ()| Ok(U256::ZERO));
-    module.add(Run::Inline, "eth_protocolVersion", Replacement, |_, ()| Ok(1));
+    module.add(MethodRunMode::Inline, "eth_hashrate", LOCAL_READ, |_, ()| Ok(U256::ZERO));
+    module.add(MethodRunMode::Inline, "eth_protocolVersion", Replacement, |_, ()| Ok(1));
 }
 
 /// Registers the test methods that anvil interprets differently from Hardhat, and those that only
 /// this dialect allows.
-pub(super) fn register_test_methods(module: &mut Module) {
+pub(super) fn register_test_methods(module: &mut MethodRegistry) {
     wallet::register(module);
-    module.add(Run::Read, "anvil_nodeInfo", Replacement, |api, ()| node_info(api, gas_price(api)?));
+    module.add(MethodRunMode::Read, "anvil_nodeInfo", Replacement, |api, ()| {
+        node_info(api, suggested_gas_price(api)?)
+    });
     module.add_async("hardhat_mine", Replacement, mine_at_intervals);
     module.add_async(
         "evm_setIntervalMining",
         Replacement,
-        |api, (IntervalSeconds(ms),)| async move { api.mine_by_the_clock(ms).await },
+        |api, (AnvilMiningInterval(ms),)| async move { api.set_interval_mining(ms).await },
     );
     module.add_async(
         "hardhat_reset",
         Replacement,
-        |api, (FreeForm(options),): (FreeForm<Value>,)| reset(api, options, Command::ResetChain),
+        |api, (FreeFormParam(options),): (FreeFormParam<Value>,)| {
+            reset_chain(api, options, Command::ResetChain)
+        },
     );
     module.add_async("hardhat_dropTransaction", Replacement, |api, (hash,): (B256,)| async move {
-        Ok(api.drop_pooled(Command::DropTransaction(hash)).await?.pop())
+        Ok(api.drop_pooled_transactions(Command::DropTransaction(hash)).await?.pop())
     });
     let names = ["anvil_setRpcUrl", "hardhat_setRpcUrl"];
     module.add_async(names, Replacement, |api, url: (String,)| async move {
         // Without a fork the URL is ignored.
-        if api.fork().is_none() { Ok(()) } else { set_rpc_url(api, url).await }
+        if api.fork_backend().is_none() { Ok(()) } else { set_rpc_url(api, url).await }
     });
     let names = ["anvil_setChainId", "hardhat_setChainId"];
     module.add_async(names, Replacement, |api, (Quantity(id),): (Quantity,)| async move {
-        api.develop(Command::SetChainId(id)).await.map(drop)
+        api.execute_dev_command(Command::SetChainId(id)).await.map(drop)
     });
     let names = ["anvil_setMinGasPrice", "hardhat_setMinGasPrice"];
     module.add_async(names, Replacement, |api, (Quantity(price),): (Quantity,)| async move {
@@ -122,13 +134,13 @@ pub(super) fn register_test_methods(module: &mut Module) {
             let text = "anvil_setMinGasPrice is not supported when EIP-1559 is active";
             return Err(RpcError::invalid_params(text));
         }
-        api.set(Control::GasPrice(price)).await
+        api.set_dev_control(DevelopmentControlChange::GasPrice(price)).await
     });
     module.add(
-        Run::Inline,
+        MethodRunMode::Inline,
         "anvil_impersonateSignature",
         TEST_COMMAND,
-        |_, _: (Ignored, Ignored)| -> RpcResult<()> {
+        |_, _: (IgnoredParam, IgnoredParam)| -> RpcResult<()> {
             Err(RpcError::invalid_params(
                 "signatures cannot be impersonated: use anvil_impersonateAccount",
             ))
@@ -137,18 +149,22 @@ pub(super) fn register_test_methods(module: &mut Module) {
 }
 
 /// Returns the suggested gas price.
-fn gas_price(api: &Api) -> RpcResult<u128> {
-    let options = options(&api.store).unwrap_or_default();
+fn suggested_gas_price(api: &RpcApi) -> RpcResult<u128> {
+    let options = anvil_options(&api.store).unwrap_or_default();
     Ok(match api.next_base_fee() {
-        Some(base_fee) if options.price_has_tip => u128::from(base_fee).saturating_add(tip(api)?),
+        Some(base_fee) if options.price_has_tip => {
+            u128::from(base_fee).saturating_add(suggested_tip(api)?)
+        }
         Some(base_fee) => base_fee.into(),
-        None => api.store.development().controls.gas_price.unwrap_or(options.gas_price).into(),
+        None => {
+            api.store.development_state().controls.gas_price.unwrap_or(options.gas_price).into()
+        }
     })
 }
 
 /// Returns the suggested tip: the lowest of the last block, and at least 1 gwei.
-fn tip(api: &Api) -> RpcResult<u128> {
-    let options = api.next_options();
+fn suggested_tip(api: &RpcApi) -> RpcResult<u128> {
+    let options = api.next_block_options();
     if options.gasless {
         return Ok(0);
     }
@@ -156,5 +172,5 @@ fn tip(api: &Api) -> RpcResult<u128> {
         let base_fee = block.header.base_fee_per_gas.unwrap_or(0);
         block.transactions.iter().filter_map(|tx| tx.effective_tip_per_gas(base_fee)).min()
     });
-    Ok(lowest.unwrap_or(0).max(TIP_DEFAULT).max(options.min_priority_fee.into()))
+    Ok(lowest.unwrap_or(0).max(DEFAULT_TIP_WEI).max(options.min_priority_fee.into()))
 }

@@ -4,7 +4,7 @@ use crate::{
     context::{convert, senders},
     methods::{
         declaration::LOCAL_READ,
-        module::{Module, Run},
+        module::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::{Block, TxEnvelope};
@@ -12,14 +12,14 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{ChainSpec, SealedBlock};
 use serde::Serialize;
 
-pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Call, "debug_getBadBlocks", LOCAL_READ, |api, ()| {
+pub(crate) fn register(module: &mut MethodRegistry) {
+    module.add(MethodRunMode::EvmCall, "debug_getBadBlocks", LOCAL_READ, |api, ()| {
         Ok(api
             .backend
             .bad_blocks()
             .list()
             .iter()
-            .map(|block| BadBlock::new(&api.spec(), block))
+            .map(|block| BadBlock::new(&api.chain_spec(), block))
             .collect::<Vec<_>>())
     });
 }
@@ -35,16 +35,16 @@ impl BadBlock {
     fn new(spec: &ChainSpec, block: &Block<TxEnvelope>) -> Self {
         // The block may be bad because of an invalid signature. In that case geth shows the zero
         // address as the sender.
-        let signers = senders::recover(&block.body.transactions);
+        let signers = senders::recover_senders(&block.body.transactions);
         let signers = signers.into_iter().map(Option::unwrap_or_default);
         let sealed = SealedBlock {
             header: spec.seal_header(block.header.clone()),
-            transactions: senders::attach(&block.body.transactions, signers),
+            transactions: senders::attach_senders(&block.body.transactions, signers),
             receipts: Vec::new(),
             ommers: block.body.ommers.clone(),
             withdrawals: block.body.withdrawals.clone(),
         };
         let rlp = alloy_rlp::encode(block).into();
-        Self { hash: sealed.hash(), block: convert::block(&sealed, true), rlp }
+        Self { hash: sealed.hash(), block: convert::to_rpc_block(&sealed, true), rlp }
     }
 }

@@ -1,15 +1,15 @@
 //! The server of the `blockraft` namespace.
 
 use super::{
-    declaration::{Declaration, LOCAL_READ, PoolRead},
-    module::Module,
+    declaration::{LOCAL_READ, MethodDeclaration, PoolReadCondition},
+    module::MethodRegistry,
     params::{self, FromParams},
 };
-use crate::{context::api::Api, error::RpcResult};
+use crate::{context::api::RpcApi, error::RpcResult};
 use alloy_primitives::B256;
 use blockraft_api::{
-    BlockraftApiServer, ClusterReport, Disagreement, NodeStatus, Quantity, TxStatus, TxTimeline,
-    async_trait,
+    BlockraftApiServer, ClusterReport, ExecutionDisagreement, NodeStatus, Quantity, TxStatus,
+    TxTimeline, async_trait,
 };
 use blockraft_primitives::{ClusterVersion, SettingsRecord};
 use futures::{FutureExt, future::ready};
@@ -21,29 +21,39 @@ use std::sync::Arc;
 
 /// Registers the `blockraft_` methods. The generated server accepts surplus parameters and does not
 /// name an invalid one, so geth's checks run first.
-pub(crate) fn register(module: &mut Module) {
-    let status = Declaration { pool: PoolRead::UnknownHash, ..LOCAL_READ };
-    add_checked::<()>(module, "blockraft_status", LOCAL_READ);
-    add_checked::<(Option<Quantity>,)>(module, "blockraft_clusterReport", LOCAL_READ);
-    add_checked::<(B256,)>(module, "blockraft_txStatus", status);
-    add_checked::<(B256,)>(module, "blockraft_txTimeline", LOCAL_READ);
-    add_checked::<(B256,)>(module, "blockraft_txTimelines", LOCAL_READ);
-    add_checked::<()>(module, "blockraft_settings", LOCAL_READ);
-    add_checked::<()>(module, "blockraft_evidence", LOCAL_READ);
+pub(crate) fn register(module: &mut MethodRegistry) {
+    let status = MethodDeclaration { pool_read: PoolReadCondition::IfUnknownHash, ..LOCAL_READ };
+    add_with_param_check::<()>(module, "blockraft_status", LOCAL_READ);
+    add_with_param_check::<(Option<Quantity>,)>(module, "blockraft_clusterReport", LOCAL_READ);
+    add_with_param_check::<(B256,)>(module, "blockraft_txStatus", status);
+    add_with_param_check::<(B256,)>(module, "blockraft_txTimeline", LOCAL_READ);
+    add_with_param_check::<(B256,)>(module, "blockraft_txTimelines", LOCAL_READ);
+    add_with_param_check::<()>(module, "blockraft_settings", LOCAL_READ);
+    add_with_param_check::<()>(module, "blockraft_evidence", LOCAL_READ);
 }
 
-fn check<P: FromParams>(params: &Params<'_>) -> RpcResult<()> {
-    params::parse::<P>(params).map(drop)
+fn check_params<P: FromParams>(params: &Params<'_>) -> RpcResult<()> {
+    params::parse_strict::<P>(params).map(drop)
 }
 
-fn add_checked<P: FromParams>(module: &mut Module, name: &'static str, declaration: Declaration) {
-    let check: fn(&Params<'_>) -> RpcResult<()> = check::<P>;
-    module.add_callback::<P>(name, declaration, move |services| bind(services.api(), name, check));
+fn add_with_param_check<P: FromParams>(
+    module: &mut MethodRegistry,
+    name: &'static str,
+    declaration: MethodDeclaration,
+) {
+    let check: fn(&Params<'_>) -> RpcResult<()> = check_params::<P>;
+    module.add_callback::<P>(name, declaration, move |services| {
+        callback_with_param_check(services.api(), name, check)
+    });
 }
 
 /// Returns the generated server's method behind a check of its parameters.
-fn bind(api: &Arc<Api>, name: &str, check: fn(&Params<'_>) -> RpcResult<()>) -> MethodCallback {
-    let server: Methods = Blockraft(api.clone()).into_rpc().into();
+fn callback_with_param_check(
+    api: &Arc<RpcApi>,
+    name: &str,
+    check: fn(&Params<'_>) -> RpcResult<()>,
+) -> MethodCallback {
+    let server: Methods = BlockraftNamespace(api.clone()).into_rpc().into();
     let method = server.method(name).expect("the trait has this method").clone();
     MethodCallback::Async(Arc::new(move |id, params, connection, bytes_max, extensions| {
         // The generated decoding takes `[ ]` for a malformed parameter.
@@ -63,22 +73,22 @@ fn bind(api: &Arc<Api>, name: &str, check: fn(&Params<'_>) -> RpcResult<()>) -> 
     }))
 }
 
-struct Blockraft(Arc<Api>);
+struct BlockraftNamespace(Arc<RpcApi>);
 
 #[async_trait]
-impl BlockraftApiServer for Blockraft {
+impl BlockraftApiServer for BlockraftNamespace {
     fn status(&self) -> Result<NodeStatus, ErrorObjectOwned> {
         let head = self.0.store.head();
-        let (pool_pending, pool_queued) = self.0.pool.read().status();
+        let (pool_pending, pool_queued) = self.0.pool.read().executable_and_queued_counts();
         Ok(NodeStatus {
-            cluster: self.0.cluster(),
+            cluster: self.0.cluster_status(),
             block_number: head.number,
             block_hash: head.hash(),
             pool_pending: pool_pending as u64,
             pool_queued: pool_queued as u64,
             client_version: self.0.client_version.clone(),
-            upstream_failure: self.0.fork().and_then(|base| base.failure()),
-            retired_generations: self.0.store.retired_generations(),
+            upstream_failure: self.0.fork_backend().and_then(|base| base.last_fetch_error()),
+            retired_generations: self.0.store.retired_generation_names(),
         })
     }
 
@@ -91,17 +101,21 @@ impl BlockraftApiServer for Blockraft {
 
     async fn tx_status(&self, hash: B256) -> Result<TxStatus, ErrorObjectOwned> {
         let api = self.0.clone();
-        Ok(self.0.workers.read(move || api.store.read_stable(|| api.tx_status(&hash))).await?)
+        Ok(self
+            .0
+            .workers
+            .run_read(move || api.store.read_with_stable_head(|| api.tx_status(&hash)))
+            .await?)
     }
 
     async fn tx_timeline(&self, hash: B256) -> Result<Option<TxTimeline>, ErrorObjectOwned> {
         let api = self.0.clone();
-        let read = move || Ok(api.store.read_stable(|| api.backend.timeline(hash))?);
-        Ok(self.0.workers.read(read).await?)
+        let read = move || Ok(api.store.read_with_stable_head(|| api.backend.tx_timeline(hash))?);
+        Ok(self.0.workers.run_read(read).await?)
     }
 
     async fn tx_timelines(&self, hash: B256) -> Result<Vec<TxTimeline>, ErrorObjectOwned> {
-        Ok(self.0.backend.all_timelines(hash).await)
+        Ok(self.0.backend.collect_tx_timelines(hash).await)
     }
 
     fn settings(&self) -> Result<SettingsRecord, ErrorObjectOwned> {
@@ -119,7 +133,7 @@ impl BlockraftApiServer for Blockraft {
         })
     }
 
-    fn evidence(&self) -> Result<Vec<Disagreement>, ErrorObjectOwned> {
-        Ok(self.0.backend.evidence())
+    fn evidence(&self) -> Result<Vec<ExecutionDisagreement>, ErrorObjectOwned> {
+        Ok(self.0.backend.disagreement_evidence())
     }
 }

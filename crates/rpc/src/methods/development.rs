@@ -11,94 +11,97 @@ pub(crate) mod state_index;
 mod tenderly;
 mod tokens;
 
-pub(super) use fork::{reset, set_rpc_url};
+pub(super) use fork::{reset_chain, set_rpc_url};
 pub(super) use node::node_info;
 
 use crate::{
-    context::{api::Api, convert, retry::stamp::current_advice},
-    error::{ErrorKind, RpcError, RpcResult, UNAVAILABLE},
+    context::{api::RpcApi, convert, retry::stamp::current_unknown_outcome_advice},
+    error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE},
     methods::{
         declaration::{NODE_SIGNED_SUBMISSION, TEST_COMMAND, TEST_READ},
-        eth::state::parse_slot,
-        module::{Module, Names, Run},
-        params::{FreeForm, FreeText, FromParams, Ignored, Param},
+        eth::state::parse_storage_slot,
+        module::{MethodNames, MethodRegistry, MethodRunMode},
+        params::{FreeFormParam, FreeTextParam, FromParams, IgnoredParam, RpcParam},
         request::TransactionArgs,
     },
 };
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_api::{DevelopmentError, Quantity};
 use blockraft_primitives::{
-    AccountEdit, Control, DevelopmentCommand as Command, DevelopmentOutcome as Outcome,
+    AccountEdit, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
+    DevelopmentControlChange,
 };
 use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::{Value, value::RawValue};
 use std::sync::Arc;
 
-pub(crate) fn register(module: &mut Module) {
-    register_accounts(module);
-    register_blocks(module);
-    register_time(module);
-    register_pool(module);
+pub(crate) fn register(module: &mut MethodRegistry) {
+    register_account_methods(module);
+    register_block_methods(module);
+    register_time_methods(module);
+    register_pool_methods(module);
     node::register(module);
     module.add(
-        Run::Scan,
+        MethodRunMode::Scan,
         ["anvil_dumpState", "hardhat_dumpState"],
         TEST_READ,
-        |api, _: (Ignored,)| dump::dump_state(api),
+        |api, _: (IgnoredParam,)| dump::dump_state(api),
     );
     module.add_async(["anvil_loadState", "hardhat_loadState"], TEST_COMMAND, load::load_state);
     tenderly::register(module);
     tokens::register(module);
-    register_replay(module);
+    register_replay_methods(module);
 }
 
-impl Module {
+impl MethodRegistry {
     /// Adds a method that sets one control of the chain and returns `null`.
-    fn add_control<P: FromParams + 'static>(
+    fn add_control_setter<P: FromParams + 'static>(
         &mut self,
-        names: impl Names,
-        control: fn(P) -> Control,
+        names: impl MethodNames,
+        control: fn(P) -> DevelopmentControlChange,
     ) {
         self.add_async(names, TEST_COMMAND, move |api, params| set_control(api, control(params)));
     }
 }
 
-fn register_replay(module: &mut Module) {
+fn register_replay_methods(module: &mut MethodRegistry) {
     module.add(
-        Run::Scan,
+        MethodRunMode::Scan,
         "blockraft_replayUpload",
         TEST_COMMAND,
         |api, (Quantity(offset), chunk): (Quantity, Bytes)| {
-            api.development()?.upload_replay(offset as usize, &chunk).map_err(RpcError::server)
+            api.development_backend()?
+                .upload_replay_chunk(offset as usize, &chunk)
+                .map_err(RpcError::server)
         },
     );
     module.add_async("blockraft_replayBlock", TEST_COMMAND, |api, (hash,): (B256,)| async move {
-        api.development()?.replay(hash).await.map_err(RpcError::server)
+        api.development_backend()?.replay_uploaded_block(hash).await.map_err(RpcError::server)
     });
 }
 
-fn register_accounts(module: &mut Module) {
+fn register_account_methods(module: &mut MethodRegistry) {
     let names = ["anvil_setBalance", "hardhat_setBalance", "evm_setAccountBalance"];
     module.add_async(
         names,
         TEST_COMMAND,
-        |api, (addresses, balance): (Addresses, FreeText<U256>)| async move {
+        |api, (addresses, balance): (OneOrMoreAddresses, FreeTextParam<U256>)| async move {
             let edit = |address| AccountEdit {
                 address,
                 balance: Some(balance.0),
                 ..AccountEdit::default()
             };
-            api.edit(addresses.0.into_iter().map(edit).collect()).await
+            api.edit_accounts(addresses.0.into_iter().map(edit).collect()).await
         },
     );
     let names = ["anvil_addBalance", "hardhat_addBalance"];
     module.add_async(
         names,
         TEST_COMMAND,
-        |api, (addresses, amount): (Addresses, FreeText<U256>)| async move {
+        |api, (addresses, amount): (OneOrMoreAddresses, FreeTextParam<U256>)| async move {
             let edit =
                 |address| AccountEdit { address, earned: amount.0, ..AccountEdit::default() };
-            api.edit(addresses.0.into_iter().map(edit).collect()).await
+            api.edit_accounts(addresses.0.into_iter().map(edit).collect()).await
         },
     );
     let names = ["anvil_setNonce", "hardhat_setNonce", "evm_setAccountNonce"];
@@ -106,14 +109,19 @@ fn register_accounts(module: &mut Module) {
         names,
         TEST_COMMAND,
         |api, (address, Quantity(nonce)): (Address, Quantity)| async move {
-            api.edit(vec![AccountEdit { address, nonce: Some(nonce), ..AccountEdit::default() }])
-                .await
+            api.edit_accounts(vec![AccountEdit {
+                address,
+                nonce: Some(nonce),
+                ..AccountEdit::default()
+            }])
+            .await
         },
     );
     let names = ["anvil_setCode", "hardhat_setCode", "evm_setAccountCode"];
     module.add_async(names, TEST_COMMAND, |api, (address, code): (Address, String)| async move {
         let code = code.parse::<Bytes>().map_err(|error| RpcError::invalid_argument(1, error))?;
-        api.edit(vec![AccountEdit { address, code: Some(code), ..AccountEdit::default() }]).await
+        api.edit_accounts(vec![AccountEdit { address, code: Some(code), ..AccountEdit::default() }])
+            .await
     });
     let names = ["anvil_setStorageAt", "hardhat_setStorageAt", "evm_setAccountStorageAt"];
     module.add_async(
@@ -121,38 +129,45 @@ fn register_accounts(module: &mut Module) {
         TEST_COMMAND,
         |api, (address, slot, value): (Address, U256, U256)| async move {
             let storage = vec![(slot, value)];
-            api.edit(vec![AccountEdit { address, storage, ..AccountEdit::default() }]).await?;
+            api.edit_accounts(vec![AccountEdit { address, storage, ..AccountEdit::default() }])
+                .await?;
             Ok(true)
         },
     );
     let names = ["anvil_impersonateAccount", "hardhat_impersonateAccount"];
-    module.add_control(names, |(address,): (Address,)| Control::Impersonation(address, true));
+    module.add_control_setter(names, |(address,): (Address,)| {
+        DevelopmentControlChange::Impersonation(address, true)
+    });
     let names = ["anvil_stopImpersonatingAccount", "hardhat_stopImpersonatingAccount"];
-    module.add_control(names, |(address,): (Address,)| Control::Impersonation(address, false));
+    module.add_control_setter(names, |(address,): (Address,)| {
+        DevelopmentControlChange::Impersonation(address, false)
+    });
     module.add_async(
         "eth_sendUnsignedTransaction",
         NODE_SIGNED_SUBMISSION,
-        |api, (request,): (TransactionArgs,)| async move { api.send(request, true).await },
+        |api, (request,): (TransactionArgs,)| async move { api.sign_and_send(request, true).await },
     );
     let names = ["anvil_autoImpersonateAccount", "hardhat_autoImpersonateAccount"];
-    module.add_control(names, |(enabled,): (bool,)| Control::ImpersonateAll(enabled));
+    module.add_control_setter(names, |(enabled,): (bool,)| {
+        DevelopmentControlChange::ImpersonateAll(enabled)
+    });
 }
 
-fn register_blocks(module: &mut Module) {
+fn register_block_methods(module: &mut MethodRegistry) {
     module.add_async("evm_mine", TEST_COMMAND, |api, (options,): (MineOptions,)| async move {
-        match api.mine_with(options).await {
+        match api.mine_with_options(options).await {
             Ok(_) => Ok("0x0"),
-            Err(error) => Err(explain_standstill(api, error).await),
+            Err(error) => Err(explain_mining_timeout(api, error).await),
         }
     });
     let names = ["anvil_mine_detailed", "evm_mine_detailed"];
     module.add_async(names, TEST_COMMAND, |api, (options,): (MineOptions,)| async move {
-        let numbers = api.mine_with(options).await?;
+        let numbers = api.mine_with_options(options).await?;
         let reader = api.clone();
         let block = move |number: u64| {
-            Ok(reader.store.block(number)?.map(|block| convert::block(&block, true)))
+            Ok(reader.store.block(number)?.map(|block| convert::to_rpc_block(&block, true)))
         };
-        api.workers.read(move || numbers.map(block).collect::<RpcResult<Vec<_>>>()).await
+        api.workers.run_read(move || numbers.map(block).collect::<RpcResult<Vec<_>>>()).await
     });
     module.add_async("anvil_mine", TEST_COMMAND, mine_at_intervals);
     module.add_async(
@@ -162,30 +177,36 @@ fn register_blocks(module: &mut Module) {
             let blocks = blocks.map_or(1, u64::from);
             let interval = interval.map_or(1, u64::from);
             // On Hardhat the first block also has a later timestamp than its parent.
-            let lag_seconds =
-                api.store.head().timestamp.saturating_add(1).saturating_sub(api.chain_seconds()?);
+            let lag_seconds = api
+                .store
+                .head()
+                .timestamp
+                .saturating_add(1)
+                .saturating_sub(api.chain_time_seconds()?);
             if lag_seconds > 0 && blocks > 0 && interval > 0 {
-                api.set(Control::IncreaseTime(lag_seconds)).await?;
+                api.set_dev_control(DevelopmentControlChange::IncreaseTime(lag_seconds)).await?;
             }
-            api.mine(blocks, (interval > 0).then_some(interval)).await.map(drop)
+            api.mine_blocks(blocks, (interval > 0).then_some(interval)).await.map(drop)
         },
     );
     module.add_async(["evm_snapshot", "anvil_snapshot"], TEST_COMMAND, |api, ()| async move {
-        match api.develop(Command::Snapshot).await? {
+        match api.execute_dev_command(Command::Snapshot).await? {
             Outcome::Snapshot(id) => Ok(U64::from(id)),
-            other => Err(outcome_error(&other)),
+            other => Err(unexpected_outcome_error(&other)),
         }
     });
     module.add_async(
         ["evm_revert", "anvil_revert"],
         TEST_COMMAND,
         |api, (Quantity(id),): (Quantity,)| async move {
-            Ok(api.develop(Command::Revert(id)).await? != Outcome::NoSnapshot)
+            Ok(api.execute_dev_command(Command::Revert(id)).await? != Outcome::NoSnapshot)
         },
     );
     let names = ["anvil_rollback", "hardhat_rollback"];
     module.add_async(names, TEST_COMMAND, |api, (depth,): (Option<Quantity>,)| async move {
-        api.develop(Command::Rollback { depth: depth.map_or(1, u64::from) }).await.map(drop)
+        api.execute_dev_command(Command::Rollback { depth: depth.map_or(1, u64::from) })
+            .await
+            .map(drop)
     });
     module.add_async(
         "debug_setHead",
@@ -196,71 +217,84 @@ fn register_blocks(module: &mut Module) {
                 api.backend
                     .read_barrier()
                     .await
-                    .map_err(|error| RpcError::new(UNAVAILABLE, error.to_string()))?;
+                    .map_err(|error| RpcError::new(UNAVAILABLE_CODE, error.to_string()))?;
                 let depth = api.store.head_number().checked_sub(number);
                 let depth = depth
                     .ok_or_else(|| RpcError::server("not allowed to rewind to a future block"))?;
-                api.develop(Command::Rollback { depth }).await.map(drop)
+                api.execute_dev_command(Command::Rollback { depth }).await.map(drop)
             };
-            api.without_intervals(unwind).await
+            api.with_interval_mining_paused(unwind).await
         },
     );
-    module.add_async(["anvil_reorg", "hardhat_reorg"], TEST_COMMAND, reorganise);
+    module.add_async(["anvil_reorg", "hardhat_reorg"], TEST_COMMAND, reorg);
     fork::register(module);
-    module.add_control("blockraft_orderByTip", |(enabled,): (bool,)| Control::OrderByTip(enabled));
+    module.add_control_setter("blockraft_orderByTip", |(enabled,): (bool,)| {
+        DevelopmentControlChange::OrderByTip(enabled)
+    });
     module.add_async("blockraft_markStart", TEST_COMMAND, |api, ()| async move {
-        api.develop(Command::MarkStart).await.map(drop)
+        api.execute_dev_command(Command::MarkStart).await.map(drop)
     });
     let names = ["evm_setAutomine", "anvil_setAutomine"];
-    module.add_control(names, |(enabled,): (bool,)| Control::Automine(enabled));
+    module.add_control_setter(names, |(enabled,): (bool,)| {
+        DevelopmentControlChange::Automine(enabled)
+    });
     module.add_async(
         "anvil_setIntervalMining",
         TEST_COMMAND,
-        |api, (IntervalSeconds(ms),)| async move { api.mine_by_the_clock(ms).await },
+        |api, (AnvilMiningInterval(ms),)| async move { api.set_interval_mining(ms).await },
     );
     module.add_async(
         "evm_setIntervalMining",
         TEST_COMMAND,
-        |api, (IntervalMs(ms),): (IntervalMs,)| async move { api.mine_by_the_clock(ms).await },
+        |api, (HardhatMiningInterval(ms),): (HardhatMiningInterval,)| async move {
+            api.set_interval_mining(ms).await
+        },
     );
     let names = ["anvil_getAutomine", "hardhat_getAutomine"];
-    module.add(Run::Inline, names, TEST_READ, |api, ()| Ok(api.makes_instant_blocks()));
+    module.add(MethodRunMode::Inline, names, TEST_READ, |api, ()| Ok(api.makes_instant_blocks()));
     module.add(
-        Run::Inline,
+        MethodRunMode::Inline,
         ["anvil_getIntervalMining", "hardhat_getIntervalMining"],
         TEST_READ,
         |api, ()| {
-            let block_time_ms = api.development()?.timing().block_time_ms;
+            let block_time_ms = api.development_backend()?.block_timing().block_time_ms;
             Ok((block_time_ms > 0).then(|| block_time_ms.div_ceil(1000)))
         },
     );
     let names = ["anvil_setNextBlockBaseFeePerGas", "hardhat_setNextBlockBaseFeePerGas"];
-    module.add_control(names, |(Quantity(base_fee),): (Quantity,)| Control::NextBaseFee(base_fee));
+    module.add_control_setter(names, |(Quantity(base_fee),): (Quantity,)| {
+        DevelopmentControlChange::NextBaseFee(base_fee)
+    });
     let names = ["anvil_setPrevRandao", "hardhat_setPrevRandao", "anvil_setNextBlockPrevRandao"];
     module.add_async(names, TEST_COMMAND, |api, (value,): (String,)| async move {
-        api.set(Control::NextPrevRandao(parse_slot(&value)?.into())).await
+        api.set_dev_control(DevelopmentControlChange::NextPrevRandao(
+            parse_storage_slot(&value)?.into(),
+        ))
+        .await
     });
-    module.add_control("anvil_setNextBlockParentBeaconBlockRoot", |(root,): (B256,)| {
-        Control::NextBeaconRoot(root)
+    module.add_control_setter("anvil_setNextBlockParentBeaconBlockRoot", |(root,): (B256,)| {
+        DevelopmentControlChange::NextBeaconRoot(root)
     });
     let names = ["anvil_setCoinbase", "hardhat_setCoinbase"];
-    module.add_control(names, |(address,): (Address,)| Control::FeeRecipient(address));
+    module.add_control_setter(names, |(address,): (Address,)| {
+        DevelopmentControlChange::FeeRecipient(address)
+    });
     let names = ["evm_setBlockGasLimit", "anvil_setBlockGasLimit"];
     module.add_async(names, TEST_COMMAND, |api, (Quantity(gas),): (Quantity,)| async move {
-        api.set(Control::GasLimit(gas)).await?;
+        api.set_dev_control(DevelopmentControlChange::GasLimit(gas)).await?;
         Ok(true)
     });
 }
 
-fn register_time(module: &mut Module) {
+fn register_time_methods(module: &mut MethodRegistry) {
     let names = ["evm_increaseTime", "anvil_increaseTime"];
     module.add_async(names, TEST_COMMAND, |api, (Quantity(seconds),): (Quantity,)| async move {
-        api.set(Control::IncreaseTime(seconds)).await?;
-        Ok((api.store.development().controls.time_offset_ms + 500).div_euclid(1000))
+        api.set_dev_control(DevelopmentControlChange::IncreaseTime(seconds)).await?;
+        Ok((api.store.development_state().controls.time_offset_ms + 500).div_euclid(1000))
     });
     let names = ["evm_setNextBlockTimestamp", "anvil_setNextBlockTimestamp"];
-    module.add_control(names, |(Quantity(timestamp),): (Quantity,)| {
-        Control::NextTimestamp(timestamp)
+    module.add_control_setter(names, |(Quantity(timestamp),): (Quantity,)| {
+        DevelopmentControlChange::NextTimestamp(timestamp)
     });
     let names = ["evm_setTime", "anvil_setTime"];
     module.add_async(names, TEST_COMMAND, |api, (Quantity(time),): (Quantity,)| async move {
@@ -268,82 +302,91 @@ fn register_time(module: &mut Module) {
         /// Ganache.
         const UNIX_SECONDS_MAX: u64 = 100_000_000_000;
         let time = if time > UNIX_SECONDS_MAX { time / 1000 } else { time };
-        let before = api.chain_seconds()?;
+        let before = api.chain_time_seconds()?;
         let last = api.store.head().timestamp;
-        if time < last && !api.spec().rules().allows_past_timestamps {
+        if time < last && !api.chain_spec().rules().allows_past_timestamps {
             let text = format!("time {time} is before that of the last block, {last}: only `blockraft anvil` goes back");
             return Err(RpcError::invalid_params(text));
         }
-        api.set(Control::Time(time)).await?;
+        api.set_dev_control(DevelopmentControlChange::Time(time)).await?;
         Ok(time.saturating_sub(before))
     });
-    module.add_control("anvil_setBlockTimestampInterval", |(seconds,): (Quantity,)| {
-        Control::TimestampInterval(Some(seconds.0))
+    module.add_control_setter("anvil_setBlockTimestampInterval", |(seconds,): (Quantity,)| {
+        DevelopmentControlChange::TimestampInterval(Some(seconds.0))
     });
     module.add_async("anvil_removeBlockTimestampInterval", TEST_COMMAND, |api, ()| async move {
-        let had_interval = api.store.development().controls.timestamp_interval.is_some();
-        api.set(Control::TimestampInterval(None)).await?;
+        let had_interval = api.store.development_state().controls.timestamp_interval.is_some();
+        api.set_dev_control(DevelopmentControlChange::TimestampInterval(None)).await?;
         Ok(had_interval)
     });
-    module.add(Run::Read, "anvil_getGenesisTime", TEST_READ, |api, ()| {
+    module.add(MethodRunMode::Read, "anvil_getGenesisTime", TEST_READ, |api, ()| {
         Ok(Some(api.store.genesis().header.timestamp))
     });
 }
 
-fn register_pool(module: &mut Module) {
+fn register_pool_methods(module: &mut MethodRegistry) {
     module.add_async("anvil_dropTransaction", TEST_COMMAND, |api, (hash,): (B256,)| async move {
-        Ok(api.drop_pooled(Command::DropTransaction(hash)).await?.pop())
+        Ok(api.drop_pooled_transactions(Command::DropTransaction(hash)).await?.pop())
     });
     module.add_async("hardhat_dropTransaction", TEST_COMMAND, |api, (hash,): (B256,)| async move {
-        Ok(!api.drop_pooled(Command::DropTransaction(hash)).await?.is_empty())
+        Ok(!api.drop_pooled_transactions(Command::DropTransaction(hash)).await?.is_empty())
     });
     let names = ["anvil_dropAllTransactions", "hardhat_dropAllTransactions", "debug_clearTxpool"];
     module.add_async(names, TEST_COMMAND, |api, ()| async move {
-        api.drop_pooled(Command::DropTransactions(None)).await.map(drop)
+        api.drop_pooled_transactions(Command::DropTransactions(None)).await.map(drop)
     });
     let names = ["anvil_removePoolTransactions", "hardhat_removePoolTransactions"];
     module.add_async(names, TEST_COMMAND, |api, (sender,): (Address,)| async move {
-        api.drop_pooled(Command::DropTransactions(Some(sender))).await.map(drop)
+        api.drop_pooled_transactions(Command::DropTransactions(Some(sender))).await.map(drop)
     });
 }
 
-impl Api {
+impl RpcApi {
     /// Executes a development command on the cluster, and returns once this node has applied it.
-    pub(super) async fn develop(&self, command: Command) -> RpcResult<Outcome> {
+    pub(super) async fn execute_dev_command(&self, command: Command) -> RpcResult<Outcome> {
         // Members exchange refusals as text, so the kind follows from the command: a timestamp is
         // refused for one reason only.
         let kind = match command {
-            Command::Set(Control::NextTimestamp(time)) => ErrorKind::TimestampTooLow(time),
-            _ => ErrorKind::Other,
+            Command::Set(DevelopmentControlChange::NextTimestamp(time)) => {
+                RpcErrorKind::TimestampTooLow(time)
+            }
+            _ => RpcErrorKind::Other,
         };
-        match self.development()?.carry_out(command).await {
+        match self.development_backend()?.execute_command(command).await {
             Ok(Outcome::Refused(reason)) => Err(RpcError::invalid_params(reason).with_kind(kind)),
             Ok(outcome) => Ok(outcome),
             Err(error) => Err(error.into()),
         }
     }
 
-    pub(super) async fn set(&self, control: Control) -> RpcResult<()> {
-        self.develop(Command::Set(control)).await.map(drop)
+    pub(super) async fn set_dev_control(&self, control: DevelopmentControlChange) -> RpcResult<()> {
+        self.execute_dev_command(Command::Set(control)).await.map(drop)
     }
 
-    async fn edit(&self, mut edits: Vec<AccountEdit>) -> RpcResult<()> {
+    async fn edit_accounts(&self, mut edits: Vec<AccountEdit>) -> RpcResult<()> {
         // The log of a persistent fork may be read by members of earlier releases, which lack the
         // field.
-        if self.fork().is_some_and(|base| !base.is_lasting()) {
+        if self.fork_backend().is_some_and(|base| !base.is_persistent()) {
             edits.iter_mut().for_each(|edit| edit.keeps_storage = true);
         }
-        self.develop(Command::Edit(edits)).await.map(drop)
+        self.execute_dev_command(Command::Edit(edits)).await.map(drop)
     }
 
     /// Mines blocks immediately, and returns their numbers.
-    async fn mine(&self, blocks: u64, interval: Option<u64>) -> RpcResult<std::ops::Range<u64>> {
+    async fn mine_blocks(
+        &self,
+        blocks: u64,
+        interval: Option<u64>,
+    ) -> RpcResult<std::ops::Range<u64>> {
         if blocks == 0 {
             return Ok(0..0);
         }
-        match self.with_base_values(self.develop(Command::Mine { blocks, interval })).await? {
+        match self
+            .mine_with_base_values(self.execute_dev_command(Command::Mine { blocks, interval }))
+            .await?
+        {
             Outcome::Mining { until } => Ok((until + 1).saturating_sub(blocks)..until + 1),
-            other => Err(outcome_error(&other)),
+            other => Err(unexpected_outcome_error(&other)),
         }
     }
 
@@ -353,84 +396,91 @@ impl Api {
         let blocks = blocks.map_or(1, u64::from);
         let Some(interval) = interval.map(u64::from).filter(|interval| *interval > 0 && blocks > 0)
         else {
-            return self.mine(blocks, None).await.map(drop);
+            return self.mine_blocks(blocks, None).await.map(drop);
         };
-        let has_fixed_interval = self.store.development().controls.timestamp_interval.is_some();
-        if has_fixed_interval && self.rules.prefers_fixed_interval {
+        let has_fixed_interval =
+            self.store.development_state().controls.timestamp_interval.is_some();
+        if has_fixed_interval && self.rules.prefers_fixed_timestamp_interval {
             // The fixed timestamp interval takes precedence, so only the clock is advanced.
-            self.set(Control::IncreaseTime(interval.saturating_mul(blocks))).await?;
-            return self.mine(blocks, None).await.map(drop);
+            self.set_dev_control(DevelopmentControlChange::IncreaseTime(
+                interval.saturating_mul(blocks),
+            ))
+            .await?;
+            return self.mine_blocks(blocks, None).await.map(drop);
         }
-        self.set(Control::IncreaseTime(interval)).await?;
-        self.mine(blocks, Some(interval)).await.map(drop)
+        self.set_dev_control(DevelopmentControlChange::IncreaseTime(interval)).await?;
+        self.mine_blocks(blocks, Some(interval)).await.map(drop)
     }
 
     /// Sets the block time of interval mining. With 0 all mining stops, as on anvil: block time 0
     /// alone would mean instant blocks.
-    pub(super) async fn mine_by_the_clock(&self, block_time_ms: u64) -> RpcResult<()> {
+    pub(super) async fn set_interval_mining(&self, block_time_ms: u64) -> RpcResult<()> {
         if block_time_ms == 0 {
-            self.set(Control::Automine(false)).await?;
+            self.set_dev_control(DevelopmentControlChange::Automine(false)).await?;
         }
-        self.set(Control::BlockTimeMs(block_time_ms)).await
+        self.set_dev_control(DevelopmentControlChange::BlockTimeMs(block_time_ms)).await
     }
 
     /// Pauses interval mining during `work`, which depends on the head's number.
-    async fn without_intervals<T>(&self, work: impl Future<Output = RpcResult<T>>) -> RpcResult<T> {
-        let block_time_ms = self.development()?.timing().block_time_ms;
+    async fn with_interval_mining_paused<T>(
+        &self,
+        work: impl Future<Output = RpcResult<T>>,
+    ) -> RpcResult<T> {
+        let block_time_ms = self.development_backend()?.block_timing().block_time_ms;
         if block_time_ms == 0 {
             return work.await;
         }
-        self.set(Control::BlockTimeMs(0)).await?;
+        self.set_dev_control(DevelopmentControlChange::BlockTimeMs(0)).await?;
         let result = work.await;
-        self.set(Control::BlockTimeMs(block_time_ms)).await?;
+        self.set_dev_control(DevelopmentControlChange::BlockTimeMs(block_time_ms)).await?;
         result
     }
 
-    async fn mine_with(
+    async fn mine_with_options(
         &self,
         MineOptions { timestamp, blocks }: MineOptions,
     ) -> RpcResult<std::ops::Range<u64>> {
         if let Some(timestamp) = timestamp.filter(|timestamp| *timestamp > 0) {
-            self.set(Control::NextTimestamp(timestamp)).await?;
+            self.set_dev_control(DevelopmentControlChange::NextTimestamp(timestamp)).await?;
         }
-        self.mine(blocks.unwrap_or(1), None).await
+        self.mine_blocks(blocks.unwrap_or(1), None).await
     }
 
-    pub(super) async fn drop_pooled(&self, command: Command) -> RpcResult<Vec<B256>> {
-        match self.develop(command).await? {
+    pub(super) async fn drop_pooled_transactions(&self, command: Command) -> RpcResult<Vec<B256>> {
+        match self.execute_dev_command(command).await? {
             Outcome::Dropped(hashes) => Ok(hashes),
-            other => Err(outcome_error(&other)),
+            other => Err(unexpected_outcome_error(&other)),
         }
     }
 
     /// Returns the chain's clock, in seconds since 1970.
-    fn chain_seconds(&self) -> RpcResult<u64> {
-        let now_ms = self.development()?.now_ms();
-        Ok((self.store.development().controls.time_ms(now_ms) / 1000).max(0) as u64)
+    fn chain_time_seconds(&self) -> RpcResult<u64> {
+        let now_ms = self.development_backend()?.now_ms();
+        Ok((self.store.development_state().controls.chain_time_ms(now_ms) / 1000).max(0) as u64)
     }
 }
 
-/// Calls [`Api::set`]. As a function, it gives one future type to all methods of
-/// [`Module::add_control`].
-async fn set_control(api: Arc<Api>, control: Control) -> RpcResult<()> {
-    api.set(control).await
+/// Calls [`Api::set_dev_control`]. As a function, it gives one future type to all methods of
+/// [`Module::add_control_setter`].
+async fn set_control(api: Arc<RpcApi>, control: DevelopmentControlChange) -> RpcResult<()> {
+    api.set_dev_control(control).await
 }
 
 /// Serves `anvil_mine`.
-pub(super) async fn mine_at_intervals(api: Arc<Api>, params: MineParams) -> RpcResult<()> {
+pub(super) async fn mine_at_intervals(api: Arc<RpcApi>, params: MineParams) -> RpcResult<()> {
     match api.mine_at_intervals(params).await {
         Ok(()) => Ok(()),
-        Err(error) => Err(explain_standstill(api, error).await),
+        Err(error) => Err(explain_mining_timeout(api, error).await),
     }
 }
 
 /// Replaces the timeout error of a mining request with its cause, if the next block cannot be
 /// built.
-async fn explain_standstill(api: Arc<Api>, error: RpcError) -> RpcError {
-    if *error.kind() != ErrorKind::NotApplied {
+async fn explain_mining_timeout(api: Arc<RpcApi>, error: RpcError) -> RpcError {
+    if *error.kind() != RpcErrorKind::CommandNotApplied {
         return error;
     }
-    match api.workers.clone().read(move || api.pending_block()).await {
+    match api.workers.clone().run_read(move || api.pending_block()).await {
         Ok(_) => error,
         Err(cause) => RpcError::server(format!("the next block cannot be built: {cause}")),
     }
@@ -447,7 +497,7 @@ struct MineOptions {
     blocks: Option<u64>,
 }
 
-impl Param for MineOptions {
+impl RpcParam for MineOptions {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         #[derive(Deserialize)]
         struct MineOptionsObject {
@@ -455,23 +505,23 @@ impl Param for MineOptions {
             blocks: Option<Quantity>,
         }
         let MineOptionsObject { timestamp, blocks } = if json.starts_with('{') {
-            Param::decode(index, json)?
+            RpcParam::decode(index, json)?
         } else {
-            MineOptionsObject { timestamp: Param::decode(index, json)?, blocks: None }
+            MineOptionsObject { timestamp: RpcParam::decode(index, json)?, blocks: None }
         };
         Ok(Self { timestamp: timestamp.map(u64::from), blocks: blocks.map(u64::from) })
     }
 }
 
 /// A parameter that is one address or an array of addresses.
-struct Addresses(Vec<Address>);
+struct OneOrMoreAddresses(Vec<Address>);
 
-impl Param for Addresses {
+impl RpcParam for OneOrMoreAddresses {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         Ok(Self(if json.starts_with('[') {
-            Param::decode(index, json)?
+            RpcParam::decode(index, json)?
         } else {
-            vec![Param::decode(index, json)?]
+            vec![RpcParam::decode(index, json)?]
         }))
     }
 }
@@ -480,10 +530,10 @@ impl Param for Addresses {
 /// the new blocks.
 struct ReorgOptions {
     depth: u64,
-    transactions: Option<ReorgPairs>,
+    transactions: Option<ReorgTxBlockPairs>,
 }
 
-impl Param for ReorgOptions {
+impl RpcParam for ReorgOptions {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         if !json.starts_with('{') {
             return Ok(Self { depth: Quantity::decode(index, json)?.0, transactions: None });
@@ -492,9 +542,9 @@ impl Param for ReorgOptions {
         struct ReorgOptionsObject {
             depth: Option<Quantity>,
             #[serde(rename = "txBlockPairs", alias = "tx_block_pairs")]
-            transactions: Option<ReorgPairs>,
+            transactions: Option<ReorgTxBlockPairs>,
         }
-        let ReorgOptionsObject { depth, transactions } = Param::decode(index, json)?;
+        let ReorgOptionsObject { depth, transactions } = RpcParam::decode(index, json)?;
         Ok(Self { depth: depth.map_or(1, u64::from), transactions })
     }
 }
@@ -507,7 +557,7 @@ enum ReorgTransaction {
 }
 
 /// The transactions of a reorg, each with the index of its block.
-type ReorgPairs = Vec<(ReorgTransaction, u64)>;
+type ReorgTxBlockPairs = Vec<(ReorgTransaction, u64)>;
 
 impl<'de> Deserialize<'de> for ReorgTransaction {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -521,9 +571,9 @@ impl<'de> Deserialize<'de> for ReorgTransaction {
 
 /// Unwinds the last blocks and mines the same number of replacements. The parameters are the depth
 /// and a list of pairs: a transaction and the zero-based index of the new block that includes it.
-async fn reorganise(
-    api: Arc<Api>,
-    (options, transactions): (ReorgOptions, Option<ReorgPairs>),
+async fn reorg(
+    api: Arc<RpcApi>,
+    (options, transactions): (ReorgOptions, Option<ReorgTxBlockPairs>),
 ) -> RpcResult<()> {
     let depth = options.depth;
     let pairs = options.transactions.or(transactions).unwrap_or_default();
@@ -533,48 +583,48 @@ async fn reorganise(
     }
     let head = api.store.head().hash();
     let was_instant = api.makes_instant_blocks();
-    api.set(Control::Automine(false)).await?;
+    api.set_dev_control(DevelopmentControlChange::Automine(false)).await?;
     let result = async {
-        api.develop(Command::Rollback { depth }).await?;
+        api.execute_dev_command(Command::Rollback { depth }).await?;
         // Ensure that the new blocks differ from the old ones, even with identical transactions.
-        api.set(Control::NextPrevRandao(head)).await?;
+        api.set_dev_control(DevelopmentControlChange::NextPrevRandao(head)).await?;
         for block in 0..depth {
             for (transaction, _) in pairs.iter().filter(|(_, block_index)| *block_index == block) {
                 match transaction.clone() {
-                    ReorgTransaction::Raw(raw) => api.submit(raw).await?,
+                    ReorgTransaction::Raw(raw) => api.submit_transaction(raw).await?,
                     ReorgTransaction::Request(request) => {
                         let lacks_key = request
                             .fields()
                             .from
                             .is_some_and(|from| api.wallet.signer(from).is_err());
-                        api.send(*request, lacks_key).await?
+                        api.sign_and_send(*request, lacks_key).await?
                     }
                 };
             }
             if !pairs.is_empty() {
-                api.mine(1, None).await?;
+                api.mine_blocks(1, None).await?;
             }
         }
         if pairs.is_empty() {
-            api.mine(depth, None).await?;
+            api.mine_blocks(depth, None).await?;
         }
         RpcResult::Ok(())
     };
     let result = result.await;
     if was_instant {
-        api.set(Control::Automine(true)).await?;
+        api.set_dev_control(DevelopmentControlChange::Automine(true)).await?;
     }
     result
 }
 
 /// The time between blocks in milliseconds, decoded from anvil's seconds. A range can only be
 /// Hardhat's, and is in milliseconds.
-pub(super) struct IntervalSeconds(pub(super) u64);
+pub(super) struct AnvilMiningInterval(pub(super) u64);
 
-impl Param for IntervalSeconds {
+impl RpcParam for AnvilMiningInterval {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         Ok(Self(if json.starts_with('[') {
-            IntervalMs::decode(index, json)?.0
+            HardhatMiningInterval::decode(index, json)?.0
         } else {
             Quantity::decode(index, json)?.0.min(u32::MAX.into()) * 1000
         }))
@@ -583,25 +633,25 @@ impl Param for IntervalSeconds {
 
 /// The time between blocks in milliseconds, as Hardhat reads it. viem sends seconds to the same
 /// method, so small values are read as seconds.
-struct IntervalMs(u64);
+struct HardhatMiningInterval(u64);
 
-impl Param for IntervalMs {
+impl RpcParam for HardhatMiningInterval {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         const INTERVAL_SECONDS_MAX: u64 = 100;
         if json.starts_with('[') {
             // Hardhat chooses a time between the two.
-            let FreeForm(range) = FreeForm::<Vec<Value>>::decode(index, json)?;
+            let FreeFormParam(range) = FreeFormParam::<Vec<Value>>::decode(index, json)?;
             let longest = range.iter().filter_map(Value::as_u64).max();
             return longest
                 .map(Self)
                 .ok_or_else(|| RpcError::invalid_argument(index, "not a range of numbers"));
         }
-        let Quantity(interval) = Param::decode(index, json)?;
+        let Quantity(interval) = RpcParam::decode(index, json)?;
         Ok(Self(if interval < INTERVAL_SECONDS_MAX { interval * 1000 } else { interval }))
     }
 }
 
-fn outcome_error(outcome: &Outcome) -> RpcError {
+fn unexpected_outcome_error(outcome: &Outcome) -> RpcError {
     RpcError::internal(format!("unexpected outcome: {outcome:?}"))
 }
 
@@ -609,15 +659,15 @@ impl From<DevelopmentError> for RpcError {
     fn from(error: DevelopmentError) -> Self {
         let text = error.to_string();
         match error {
-            DevelopmentError::NoLeader => Self::new(UNAVAILABLE, text),
+            DevelopmentError::NoLeader => Self::new(UNAVAILABLE_CODE, text),
             DevelopmentError::OutcomeUnknown => {
-                let advice = current_advice();
-                Self::new(UNAVAILABLE, format!("{text}; {advice}"))
+                let advice = current_unknown_outcome_advice();
+                Self::new(UNAVAILABLE_CODE, format!("{text}; {advice}"))
             }
-            DevelopmentError::Behind => {
-                Self::new(UNAVAILABLE, text).with_kind(ErrorKind::NotApplied)
+            DevelopmentError::NotAppliedInTime => {
+                Self::new(UNAVAILABLE_CODE, text).with_kind(RpcErrorKind::CommandNotApplied)
             }
-            DevelopmentError::Fork(_) => Self::invalid_params(text),
+            DevelopmentError::ForkPreparationFailed(_) => Self::invalid_params(text),
         }
     }
 }
@@ -629,7 +679,8 @@ mod tests {
 
     #[test]
     fn mining_intervals_parse_as_seconds_or_milliseconds() {
-        let interval_ms = |value: Value| IntervalMs::decode(0, &value.to_string()).map(|ms| ms.0);
+        let interval_ms =
+            |value: Value| HardhatMiningInterval::decode(0, &value.to_string()).map(|ms| ms.0);
         let rows = [
             (json!(1), 1000),
             (json!("0x5"), 5000),

@@ -18,4 +18,4 @@ mod rules;
 mod task_handle;
 
 pub(crate) use methods::{register, register_methods};
-pub(crate) use payload::newest_answer;
+pub(crate) use payload::encode_payload_in_newest_version;

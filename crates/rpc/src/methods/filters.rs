@@ -12,44 +12,45 @@ mod records;
 pub(crate) use cluster::ClusterFilters;
 
 use crate::{
-    context::{api::Api, convert, retry::stamp::RequestId, workers::CancelToken},
+    context::{api::RpcApi, convert, retry::stamp::ForwardedRequestId, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         declaration::{
-            BlockParam, Declaration, ForkRoute, LOCAL_READ, RangeRoute, ResponseLimit, read_of,
+            BlockParamLocation, BlockRangeQuery, ForkRoute, LOCAL_READ, MethodDeclaration,
+            ResponseSizeLimit, read_with_block_param,
         },
         eth::logs::LogFilter,
-        module::{Module, raw_json},
+        module::{MethodRegistry, to_raw_json},
     },
 };
 use alloy_primitives::{B128, U128};
-use arrivals::Arrivals;
+use arrivals::PendingTxQueue;
 use blockraft_primitives::{
     Transaction,
-    limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS, RPC_RESPONSE_BYTES_MAX},
+    limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS, RPC_RESPONSE_BYTES_MAX},
 };
-use checkpoint::Checkpoint;
-use deliveries::DeliveryRecord;
+use checkpoint::FilterCheckpoint;
+use deliveries::PollDeliveryRecord;
 use parking_lot::Mutex;
-use progress::Progress;
-use records::{Process, Record};
+use progress::FilterProgress;
+use records::{FilterRecord, MemberProcessId};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The number of low bits of a filter id that identify the member that created it.
-const MEMBER_BITS: usize = 16;
+const FILTER_ID_MEMBER_BITS: usize = 16;
 /// The maximum JSON size of the pending transactions in one poll. Half a response leaves room for
 /// the other calls of a batch.
-const POLL_BYTES_MAX: usize = RPC_RESPONSE_BYTES_MAX as usize / 2;
+const PENDING_POLL_BYTES_MAX: usize = RPC_RESPONSE_BYTES_MAX as usize / 2;
 
 /// Methods that a member forwards to the one that has the filter.
-pub(crate) const FORWARDED_METHODS: [&str; 3] =
+pub(crate) const FORWARDED_FILTER_METHODS: [&str; 3] =
     ["eth_getFilterChanges", "eth_getFilterLogs", "eth_uninstallFilter"];
 
 /// An RPC method that operates on an installed filter. The variants are in the order of
-/// [`FORWARDED_METHODS`].
+/// [`FORWARDED_FILTER_METHODS`].
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum FilterMethod {
     Changes,
@@ -59,118 +60,130 @@ enum FilterMethod {
 
 impl FilterMethod {
     fn name(self) -> &'static str {
-        FORWARDED_METHODS[self as usize]
+        FORWARDED_FILTER_METHODS[self as usize]
     }
 
     /// Returns the response for an unknown filter.
-    fn without_filter(self) -> RpcResult<Box<RawValue>> {
-        if self == Self::Uninstall { raw_json(&false) } else { Err(not_found()) }
+    fn unknown_filter_response(self) -> RpcResult<Box<RawValue>> {
+        if self == Self::Uninstall { to_raw_json(&false) } else { Err(filter_not_found_error()) }
     }
 }
 
-pub(crate) fn register(module: &mut Module) {
+pub(crate) fn register(module: &mut MethodRegistry) {
     type SharedFilters = Arc<ClusterFilters>;
-    let new_filter = read_of(BlockParam::Range(0), ForkRoute::Range(RangeRoute::NewFilter));
-    module.add_async_with(
+    let new_filter = read_with_block_param(
+        BlockParamLocation::Range(0),
+        ForkRoute::SplitRange(BlockRangeQuery::NewFilter),
+    );
+    module.add_async_with_service(
         "eth_newFilter",
         new_filter,
         |_, filters: SharedFilters, (filter,): (LogFilter,)| async move {
-            filters.install(Kind::Logs(Arc::new(filter.checked()?))).await
+            filters.install(FilterKind::Logs(Arc::new(filter.validated()?))).await
         },
     );
-    module.add_async_with("eth_newBlockFilter", LOCAL_READ, |_, filters: SharedFilters, ()| {
-        filters.install(Kind::Blocks)
-    });
-    module.add_async_with(
+    module.add_async_with_service(
+        "eth_newBlockFilter",
+        LOCAL_READ,
+        |_, filters: SharedFilters, ()| filters.install(FilterKind::Blocks),
+    );
+    module.add_async_with_service(
         "eth_newPendingTransactionFilter",
         LOCAL_READ,
         |_, filters: SharedFilters, (full,): (Option<bool>,)| {
-            filters.install(Kind::Pending { position: 0, full: full.unwrap_or(false) })
+            filters.install(FilterKind::PendingTransactions {
+                position: 0,
+                full: full.unwrap_or(false),
+            })
         },
     );
-    for (method, fork, response) in [
+    for (method, fork_route, response_limit) in [
         (
             FilterMethod::Changes,
-            ForkRoute::Range(RangeRoute::FilterChanges),
-            ResponseLimit::WholeBlock,
+            ForkRoute::SplitRange(BlockRangeQuery::FilterChanges),
+            ResponseSizeLimit::WholeBlock,
         ),
-        (FilterMethod::Logs, ForkRoute::Range(RangeRoute::FilterLogs), ResponseLimit::WholeBlock),
-        (FilterMethod::Uninstall, ForkRoute::Local, ResponseLimit::Standard),
+        (
+            FilterMethod::Logs,
+            ForkRoute::SplitRange(BlockRangeQuery::FilterLogs),
+            ResponseSizeLimit::WholeBlock,
+        ),
+        (FilterMethod::Uninstall, ForkRoute::Local, ResponseSizeLimit::Standard),
     ] {
-        let declaration = Declaration { fork, response, ..LOCAL_READ };
-        module.add_async_with(
+        let declaration = MethodDeclaration { fork_route, response_limit, ..LOCAL_READ };
+        module.add_async_with_service(
             method.name(),
             declaration,
-            move |_, filters: SharedFilters, (id,): (U128,)| filters.call(id, method),
+            move |_, filters: SharedFilters, (id,): (U128,)| filters.handle_client_call(id, method),
         );
     }
 }
 
 /// Returns the low 16 bits of this member's node id, which filter ids include.
-fn own_bits(api: &Api) -> u64 {
-    api.cluster.borrow().node_id & u64::from(u16::MAX)
+fn local_member_bits(api: &RpcApi) -> u64 {
+    api.cluster_status.borrow().node_id & u64::from(u16::MAX)
 }
 
 /// The filters of this member. Locks are taken in this order: `installed`, a filter,
 /// `pending_queue`.
 #[derive(Debug, Default)]
-struct Filters {
+struct LocalFilters {
     /// The installed filters by id. As in geth, an id is a quantity.
-    installed: Mutex<BTreeMap<U128, Slot>>,
-    arrivals: Mutex<Arrivals>,
+    installed: Mutex<BTreeMap<U128, LocalFilterEntry>>,
+    pending_queue: Mutex<PendingTxQueue>,
 }
 
 #[derive(Debug)]
-struct Slot {
+struct LocalFilterEntry {
     /// The filter, which stays locked for the whole of a poll.
     filter: Arc<Mutex<InstalledFilter>>,
     /// The process that relayed the last response to the client, if that response had events.
-    last_gateway: Option<Process>,
+    last_gateway: Option<MemberProcessId>,
 }
 
-impl Filters {
+impl LocalFilters {
     /// Removes idle filters, and the pending transactions that no filter has left to report.
-    fn sweep(&self, now: Instant) {
-        let idle = Duration::from_millis(RPC_FILTER_IDLE_MS);
+    fn remove_idle(&self, now: Instant) {
+        let idle = Duration::from_millis(RPC_FILTER_IDLE_TIMEOUT_MS);
         let mut positions = Vec::new();
         let mut installed = self.installed.lock();
-        installed.retain(|_, Slot { filter, .. }| {
+        installed.retain(|_, LocalFilterEntry { filter, .. }| {
             // A locked filter is being polled, and may be at any position.
             let Some(filter) = filter.try_lock() else {
                 positions.push(0);
                 return true;
             };
-            let is_used = now.duration_since(filter.used_at) < idle;
-            if is_used && let Kind::Pending { position, .. } = filter.kind {
+            let is_used = now.duration_since(filter.last_used_at) < idle;
+            if is_used && let FilterKind::PendingTransactions { position, .. } = filter.kind {
                 positions.push(position);
             }
             is_used
         });
-        self.arrivals.lock().trim(positions.into_iter().min());
+        self.pending_queue.lock().trim(positions.into_iter().min());
     }
 }
 
 #[derive(Debug)]
 struct InstalledFilter {
-    kind: Kind,
-    progress: Progress,
-    used_at: Instant,
-    /// The number of [`Position`]s that were taken of this filter.
+    kind: FilterKind,
+    progress: FilterProgress,
+    last_used_at: Instant,
+    /// The number of [`FilterProgressSnapshot`]s that were taken of this filter.
     sequence: u64,
 }
 
 /// The state of a filter after a call, for its record.
-struct Position {
+struct FilterProgressSnapshot {
     sequence: u64,
-    checkpoint: Checkpoint,
-    delivered: Option<DeliveryRecord>,
+    checkpoint: FilterCheckpoint,
+    delivered: Option<PollDeliveryRecord>,
 }
 
 impl InstalledFilter {
-    fn position(&mut self, api: &Api) -> Position {
+    fn take_snapshot(&mut self, api: &RpcApi) -> FilterProgressSnapshot {
         self.sequence += 1;
         let checkpoint = self.progress.checkpoint(api);
-        Position {
+        FilterProgressSnapshot {
             sequence: self.sequence,
             checkpoint,
             delivered: self.progress.delivery_record(api),
@@ -179,24 +192,24 @@ impl InstalledFilter {
 }
 
 #[derive(Debug)]
-enum Kind {
+enum FilterKind {
     Logs(Arc<LogFilter>),
     Blocks,
-    Pending {
-        /// The position of the next transaction to report, in [`Arrivals`].
+    PendingTransactions {
+        /// The position of the next transaction to report, in [`PendingTxQueue`].
         position: u64,
         full: bool,
     },
 }
 
-impl Filters {
-    fn install(&self, api: &Api, kind: Kind) -> RpcResult<(U128, Checkpoint)> {
+impl LocalFilters {
+    fn install(&self, api: &RpcApi, kind: FilterKind) -> RpcResult<(U128, FilterCheckpoint)> {
         let progress = match kind {
-            Kind::Pending { .. } => Progress::default(),
-            _ => Progress::new(api, kind.first_block(api).unwrap_or(u64::MAX))?,
+            FilterKind::PendingTransactions { .. } => FilterProgress::default(),
+            _ => FilterProgress::new(api, kind.first_poll_block(api).unwrap_or(u64::MAX))?,
         };
         let random = U128::from_be_bytes(B128::random().0);
-        let id = (random << MEMBER_BITS) | U128::from(own_bits(api));
+        let id = (random << FILTER_ID_MEMBER_BITS) | U128::from(local_member_bits(api));
         let checkpoint = progress.checkpoint(api);
         self.insert(api, id, kind, progress);
         Ok((id, checkpoint))
@@ -206,38 +219,48 @@ impl Filters {
     /// of `request` has tracked that.
     fn adopt(
         &self,
-        api: &Api,
-        record: Record,
+        api: &RpcApi,
+        record: FilterRecord,
         unwind_count: usize,
-        request: Option<RequestId>,
+        request: Option<ForwardedRequestId>,
         cancel: &CancelToken,
     ) -> RpcResult<()> {
-        let Record { id, criteria, checkpoint, delivered, .. } = record;
+        let FilterRecord { id, criteria, checkpoint, delivered, .. } = record;
         let log_filter = criteria.as_deref();
         let progress = if let (Some(delivered), Some(request)) = (delivered, request)
-            && delivered.deliveries.are_tracked_by(request)
-            && let Some(progress) =
-                Progress::resume_after(api, delivered, unwind_count, log_filter, cancel)?
-        {
+            && delivered.deliveries.is_tracked_by(request)
+            && let Some(progress) = FilterProgress::resume_after_delivery(
+                api,
+                delivered,
+                unwind_count,
+                log_filter,
+                cancel,
+            )? {
             progress
         } else {
-            Progress::resume(api, checkpoint, unwind_count, log_filter, cancel)?
+            FilterProgress::resume_from_checkpoint(
+                api,
+                checkpoint,
+                unwind_count,
+                log_filter,
+                cancel,
+            )?
         };
-        self.insert(api, id, criteria.map_or(Kind::Blocks, Kind::Logs), progress);
+        self.insert(api, id, criteria.map_or(FilterKind::Blocks, FilterKind::Logs), progress);
         Ok(())
     }
 
-    fn insert(&self, api: &Api, id: U128, mut kind: Kind, progress: Progress) {
+    fn insert(&self, api: &RpcApi, id: U128, mut kind: FilterKind, progress: FilterProgress) {
         let mut filters = self.installed.lock();
         // Under that lock: a sweep before the filter is inserted would drop its transactions.
-        if let Kind::Pending { position, .. } = &mut kind {
-            *position = self.arrivals.lock().subscribe(&api.pending);
+        if let FilterKind::PendingTransactions { position, .. } = &mut kind {
+            *position = self.pending_queue.lock().subscribe(&api.pending_transactions);
         }
         // Scripts forget their filters, so the least recently polled one is evicted.
         if filters.len() >= RPC_FILTER_COUNT_MAX {
             let used = filters
                 .iter()
-                .filter_map(|(id, slot)| Some((slot.filter.try_lock()?.used_at, *id)));
+                .filter_map(|(id, slot)| Some((slot.filter.try_lock()?.last_used_at, *id)));
             if let Some((_, id)) = used.min() {
                 filters.remove(&id);
             }
@@ -245,22 +268,22 @@ impl Filters {
         let filter = Arc::new(Mutex::new(InstalledFilter {
             kind,
             progress,
-            used_at: Instant::now(),
+            last_used_at: Instant::now(),
             sequence: 0,
         }));
-        filters.entry(id).or_insert(Slot { filter, last_gateway: None });
+        filters.entry(id).or_insert(LocalFilterEntry { filter, last_gateway: None });
     }
 
-    fn filter(&self, id: U128) -> RpcResult<Arc<Mutex<InstalledFilter>>> {
-        Ok(self.installed.lock().get(&id).ok_or_else(not_found)?.filter.clone())
+    fn get(&self, id: U128) -> RpcResult<Arc<Mutex<InstalledFilter>>> {
+        Ok(self.installed.lock().get(&id).ok_or_else(filter_not_found_error)?.filter.clone())
     }
 
-    fn has(&self, id: U128) -> bool {
+    fn contains(&self, id: U128) -> bool {
         self.installed.lock().contains_key(&id)
     }
 
     /// Returns [`Slot::last_gateway`], if the filter is installed.
-    fn last_gateway(&self, id: U128) -> Option<Option<Process>> {
+    fn last_gateway(&self, id: U128) -> Option<Option<MemberProcessId>> {
         self.installed.lock().get(&id).map(|slot| slot.last_gateway)
     }
 
@@ -269,50 +292,54 @@ impl Filters {
     }
 
     /// Returns all logs that match a filter.
-    fn logs(
+    fn all_logs(
         &self,
-        api: &Api,
+        api: &RpcApi,
         id: U128,
         cancel: &CancelToken,
-    ) -> RpcResult<(Box<RawValue>, Position)> {
-        let filter = self.filter(id)?;
+    ) -> RpcResult<(Box<RawValue>, FilterProgressSnapshot)> {
+        let filter = self.get(id)?;
         let mut filter = cancel.lock(&filter)?;
-        filter.used_at = Instant::now();
-        let Kind::Logs(log_filter) = &filter.kind else { return Err(not_found()) };
-        Ok((raw_json(&api.logs(log_filter, cancel)?)?, filter.position(api)))
+        filter.last_used_at = Instant::now();
+        let FilterKind::Logs(log_filter) = &filter.kind else {
+            return Err(filter_not_found_error());
+        };
+        Ok((to_raw_json(&api.get_logs(log_filter, cancel)?)?, filter.take_snapshot(api)))
     }
 
-    /// Returns the changes since a filter's last poll. See [`Progress::begin_poll`] for the events
+    /// Returns the changes since a filter's last poll. See [`Progress::start_poll`] for the events
     /// that are repeated.
-    fn changes(
+    fn poll_changes(
         &self,
-        api: &Api,
+        api: &RpcApi,
         id: U128,
-        gateway: Process,
-        request: Option<RequestId>,
+        gateway: MemberProcessId,
+        request: Option<ForwardedRequestId>,
         may_be_lost: bool,
         cancel: &CancelToken,
-    ) -> RpcResult<(Box<RawValue>, Position)> {
-        let filter = self.filter(id)?;
+    ) -> RpcResult<(Box<RawValue>, FilterProgressSnapshot)> {
+        let filter = self.get(id)?;
         let mut filter = cancel.lock(&filter)?;
-        filter.used_at = Instant::now();
+        filter.last_used_at = Instant::now();
         let InstalledFilter { kind, progress, .. } = &mut *filter;
-        if !progress.begin_poll(api, request, may_be_lost)? {
-            return Ok((raw_json(&[(); 0])?, filter.position(api)));
+        if !progress.start_poll(api, request, may_be_lost)? {
+            return Ok((to_raw_json(&[(); 0])?, filter.take_snapshot(api)));
         }
         let response = match kind {
-            Kind::Logs(log_filter) => raw_json(&progress.logs(api, log_filter, cancel)?)?,
-            Kind::Blocks => raw_json(&progress.blocks(api)?)?,
-            Kind::Pending { position, full } => {
-                let unread = self.arrivals.lock().unread(position);
-                let transactions = pending_that_fit(&unread, *full)?;
+            FilterKind::Logs(log_filter) => {
+                to_raw_json(&progress.poll_logs(api, log_filter, cancel)?)?
+            }
+            FilterKind::Blocks => to_raw_json(&progress.poll_block_hashes(api)?)?,
+            FilterKind::PendingTransactions { position, full } => {
+                let unread = self.pending_queue.lock().read_from(position);
+                let transactions = encode_pending_up_to_limit(&unread, *full)?;
                 *position += transactions.len() as u64;
-                raw_json(&transactions)?
+                to_raw_json(&transactions)?
             }
         };
         let has_events = has_events(&response);
-        progress.end_poll(request, has_events);
-        let position = filter.position(api);
+        progress.finish_poll(request, has_events);
+        let position = filter.take_snapshot(api);
         drop(filter);
         if let Some(slot) = self.installed.lock().get_mut(&id) {
             slot.last_gateway = has_events.then_some(gateway);
@@ -327,17 +354,17 @@ fn has_events(response: &RawValue) -> bool {
 
 /// Encodes the first transactions or their hashes: as many as fit into a poll's response, and at
 /// least one.
-fn pending_that_fit(unread: &[Transaction], full: bool) -> RpcResult<Vec<Box<RawValue>>> {
+fn encode_pending_up_to_limit(unread: &[Transaction], full: bool) -> RpcResult<Vec<Box<RawValue>>> {
     let mut encoded = Vec::new();
     let mut bytes = 0;
     for tx in unread {
         let json = if full {
-            raw_json(&convert::pending_transaction(tx))?
+            to_raw_json(&convert::to_rpc_pool_transaction(tx))?
         } else {
-            raw_json(tx.tx_hash())?
+            to_raw_json(tx.tx_hash())?
         };
         bytes += json.get().len() + 1;
-        if bytes > POLL_BYTES_MAX && !encoded.is_empty() {
+        if bytes > PENDING_POLL_BYTES_MAX && !encoded.is_empty() {
             break;
         }
         encoded.push(json);
@@ -345,16 +372,16 @@ fn pending_that_fit(unread: &[Transaction], full: bool) -> RpcResult<Vec<Box<Raw
     Ok(encoded)
 }
 
-impl Kind {
+impl FilterKind {
     /// Returns the block whose logs the first poll begins with, if the rules allow an earlier one.
-    fn first_block(&self, api: &Api) -> Option<u64> {
+    fn first_poll_block(&self, api: &RpcApi) -> Option<u64> {
         let Self::Logs(log_filter) = self else { return None };
-        let from = log_filter.blocks().get_from_block()?.as_number()?;
+        let from = log_filter.block_option().get_from_block()?.as_number()?;
         api.rules.first_poll_has_past_logs.then(|| from.max(api.store.genesis().header.number))
     }
 }
 
-fn not_found() -> RpcError {
+fn filter_not_found_error() -> RpcError {
     RpcError::server("filter not found")
 }
 
@@ -365,18 +392,27 @@ mod tests {
 
     #[test]
     fn idle_filter_is_expired_and_unsubscribed() {
-        let filters = Filters::default();
+        let filters = LocalFilters::default();
         let pending = broadcast::Sender::new(1);
-        let kind =
-            Kind::Pending { position: filters.arrivals.lock().subscribe(&pending), full: false };
-        let used_at = Instant::now();
-        let filter = InstalledFilter { kind, progress: Progress::default(), used_at, sequence: 0 };
-        filters
-            .installed
-            .lock()
-            .insert(U128::ZERO, Slot { filter: Arc::new(Mutex::new(filter)), last_gateway: None });
-        for (idle_ms, count) in [(RPC_FILTER_IDLE_MS - 1, 1), (RPC_FILTER_IDLE_MS, 0)] {
-            filters.sweep(used_at + Duration::from_millis(idle_ms));
+        let kind = FilterKind::PendingTransactions {
+            position: filters.pending_queue.lock().subscribe(&pending),
+            full: false,
+        };
+        let last_used_at = Instant::now();
+        let filter = InstalledFilter {
+            kind,
+            progress: FilterProgress::default(),
+            last_used_at,
+            sequence: 0,
+        };
+        filters.installed.lock().insert(
+            U128::ZERO,
+            LocalFilterEntry { filter: Arc::new(Mutex::new(filter)), last_gateway: None },
+        );
+        for (idle_ms, count) in
+            [(RPC_FILTER_IDLE_TIMEOUT_MS - 1, 1), (RPC_FILTER_IDLE_TIMEOUT_MS, 0)]
+        {
+            filters.remove_idle(last_used_at + Duration::from_millis(idle_ms));
             assert_eq!((filters.installed.lock().len(), pending.receiver_count()), (count, count));
         }
     }

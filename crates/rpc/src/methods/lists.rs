@@ -1,7 +1,8 @@
 //! Bounds the lists in a request before their items are built.
 //!
-//! An item of two bytes can take hundreds in memory. A method therefore declares a [`ListLimit`]
-//! for each list of large items, and [`Weights`] bound every other list by the size of its text.
+//! An item of two bytes can take hundreds in memory. A method therefore declares a
+//! [`ParamListLimit`] for each list of large items, and [`JsonMemoryWeights`] bound every other
+//! list by the size of its text.
 
 use crate::error::{RpcError, RpcResult};
 use blockraft_primitives::limits::{RPC_PARAM_BYTES_PER_VALUE_MIN, RPC_PARAM_VALUE_COUNT_BASE};
@@ -9,25 +10,25 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess,
 use std::fmt;
 
 /// The error message for JSON that has too many values for its size.
-pub(crate) const TOO_MANY_ITEMS: &str = "too many items";
+pub(crate) const TOO_MANY_ITEMS_MESSAGE: &str = "too many items";
 
 /// A limit on the items of the lists at one place in a method's parameters.
 #[derive(Debug)]
-pub struct ListLimit {
+pub struct ParamListLimit {
     /// The name of the items, for the reference.
-    pub items: &'static str,
+    pub item_name: &'static str,
     /// The maximum number of items.
     pub count_max: usize,
     /// The path from the array of parameters to the lists.
-    pub(crate) path: &'static [Step],
-    pub(crate) scope: Scope,
+    pub(crate) path: &'static [JsonPathStep],
+    pub(crate) scope: ListLimitScope,
     /// Returns the error for a number of items above the limit.
     pub(crate) error: fn(usize) -> RpcError,
 }
 
 /// One step from a JSON value to some of its children.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Step {
+pub(crate) enum JsonPathStep {
     /// The element of an array at this index.
     Index(usize),
     /// A field of an object. serde also reads a struct from an array, so this selects any element.
@@ -38,14 +39,14 @@ pub(crate) enum Step {
 
 /// The lists whose items count towards one limit.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Scope {
+pub(crate) enum ListLimitScope {
     /// The limit applies to each list separately.
     EachList,
     /// The limit applies to the total of all lists at the path.
     AllLists,
 }
 
-impl ListLimit {
+impl ParamListLimit {
     /// Fails if `params` has too many items, or a value that keeps them from being counted.
     /// Parameters of another shape are left to the method's decoder.
     pub(crate) fn check(&self, params: &str) -> RpcResult<()> {
@@ -53,7 +54,7 @@ impl ListLimit {
         if params.len() / 2 <= self.count_max {
             return Ok(());
         }
-        let counter = ItemCounter { path: self.path, scope: self.scope };
+        let counter = ListItemCounter { path: self.path, scope: self.scope };
         match counter.deserialize(&mut serde_json::Deserializer::from_str(params)) {
             Ok(count) if count > self.count_max => Err((self.error)(count)),
             Ok(_) => Ok(()),
@@ -64,21 +65,21 @@ impl ListLimit {
 
 /// Counts the items of the lists at a path, without allocating for them.
 #[derive(Clone, Copy)]
-struct ItemCounter {
-    path: &'static [Step],
-    scope: Scope,
+struct ListItemCounter {
+    path: &'static [JsonPathStep],
+    scope: ListLimitScope,
 }
 
-impl ItemCounter {
+impl ListItemCounter {
     fn combine(self, count: usize, child_count: usize) -> usize {
         match self.scope {
-            Scope::EachList => count.max(child_count),
-            Scope::AllLists => count + child_count,
+            ListLimitScope::EachList => count.max(child_count),
+            ListLimitScope::AllLists => count + child_count,
         }
     }
 }
 
-impl<'de> DeserializeSeed<'de> for ItemCounter {
+impl<'de> DeserializeSeed<'de> for ListItemCounter {
     type Value = usize;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<usize, D::Error> {
@@ -95,7 +96,7 @@ macro_rules! visit_scalars {
     )+};
 }
 
-impl<'de> Visitor<'de> for ItemCounter {
+impl<'de> Visitor<'de> for ListItemCounter {
     type Value = usize;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -114,7 +115,7 @@ impl<'de> Visitor<'de> for ItemCounter {
             return Ok(count);
         };
         for index in 0.. {
-            let child_count = if matches!(step, Step::Index(wanted) if *wanted != index) {
+            let child_count = if matches!(step, JsonPathStep::Index(wanted) if *wanted != index) {
                 elements.next_element::<IgnoredAny>()?.map(|_| 0)
             } else {
                 elements.next_element_seed(Self { path, ..self })?
@@ -129,8 +130,8 @@ impl<'de> Visitor<'de> for ItemCounter {
         let mut count = 0;
         while let Some(key) = fields.next_key::<String>()? {
             let child_count = match self.path {
-                [Step::Each, path @ ..] => fields.next_value_seed(Self { path, ..self })?,
-                [Step::Field(name), path @ ..] if *name == key => {
+                [JsonPathStep::Each, path @ ..] => fields.next_value_seed(Self { path, ..self })?,
+                [JsonPathStep::Field(name), path @ ..] if *name == key => {
                     fields.next_value_seed(Self { path, ..self })?
                 }
                 _ => fields.next_value::<IgnoredAny>().map(|_| 0)?,
@@ -145,13 +146,13 @@ impl<'de> Visitor<'de> for ItemCounter {
 /// decoding. Each weight is a number of values. A text may have [`RPC_PARAM_VALUE_COUNT_BASE`]
 /// values, and one more for every [`RPC_PARAM_BYTES_PER_VALUE_MIN`] bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Weights {
+pub(crate) struct JsonMemoryWeights {
     item: usize,
     array: usize,
     object: usize,
 }
 
-impl Weights {
+impl JsonMemoryWeights {
     /// The weights for a type that serde buffers at most once, as `flatten` and `untagged` do.
     pub(crate) const TYPED: Self = Self { item: 1, array: 2, object: 3 };
     /// The weights for a single [`serde_json::Value`]. Its smallest object takes 640 bytes.
@@ -188,9 +189,9 @@ impl Weights {
     }
 
     /// Fails if `json`, which is the parameter at `index` or a part of it, is too dense.
-    pub(crate) fn check(self, index: usize, json: &str) -> RpcResult<()> {
+    pub(crate) fn check_density(self, index: usize, json: &str) -> RpcResult<()> {
         if self.is_too_dense(json) {
-            return Err(RpcError::invalid_argument(index, TOO_MANY_ITEMS));
+            return Err(RpcError::invalid_argument(index, TOO_MANY_ITEMS_MESSAGE));
         }
         Ok(())
     }
@@ -203,7 +204,7 @@ pub(crate) fn check_transaction_count(index: usize, count: usize, bytes: usize) 
     const TRANSACTION_WEIGHT: usize = 18;
     const HEX_DIGITS_PER_BYTE: usize = 2;
     if count * TRANSACTION_WEIGHT > value_count_max(bytes * HEX_DIGITS_PER_BYTE) {
-        return Err(RpcError::invalid_argument(index, TOO_MANY_ITEMS));
+        return Err(RpcError::invalid_argument(index, TOO_MANY_ITEMS_MESSAGE));
     }
     Ok(())
 }
@@ -218,7 +219,8 @@ mod tests {
 
     #[test]
     fn items_are_counted_at_their_path_only() {
-        const PATH: &[Step] = &[Step::Index(1), Step::Each, Step::Field("a")];
+        const PATH: &[JsonPathStep] =
+            &[JsonPathStep::Index(1), JsonPathStep::Each, JsonPathStep::Field("a")];
         let error = |count: usize| RpcError::server(count);
         for (params, longest, total) in [
             (r#"[0, [{"a": [1, 2]}, {"b": [1, 2, 3, 4], "a": [1]}]]"#, 2, 3),
@@ -226,9 +228,15 @@ mod tests {
             (r#"[0, [[[1, 2, 3]], "a", -1.5, true]]"#, 3, 3),
             (r#"[[{"a": [1, 2]}]]"#, 0, 0),
         ] {
-            for (scope, expected) in [(Scope::EachList, longest), (Scope::AllLists, total)] {
-                let limit = ListLimit { items: "", count_max: 0, path: PATH, scope, error };
-                let count = limit.check(params).err().map_or(0, |it| it.parts().1.parse().unwrap());
+            for (scope, expected) in
+                [(ListLimitScope::EachList, longest), (ListLimitScope::AllLists, total)]
+            {
+                let limit =
+                    ParamListLimit { item_name: "", count_max: 0, path: PATH, scope, error };
+                let count = limit
+                    .check(params)
+                    .err()
+                    .map_or(0, |it| it.code_and_message().1.parse().unwrap());
                 assert_eq!(count, expected, "{params} {scope:?}");
             }
         }
@@ -237,11 +245,11 @@ mod tests {
     #[test]
     fn list_that_cannot_be_counted_is_refused() {
         let error = |count: usize| RpcError::server(count);
-        let limit = ListLimit {
-            items: "",
+        let limit = ParamListLimit {
+            item_name: "",
             count_max: 2,
-            path: &[Step::Each],
-            scope: Scope::EachList,
+            path: &[JsonPathStep::Each],
+            scope: ListLimitScope::EachList,
             error,
         };
         assert!(limit.check("[[1, 2], 1]").is_ok());
@@ -251,7 +259,7 @@ mod tests {
     #[test]
     fn only_long_lists_of_tiny_values_are_too_dense() {
         let list = |item: &str, count| format!("[{}]", vec![item; count].join(","));
-        let is_too_dense = |json: &str| Weights::TYPED.is_too_dense(json);
+        let is_too_dense = |json: &str| JsonMemoryWeights::TYPED.is_too_dense(json);
         let address = format!(r#""0x{:040}""#, 1);
         let state_override = format!(r#"{address}:{{"balance":"0x1"}}"#);
         assert!(!is_too_dense(&list(&address, 100_000)));
@@ -261,9 +269,9 @@ mod tests {
         assert!(is_too_dense(&list("{}", 100_000)) && is_too_dense(&list("0", 200_000)));
 
         let transfer = format!(r#"{{"from":{address},"to":{address},"value":"0x1"}}"#);
-        assert!(!Weights::SINGLE_VALUE.is_too_dense(&list(&transfer, 10_000)));
-        assert!(!Weights::FREE_FORM.is_too_dense(&list(&address, 40_000)));
-        assert!(!Weights::FREE_FORM.is_too_dense(&list(&transfer, 2_500)));
+        assert!(!JsonMemoryWeights::SINGLE_VALUE.is_too_dense(&list(&transfer, 10_000)));
+        assert!(!JsonMemoryWeights::FREE_FORM.is_too_dense(&list(&address, 40_000)));
+        assert!(!JsonMemoryWeights::FREE_FORM.is_too_dense(&list(&transfer, 2_500)));
         assert!(check_transaction_count(0, 24_000, 24_000 * 108).is_ok());
         assert!(check_transaction_count(0, 24_000, 24_000 * 10).is_err());
     }

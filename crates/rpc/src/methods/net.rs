@@ -2,14 +2,14 @@
 
 use crate::methods::{
     declaration::LOCAL_READ,
-    module::{Module, Run},
+    module::{MethodRegistry, MethodRunMode},
 };
 use alloy_primitives::{Bytes, U64, keccak256};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 
 /// The OpenRPC document that describes every method. It is served unchanged.
-pub(crate) const OPENRPC: &str = include_str!("../../../../rpc-spec/openrpc.json");
+pub(crate) const OPENRPC_DOCUMENT: &str = include_str!("../../../../rpc-spec/openrpc.json");
 
 /// The namespaces that `rpc_modules` lists, if they are served.
 const NAMESPACES: [&str; 11] = [
@@ -26,23 +26,27 @@ const NAMESPACES: [&str; 11] = [
     "web3",
 ];
 
-pub(crate) fn register(module: &mut Module) {
-    module
-        .add(Run::Inline, "net_version", LOCAL_READ, |api, ()| Ok(api.spec().chain_id.to_string()));
-    module.add(Run::Inline, "net_listening", LOCAL_READ, |_, ()| Ok(true));
-    // The other members of the cluster.
-    module.add(Run::Inline, "net_peerCount", LOCAL_READ, |api, ()| {
-        Ok(U64::from(api.cluster.borrow().members.len().saturating_sub(1)))
+pub(crate) fn register(module: &mut MethodRegistry) {
+    module.add(MethodRunMode::Inline, "net_version", LOCAL_READ, |api, ()| {
+        Ok(api.chain_spec().chain_id.to_string())
     });
-    module.add(Run::Inline, "web3_clientVersion", LOCAL_READ, |api, ()| {
+    module.add(MethodRunMode::Inline, "net_listening", LOCAL_READ, |_, ()| Ok(true));
+    // The other members of the cluster.
+    module.add(MethodRunMode::Inline, "net_peerCount", LOCAL_READ, |api, ()| {
+        Ok(U64::from(api.cluster_status.borrow().members.len().saturating_sub(1)))
+    });
+    module.add(MethodRunMode::Inline, "web3_clientVersion", LOCAL_READ, |api, ()| {
         Ok(api.client_version.clone())
     });
-    module.add(Run::Inline, "web3_sha3", LOCAL_READ, |_, (data,): (Bytes,)| Ok(keccak256(data)));
-    module.add(Run::Inline, "rpc_modules", LOCAL_READ, |api, ()| {
-        let served = NAMESPACES.into_iter().filter(|name| api.serves(name));
+    module.add(MethodRunMode::Inline, "web3_sha3", LOCAL_READ, |_, (data,): (Bytes,)| {
+        Ok(keccak256(data))
+    });
+    module.add(MethodRunMode::Inline, "rpc_modules", LOCAL_READ, |api, ()| {
+        let served = NAMESPACES.into_iter().filter(|name| api.serves_namespace(name));
         Ok(served.map(|name| (name, "1.0")).collect::<BTreeMap<_, _>>())
     });
-    module.add(Run::Inline, "rpc.discover", LOCAL_READ, |_, ()| {
-        Ok(RawValue::from_string(OPENRPC.trim().to_owned()).expect("a test parses the document"))
+    module.add(MethodRunMode::Inline, "rpc.discover", LOCAL_READ, |_, ()| {
+        Ok(RawValue::from_string(OPENRPC_DOCUMENT.trim().to_owned())
+            .expect("a test parses the document"))
     });
 }

@@ -3,9 +3,9 @@
 //! The tuple's length is the method's arity. An `Option` may be absent or `null`; any other type is
 //! required.
 
-use super::lists::Weights;
+use super::lists::JsonMemoryWeights;
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     error::{RpcError, RpcResult},
 };
 use alloy_consensus::{
@@ -24,33 +24,37 @@ use serde_json::value::{RawValue, to_raw_value};
 use std::{collections::BTreeMap, fmt, marker::PhantomData, sync::Arc};
 
 /// The maximum number of parameters of any method.
-const COUNT_MAX: usize = 6;
+const PARAM_COUNT_MAX: usize = 6;
 
 /// Decodes the parameters of a call by geth's rules.
-pub(crate) fn parse<P: FromParams>(params: &Params<'_>) -> RpcResult<P> {
+pub(crate) fn parse_strict<P: FromParams>(params: &Params<'_>) -> RpcResult<P> {
     P::from_params(params, true)
 }
 
 /// Decodes the parameters of a call by this server's rules, which may not require the `0x` prefix.
-pub(crate) fn parse_for<P: FromParams>(api: &Api, params: &Params<'_>) -> RpcResult<P> {
+pub(crate) fn parse_with_server_rules<P: FromParams>(
+    api: &RpcApi,
+    params: &Params<'_>,
+) -> RpcResult<P> {
     P::from_params(params, api.rules.requires_hex_prefix)
 }
 
 /// Decodes only the first parameter.
-pub(crate) fn first<T: Param>(params: &Params<'_>) -> RpcResult<T> {
-    T::decode(0, split(params, COUNT_MAX)?[0])
+pub(crate) fn parse_first<T: RpcParam>(params: &Params<'_>) -> RpcResult<T> {
+    T::decode(0, split_params(params, PARAM_COUNT_MAX)?[0])
 }
 
 /// Fails if there are more parameters than any method takes.
-pub(crate) fn check_count(params: &str) -> RpcResult<()> {
-    split(&Params::new(Some(params)), COUNT_MAX).map(drop)
+pub(crate) fn check_param_count(params: &str) -> RpcResult<()> {
+    split_params(&Params::new(Some(params)), PARAM_COUNT_MAX).map(drop)
 }
 
 /// Returns the JSON of the parameter at `index`, which is `null` if it is the first absent one.
 /// Returns `None` if more are absent, or the parameters are no array.
-pub(crate) fn json_at(params: &str, index: usize) -> Option<&str> {
-    let mut values = ["null"; COUNT_MAX];
-    let count = serde_json::Deserializer::from_str(params).deserialize_seq(Split(&mut values));
+pub(crate) fn param_json_at(params: &str, index: usize) -> Option<&str> {
+    let mut values = ["null"; PARAM_COUNT_MAX];
+    let count =
+        serde_json::Deserializer::from_str(params).deserialize_seq(ParamArrayVisitor(&mut values));
     (count.ok()? >= index).then_some(values[index])
 }
 
@@ -60,7 +64,7 @@ pub(crate) fn json_field<'a>(json: &'a str, key: &str) -> Option<&'a str> {
     if json == "null" {
         return Some(json);
     }
-    serde_json::Deserializer::from_str(json).deserialize_map(Field(key)).ok()
+    serde_json::Deserializer::from_str(json).deserialize_map(ObjectFieldVisitor(key)).ok()
 }
 
 /// Keeps only the last value of each key of an object, as geth does. Returns other JSON unchanged.
@@ -69,13 +73,13 @@ pub(crate) fn without_repeated_keys(json: Box<RawValue>) -> Box<RawValue> {
     fields.and_then(|fields| to_raw_value(&fields)).unwrap_or(json)
 }
 
-/// The parameters of a method: a tuple of [`Param`]s.
+/// The parameters of a method: a tuple of [`RpcParam`]s.
 pub(crate) trait FromParams: Sized {
     fn from_params(params: &Params<'_>, requires_hex_prefix: bool) -> RpcResult<Self>;
 }
 
 /// A type that can be decoded from one positional JSON-RPC parameter.
-pub(crate) trait Param: Sized {
+pub(crate) trait RpcParam: Sized {
     /// Whether strings that look like bytes without `0x` are accepted under all rules.
     const IS_FREE_TEXT: bool = false;
 
@@ -85,44 +89,44 @@ pub(crate) trait Param: Sized {
 
 /// A parameter whose strings may look like bytes without `0x`. As in geth, storage slots are an
 /// example.
-pub(crate) struct FreeText<T>(pub(crate) T);
+pub(crate) struct FreeTextParam<T>(pub(crate) T);
 
 /// A parameter that is decoded into a [`serde_json::Value`], or through one. Its limit on items is
 /// lower than that of other parameters.
-pub(crate) struct FreeForm<T>(pub(crate) T);
+pub(crate) struct FreeFormParam<T>(pub(crate) T);
 
 /// An optional parameter that has no effect.
-pub(crate) struct Ignored;
+pub(crate) struct IgnoredParam;
 
 /// Parameters that an asynchronous method decodes on a worker thread, because they are large.
-pub(crate) struct Deferred<P> {
+pub(crate) struct DeferredParams<P> {
     params: Params<'static>,
-    requires_prefix: bool,
+    requires_hex_prefix: bool,
     decoded: PhantomData<fn() -> P>,
 }
 
 /// A list whose items are decoded one at a time, so that its length needs no limit.
-pub(crate) struct LazyList<T> {
+pub(crate) struct LazyParamList<T> {
     index: usize,
     json: String,
     items: PhantomData<fn() -> T>,
 }
 
-impl<T: DeserializeOwned> Param for T {
+impl<T: DeserializeOwned> RpcParam for T {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        Weights::TYPED.check(index, json)?;
-        serde_json::from_str(json).map_err(|error| decode_error(index, json, &error))
+        JsonMemoryWeights::TYPED.check_density(index, json)?;
+        serde_json::from_str(json).map_err(|error| param_decode_error(index, json, &error))
     }
 }
 
-impl<T: DeserializeOwned> Param for FreeForm<T> {
+impl<T: DeserializeOwned> RpcParam for FreeFormParam<T> {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        Weights::FREE_FORM.check(index, json)?;
+        JsonMemoryWeights::FREE_FORM.check_density(index, json)?;
         T::decode(index, json).map(Self)
     }
 }
 
-impl<T: Param> Param for FreeText<T> {
+impl<T: RpcParam> RpcParam for FreeTextParam<T> {
     const IS_FREE_TEXT: bool = true;
 
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
@@ -130,7 +134,7 @@ impl<T: Param> Param for FreeText<T> {
     }
 }
 
-impl Param for Ignored {
+impl RpcParam for IgnoredParam {
     const IS_FREE_TEXT: bool = true;
 
     fn decode(_: usize, _: &str) -> RpcResult<Self> {
@@ -138,7 +142,7 @@ impl Param for Ignored {
     }
 }
 
-impl<T: DeserializeOwned> Param for LazyList<T> {
+impl<T: DeserializeOwned> RpcParam for LazyParamList<T> {
     /// Decodes and drops every item, so that a malformed one is refused before any is used.
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         let list = Self { index, json: json.to_owned(), items: PhantomData };
@@ -147,7 +151,7 @@ impl<T: DeserializeOwned> Param for LazyList<T> {
     }
 }
 
-impl<T: DeserializeOwned> LazyList<T> {
+impl<T: DeserializeOwned> LazyParamList<T> {
     /// Passes each item to `visit`, and stops at the first error.
     pub(crate) fn try_for_each(&self, mut visit: impl FnMut(T) -> RpcResult<()>) -> RpcResult<()> {
         let mut failure = None;
@@ -156,16 +160,16 @@ impl<T: DeserializeOwned> LazyList<T> {
             failure.is_none()
         };
         let mut deserializer = serde_json::Deserializer::from_str(&self.json);
-        deserializer.deserialize_seq(EachElement(&mut visit_json)).map_err(|error| {
-            failure.unwrap_or_else(|| decode_error(self.index, &self.json, &error))
+        deserializer.deserialize_seq(ArrayElementVisitor(&mut visit_json)).map_err(|error| {
+            failure.unwrap_or_else(|| param_decode_error(self.index, &self.json, &error))
         })
     }
 }
 
 /// Passes the JSON of each element of an array to a function, and fails when that returns `false`.
-struct EachElement<'f>(&'f mut dyn FnMut(&str) -> bool);
+struct ArrayElementVisitor<'f>(&'f mut dyn FnMut(&str) -> bool);
 
-impl<'de> Visitor<'de> for EachElement<'_> {
+impl<'de> Visitor<'de> for ArrayElementVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -182,30 +186,26 @@ impl<'de> Visitor<'de> for EachElement<'_> {
     }
 }
 
-impl<P> FromParams for Deferred<P> {
+impl<P> FromParams for DeferredParams<P> {
     fn from_params(params: &Params<'_>, requires_hex_prefix: bool) -> RpcResult<Self> {
-        Ok(Self {
-            params: params.clone().into_owned(),
-            requires_prefix: requires_hex_prefix,
-            decoded: PhantomData,
-        })
+        Ok(Self { params: params.clone().into_owned(), requires_hex_prefix, decoded: PhantomData })
     }
 }
 
-impl<P: FromParams> Deferred<P> {
+impl<P: FromParams> DeferredParams<P> {
     pub(crate) fn parse(&self) -> RpcResult<P> {
-        P::from_params(&self.params, self.requires_prefix)
+        P::from_params(&self.params, self.requires_hex_prefix)
     }
 }
 
 impl FromParams for () {
     fn from_params(params: &Params<'_>, _: bool) -> RpcResult<Self> {
-        split(params, 0).map(drop)
+        split_params(params, 0).map(drop)
     }
 }
 
-fn decode_param<T: Param>(index: usize, json: &str, requires_hex_prefix: bool) -> RpcResult<T> {
-    if requires_hex_prefix && !T::IS_FREE_TEXT && lacks_prefix(json) {
+fn decode_param<T: RpcParam>(index: usize, json: &str, requires_hex_prefix: bool) -> RpcResult<T> {
+    if requires_hex_prefix && !T::IS_FREE_TEXT && lacks_hex_prefix(json) {
         return Err(RpcError::invalid_argument(index, "hex string without 0x prefix"));
     }
     T::decode(index, json)
@@ -213,9 +213,9 @@ fn decode_param<T: Param>(index: usize, json: &str, requires_hex_prefix: bool) -
 
 macro_rules! impl_from_params_for_tuples {
     ($($count:literal: $($index:literal $type:ident),+;)+) => {$(
-        impl<$($type: Param),+> FromParams for ($($type,)+) {
+        impl<$($type: RpcParam),+> FromParams for ($($type,)+) {
             fn from_params(params: &Params<'_>, requires_hex_prefix: bool) -> RpcResult<Self> {
-                let values = split(params, $count)?;
+                let values = split_params(params, $count)?;
                 Ok(($(decode_param::<$type>($index, values[$index], requires_hex_prefix)?,)+))
             }
         }
@@ -233,10 +233,13 @@ impl_from_params_for_tuples! {
 
 /// Returns the JSON of each parameter, `null` for those that are absent. More than `count_max` are
 /// refused.
-fn split<'a>(params: &'a Params<'_>, count_max: usize) -> RpcResult<[&'a str; COUNT_MAX]> {
-    let mut values = ["null"; COUNT_MAX];
+fn split_params<'a>(
+    params: &'a Params<'_>,
+    count_max: usize,
+) -> RpcResult<[&'a str; PARAM_COUNT_MAX]> {
+    let mut values = ["null"; PARAM_COUNT_MAX];
     let Some(json) = params.as_str() else { return Ok(values) };
-    match serde_json::Deserializer::from_str(json).deserialize_seq(Split(&mut values)) {
+    match serde_json::Deserializer::from_str(json).deserialize_seq(ParamArrayVisitor(&mut values)) {
         Ok(count) if count <= count_max => Ok(values),
         Ok(_) => {
             Err(RpcError::invalid_params(format!("too many arguments, want at most {count_max}")))
@@ -246,9 +249,9 @@ fn split<'a>(params: &'a Params<'_>, count_max: usize) -> RpcResult<[&'a str; CO
 }
 
 /// Keeps the first elements of an array, and counts all.
-struct Split<'s, 'a>(&'s mut [&'a str]);
+struct ParamArrayVisitor<'s, 'a>(&'s mut [&'a str]);
 
-impl<'a> Visitor<'a> for Split<'_, 'a> {
+impl<'a> Visitor<'a> for ParamArrayVisitor<'_, 'a> {
     type Value = usize;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -268,9 +271,9 @@ impl<'a> Visitor<'a> for Split<'_, 'a> {
 }
 
 /// Finds the last value of a key, and skips all others.
-struct Field<'k>(&'k str);
+struct ObjectFieldVisitor<'k>(&'k str);
 
-impl<'a> Visitor<'a> for Field<'_> {
+impl<'a> Visitor<'a> for ObjectFieldVisitor<'_> {
     type Value = &'a str;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -297,23 +300,23 @@ pub(crate) fn decode_transaction(raw: &Bytes) -> RpcResult<Transaction> {
 
 /// Returns whether an argument contains an address, a hash or other bytes without the `0x` prefix.
 /// A tracer's settings are free text.
-fn lacks_prefix(json: &str) -> bool {
+fn lacks_hex_prefix(json: &str) -> bool {
     // Only an argument that would be refused is parsed twice.
-    if !has_bare_bytes(json) || Weights::TYPED.is_too_dense(json) {
+    if !has_unprefixed_hex(json) || JsonMemoryWeights::TYPED.is_too_dense(json) {
         return false;
     }
     serde_json::from_str(json).map_or(true, |mut fields: BTreeMap<String, &RawValue>| {
         fields.remove("tracerConfig");
-        fields.iter().any(|(key, value)| is_bare_bytes(key) || has_bare_bytes(value.get()))
+        fields.iter().any(|(key, value)| is_unprefixed_hex(key) || has_unprefixed_hex(value.get()))
     })
 }
 
-fn has_bare_bytes(json: &str) -> bool {
-    json.split('"').any(is_bare_bytes)
+fn has_unprefixed_hex(json: &str) -> bool {
+    json.split('"').any(is_unprefixed_hex)
 }
 
 /// Returns whether a string is bytes in hex without `0x`. Decimal numbers need none.
-pub(crate) fn is_bare_bytes(text: &str) -> bool {
+pub(crate) fn is_unprefixed_hex(text: &str) -> bool {
     let is_number = !matches!(text.len(), 40 | 64) && text.bytes().all(|c| c.is_ascii_digit());
     let is_hex = text.len() >= 8 && text.bytes().all(|c| c.is_ascii_hexdigit());
     is_hex && text.len().is_multiple_of(2) && !is_number
@@ -321,7 +324,7 @@ pub(crate) fn is_bare_bytes(text: &str) -> bool {
 
 /// Converts a serde_json error into geth's error for a parameter. It drops the line and column,
 /// which refer to a fragment of the client's request.
-fn decode_error(index: usize, json: &str, error: &serde_json::Error) -> RpcError {
+fn param_decode_error(index: usize, json: &str, error: &serde_json::Error) -> RpcError {
     if json == "null" {
         return RpcError::missing_argument(index);
     }
@@ -339,8 +342,8 @@ mod tests {
     use serde_json::Value;
 
     fn error<P: FromParams>(json: &str) -> String {
-        let error = parse::<P>(&Params::new(Some(json))).err().expect(json);
-        assert_eq!(error.parts().0, -32602);
+        let error = parse_strict::<P>(&Params::new(Some(json))).err().expect(json);
+        assert_eq!(error.code_and_message().0, -32602);
         error.to_string()
     }
 
@@ -357,18 +360,18 @@ mod tests {
             assert_eq!(error::<(u8, Option<bool>)>(json), expected);
         }
         for json in ["[1]", "[ 1 , null ]"] {
-            assert_eq!(parse(&Params::new(Some(json))).ok(), Some((1, None::<Address>)));
+            assert_eq!(parse_strict(&Params::new(Some(json))).ok(), Some((1, None::<Address>)));
         }
     }
 
     #[test]
     fn parts_of_the_parameters_are_found_without_decoding() {
         let params = r#"[ 1, {"a": [2], "\u0062": {"a": 3} } ]"#;
-        let found = [0, 2, 3].map(|index| json_at(params, index));
+        let found = [0, 2, 3].map(|index| param_json_at(params, index));
         assert_eq!(found, [Some("1"), Some("null"), None]);
-        let found = ["a", "b", "c"].map(|key| json_field(json_at(params, 1)?, key));
+        let found = ["a", "b", "c"].map(|key| json_field(param_json_at(params, 1)?, key));
         assert_eq!(found, [Some("[2]"), Some(r#"{"a": 3}"#), Some("null")]);
-        assert_eq!((json_at("{}", 0), json_field("[]", "a")), (None, None));
+        assert_eq!((param_json_at("{}", 0), json_field("[]", "a")), (None, None));
     }
 
     #[test]
@@ -379,11 +382,12 @@ mod tests {
             error::<(B256, Value)>(&json),
             "invalid argument 0: hex string without 0x prefix"
         );
-        let (FreeText(text), _): (FreeText<String>, Value) =
-            parse(&Params::new(Some(&json))).unwrap();
+        let (FreeTextParam(text), _): (FreeTextParam<String>, Value) =
+            parse_strict(&Params::new(Some(&json))).unwrap();
         assert_eq!(text, hash);
         assert!(
-            lacks_prefix(r#"{"data": "a9059cbb00"}"#) && !lacks_prefix(r#"["latest", "0xa9"]"#)
+            lacks_hex_prefix(r#"{"data": "a9059cbb00"}"#)
+                && !lacks_hex_prefix(r#"["latest", "0xa9"]"#)
         );
     }
 }

@@ -2,13 +2,13 @@
 //! key.
 
 use super::{
-    declaration::{Access, Declaration, Effect, LOCAL_READ},
-    module::Module,
-    params::FreeText,
+    declaration::{LOCAL_READ, MethodAccess, MethodDeclaration, MethodEffect},
+    module::MethodRegistry,
+    params::FreeTextParam,
 };
 use crate::{
-    context::api::Api,
-    error::{RpcError, RpcResult, UNAVAILABLE},
+    context::api::RpcApi,
+    error::{RpcError, RpcResult, UNAVAILABLE_CODE},
 };
 use alloy_primitives::Address;
 use blockraft_api::{AllowlistBackend, AllowlistChangeError};
@@ -17,61 +17,67 @@ use serde_json::value::RawValue;
 use std::sync::Arc;
 
 /// The declaration of a method that reads the allowlist.
-const ADMIN_READ: Declaration = Declaration { access: Access::AdminKey, ..LOCAL_READ };
+const ADMIN_READ: MethodDeclaration =
+    MethodDeclaration { access: MethodAccess::AdminKey, ..LOCAL_READ };
 /// The declaration of a method that changes the allowlist.
-const ADMIN_COMMAND: Declaration = Declaration { effect: Effect::Change, ..ADMIN_READ };
+const ADMIN_COMMAND: MethodDeclaration =
+    MethodDeclaration { effect: MethodEffect::ChangeChain, ..ADMIN_READ };
 
 /// The parameters of an allowlist change: an array of addresses. Its items are checked here, to
 /// report Besu's errors.
-type Accounts = (FreeText<Option<Vec<Box<RawValue>>>>,);
+type AccountListParams = (FreeTextParam<Option<Vec<Box<RawValue>>>>,);
 /// Builds a method's allowlist change from its accounts.
-type Edit = fn(Vec<Address>) -> AllowlistChange;
+type AllowlistChangeFn = fn(Vec<Address>) -> AllowlistChange;
 
-pub(crate) fn register(module: &mut Module, backend: &Arc<dyn AllowlistBackend>) {
-    module.provide(backend.clone());
+pub(crate) fn register(module: &mut MethodRegistry, backend: &Arc<dyn AllowlistBackend>) {
+    module.provide_service(backend.clone());
     register_methods(module);
 }
 
-pub(super) fn register_methods(module: &mut Module) {
-    module.add_async("perm_getAccountsAllowlist", ADMIN_READ, get_accounts);
-    let add: Edit = |add| AllowlistChange::Edit { add, remove: Vec::new() };
-    let remove: Edit = |remove| AllowlistChange::Edit { add: Vec::new(), remove };
+pub(super) fn register_methods(module: &mut MethodRegistry) {
+    module.add_async("perm_getAccountsAllowlist", ADMIN_READ, get_sender_allowlist);
+    let add: AllowlistChangeFn = |add| AllowlistChange::Edit { add, remove: Vec::new() };
+    let remove: AllowlistChangeFn = |remove| AllowlistChange::Edit { add: Vec::new(), remove };
     for (name, edit) in
         [("perm_addAccountsToAllowlist", add), ("perm_removeAccountsFromAllowlist", remove)]
     {
-        module.add_async_with(name, ADMIN_COMMAND, move |api, backend, accounts: Accounts| {
-            change_accounts(api, backend, edit, accounts)
-        });
+        module.add_async_with_service(
+            name,
+            ADMIN_COMMAND,
+            move |api, backend, accounts: AccountListParams| {
+                change_sender_allowlist(api, backend, edit, accounts)
+            },
+        );
     }
 }
 
 /// Returns the sender allowlist, with every change that any member has confirmed. Without a leader,
 /// it returns this member's list.
-async fn get_accounts(api: Arc<Api>, (): ()) -> RpcResult<Allowlist> {
+async fn get_sender_allowlist(api: Arc<RpcApi>, (): ()) -> RpcResult<Allowlist> {
     if let Err(error) = api.backend.read_barrier().await {
         tracing::debug!(%error, "serving an allowlist that may be stale");
     }
-    let senders = api.next_options().senders;
+    let senders = api.next_block_options().senders;
     senders.ok_or_else(|| RpcError::server(AllowlistError::NotEnabled.to_string()))
 }
 
-async fn change_accounts(
-    api: Arc<Api>,
+async fn change_sender_allowlist(
+    api: Arc<RpcApi>,
     backend: Arc<dyn AllowlistBackend>,
-    edit: Edit,
-    (FreeText(accounts),): Accounts,
+    edit: AllowlistChangeFn,
+    (FreeTextParam(accounts),): AccountListParams,
 ) -> RpcResult<&'static str> {
     let accounts: Option<Vec<Address>> =
         accounts.iter().flatten().map(|account| parse_account(account)).collect();
     let Some(accounts) = accounts else {
         // Besu reports a missing list first.
-        get_accounts(api, ()).await?;
+        get_sender_allowlist(api, ()).await?;
         return Err(RpcError::server("Request contains an invalid account"));
     };
-    match backend.change_senders(edit(accounts)).await {
+    match backend.change_sender_allowlist(edit(accounts)).await {
         Ok(()) => Ok("Success"),
         Err(error @ AllowlistChangeError::NoLeader) => {
-            Err(RpcError::new(UNAVAILABLE, error.to_string()))
+            Err(RpcError::new(UNAVAILABLE_CODE, error.to_string()))
         }
         Err(error) => Err(RpcError::server(error)),
     }

@@ -3,22 +3,22 @@
 
 mod resumable;
 
-pub(crate) use resumable::resume;
+pub(crate) use resumable::resume_subscription;
 
 use crate::{
     context::{
-        api::Api,
+        api::RpcApi,
         convert,
-        head_event::{AllowedValues, HeadEvent},
+        head_event::{HeadEvent, LogFilterValues},
         relay::next_event,
-        session::{EndReason, Message, Subscriber},
+        session::{MessageContext, SubscriptionEndReason, SubscriptionSender},
     },
-    error::{METHOD_NOT_FOUND, RpcError, RpcResult},
+    error::{METHOD_NOT_FOUND_CODE, RpcError, RpcResult},
     methods::{
         declaration::LOCAL_READ,
         eth::{chain::SyncProgress, logs::LogFilter},
-        module::{Module, Responder},
-        params::{self, Ignored},
+        module::{MethodRegistry, ResponseEncoder},
+        params::{self, IgnoredParam},
     },
 };
 use alloy_eips::eip2718::Encodable2718;
@@ -33,65 +33,68 @@ use std::{convert::Infallible, sync::Arc};
 use tokio::sync::{mpsc, watch};
 
 /// An upper bound on the JSON size of a header, or of a log or transaction without its data.
-const PLAIN_BYTES: usize = 2048;
-/// The reason that a client gets for [`EndReason::TooSlow`].
-const TOO_SLOW: &str = "subscriber is too slow";
+const NOTIFICATION_OVERHEAD_BYTES: usize = 2048;
+/// The reason that a client gets for [`EndReason::ClientTooSlow`].
+const TOO_SLOW_MESSAGE: &str = "subscriber is too slow";
 
-pub(crate) fn register(module: &mut Module) {
-    add_for_sockets(module, "eth_subscribe", |api, message, params| {
+pub(crate) fn register(module: &mut MethodRegistry) {
+    add_websocket_method(module, "eth_subscribe", |api, message, params| {
         if message.is_resumable() {
             return resumable::subscribe(api, message, params);
         }
-        let kind = Kind::parse(api, params)?;
-        message.subscribe(|subscriber| follow(api.clone(), subscriber, kind))
+        let kind = SubscriptionKind::parse(api, params)?;
+        message.subscribe(|subscriber| subscription_task(api.clone(), subscriber, kind))
     });
-    add_for_sockets(module, "eth_unsubscribe", |_, message, params| {
-        params::parse(params).map(|(id,): (U128,)| message.unsubscribe(&id))
+    add_websocket_method(module, "eth_unsubscribe", |_, message, params| {
+        params::parse_strict(params).map(|(id,): (U128,)| message.unsubscribe(&id))
     });
 }
 
 /// Adds a method that needs the WebSocket message of its call, and fails over HTTP.
-fn add_for_sockets<T: Serialize + 'static>(
-    module: &mut Module,
+fn add_websocket_method<T: Serialize + 'static>(
+    module: &mut MethodRegistry,
     name: &'static str,
-    method: fn(&Arc<Api>, &Message, &Params<'_>) -> RpcResult<T>,
+    method: fn(&Arc<RpcApi>, &MessageContext, &Params<'_>) -> RpcResult<T>,
 ) {
     module.add_callback::<Params<'static>>(name, LOCAL_READ, move |services| {
         let api = services.api().clone();
         MethodCallback::Sync(Arc::new(move |id, params, bytes_max, extensions| {
-            let message = extensions.get::<Arc<Message>>().ok_or_else(RpcError::no_notifications);
-            Responder::new(id, bytes_max)
+            let message = extensions
+                .get::<Arc<MessageContext>>()
+                .ok_or_else(RpcError::subscriptions_unsupported);
+            ResponseEncoder::new(id, bytes_max)
                 .respond(message.and_then(|message| method(&api, message, &params)))
         }))
     });
 }
 
 /// The kinds of subscriptions.
-enum Kind {
+enum SubscriptionKind {
     NewHeads,
     Logs(Box<LogFilter>),
     NewPendingTransactions { full: bool },
     Syncing,
 }
 
-impl Kind {
+impl SubscriptionKind {
     /// Decodes the parameters of `eth_subscribe`. The type of the second depends on the first.
-    fn parse(api: &Api, params: &Params<'_>) -> RpcResult<Self> {
-        let (name, _): (String, Ignored) = params::parse(params)?;
+    fn parse(api: &RpcApi, params: &Params<'_>) -> RpcResult<Self> {
+        let (name, _): (String, IgnoredParam) = params::parse_strict(params)?;
         match name.as_str() {
             "newHeads" => Ok(Self::NewHeads),
             "logs" => {
-                let (_, filter): (Ignored, Option<LogFilter>) = params::parse_for(api, params)?;
-                Ok(Self::Logs(Box::new(filter.unwrap_or_default().checked()?)))
+                let (_, filter): (IgnoredParam, Option<LogFilter>) =
+                    params::parse_with_server_rules(api, params)?;
+                Ok(Self::Logs(Box::new(filter.unwrap_or_default().validated()?)))
             }
             "newPendingTransactions" => {
-                let (_, full): (Ignored, Option<bool>) = params::parse(params)?;
+                let (_, full): (IgnoredParam, Option<bool>) = params::parse_strict(params)?;
                 Ok(Self::NewPendingTransactions { full: full.unwrap_or(false) })
             }
             "syncing" => Ok(Self::Syncing),
             _ => {
                 let text = format!("no {name:?} subscription in eth namespace");
-                Err(RpcError::new(METHOD_NOT_FOUND, text))
+                Err(RpcError::new(METHOD_NOT_FOUND_CODE, text))
             }
         }
     }
@@ -99,109 +102,130 @@ impl Kind {
 
 /// Returns the task that serves a subscription. It subscribes immediately, so no event is missed if
 /// the task starts later.
-fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'static, ()> {
+fn subscription_task(
+    api: Arc<RpcApi>,
+    subscriber: SubscriptionSender,
+    kind: SubscriptionKind,
+) -> BoxFuture<'static, ()> {
     let source = match kind {
-        Kind::NewHeads => Source::Heads(api.head_relay.subscribe(|_| true), None),
-        Kind::Logs(filter) => {
+        SubscriptionKind::NewHeads => {
+            SubscriptionReceiver::Heads(api.head_relay.subscribe(|_| true), None)
+        }
+        SubscriptionKind::Logs(filter) => {
             let logs = LogSubscription::new(*filter);
             let subscription = logs.clone();
             let events = api.head_relay.subscribe(move |event| subscription.may_match(event));
-            Source::Heads(events, Some(logs))
+            SubscriptionReceiver::Heads(events, Some(logs))
         }
-        Kind::NewPendingTransactions { full } => {
-            Source::Arrivals { arrivals: api.arrival_relay.subscribe(|_| true), full }
+        SubscriptionKind::NewPendingTransactions { full } => {
+            SubscriptionReceiver::PendingTransactions {
+                arrivals: api.pending_tx_relay.subscribe(|_| true),
+                full,
+            }
         }
-        Kind::Syncing => Source::Cluster(api.status_relay.subscribe()),
+        SubscriptionKind::Syncing => {
+            SubscriptionReceiver::ClusterStatus(api.status_relay.subscribe())
+        }
     };
     async move {
         let result = match source {
-            Source::Heads(heads, logs) => {
-                follow_heads(&api, &subscriber, heads, logs.as_deref()).await
+            SubscriptionReceiver::Heads(heads, logs) => {
+                stream_head_changes(&api, &subscriber, heads, logs.as_deref()).await
             }
-            Source::Arrivals { arrivals, full } => {
-                follow_arrivals(&subscriber, arrivals, full).await
+            SubscriptionReceiver::PendingTransactions { arrivals, full } => {
+                stream_pending_transactions(&subscriber, arrivals, full).await
             }
-            Source::Cluster(cluster) => follow_sync(&api, &subscriber, cluster).await,
+            SubscriptionReceiver::ClusterStatus(cluster) => {
+                stream_sync_status(&api, &subscriber, cluster).await
+            }
         };
         let Err(end_reason) = result;
         let reason = match end_reason {
-            EndReason::Gone => return,
-            EndReason::TooSlow => TOO_SLOW,
-            EndReason::Missed => {
+            SubscriptionEndReason::ClientClosed => return,
+            SubscriptionEndReason::ClientTooSlow => TOO_SLOW_MESSAGE,
+            SubscriptionEndReason::MissedEvents => {
                 "this node got many blocks at once: subscribe again, and read what is missing"
             }
         };
-        subscriber.end(reason).await;
+        subscriber.close_with_error(reason).await;
     }
     .boxed()
 }
 
 /// The one channel that a subscription reads. A receiver that is not read would keep every message
 /// of its channel in memory.
-enum Source {
+enum SubscriptionReceiver {
     Heads(mpsc::Receiver<Arc<HeadEvent>>, Option<Arc<LogSubscription>>),
-    Arrivals { arrivals: mpsc::Receiver<Arc<[Transaction]>>, full: bool },
-    Cluster(watch::Receiver<()>),
+    PendingTransactions { arrivals: mpsc::Receiver<Arc<[Transaction]>>, full: bool },
+    ClusterStatus(watch::Receiver<()>),
 }
 
 /// The filter of a subscription to logs.
 struct LogSubscription {
     filter: LogFilter,
-    allowed: AllowedValues,
+    allowed_values: LogFilterValues,
 }
 
 impl LogSubscription {
     fn new(filter: LogFilter) -> Arc<Self> {
-        Arc::new(Self { allowed: filter.allowed_values(), filter })
+        Arc::new(Self { allowed_values: filter.allowed_values(), filter })
     }
 
     /// Returns `false` only for an added block that has no matching log.
     fn may_match(&self, event: &HeadEvent) -> bool {
-        event.candidates(&self.allowed).is_none_or(|lists| !lists.is_empty())
+        event.candidate_logs(&self.allowed_values).is_none_or(|lists| !lists.is_empty())
     }
 }
 
 /// Sends the header or the matching logs of every new block, including those that came with a state
 /// transfer.
-async fn follow_heads(
-    api: &Arc<Api>,
-    subscriber: &Subscriber,
+async fn stream_head_changes(
+    api: &Arc<RpcApi>,
+    subscriber: &SubscriptionSender,
     mut heads: mpsc::Receiver<Arc<HeadEvent>>,
     logs: Option<&LogSubscription>,
-) -> Result<Infallible, EndReason> {
+) -> Result<Infallible, SubscriptionEndReason> {
     loop {
-        let event = next(subscriber, &mut heads).await?;
-        let HeadChange::Jumped { from, to } = event.change else {
-            notify_head(api, subscriber, logs, &event).await?;
+        let event = next_message(subscriber, &mut heads).await?;
+        let HeadChange::StateTransferred { from, to } = event.change else {
+            notify_head_change(api, subscriber, logs, &event).await?;
             continue;
         };
         if to - from > RPC_MISSED_BLOCK_COUNT_MAX {
-            return Err(EndReason::Missed);
+            return Err(SubscriptionEndReason::MissedEvents);
         }
         for number in from + 1..=to {
             let reader = api.clone();
-            let read = api.workers.read(move || Ok(reader.store.block(number)?)).await;
-            let Ok(Some(block)) = read else { return Err(EndReason::Missed) };
-            notify_head(api, subscriber, logs, &HeadEvent::new(HeadChange::Added(block))).await?;
+            let read = api.workers.run_read(move || Ok(reader.store.block(number)?)).await;
+            let Ok(Some(block)) = read else { return Err(SubscriptionEndReason::MissedEvents) };
+            notify_head_change(
+                api,
+                subscriber,
+                logs,
+                &HeadEvent::new(HeadChange::BlockAdded(block)),
+            )
+            .await?;
         }
     }
 }
 
 /// Sends the notifications for one head change. Logs are encoded one at a time, because a block may
 /// have more than a client's queue holds.
-async fn notify_head(
-    api: &Api,
-    subscriber: &Subscriber,
+async fn notify_head_change(
+    api: &RpcApi,
+    subscriber: &SubscriptionSender,
     logs: Option<&LogSubscription>,
     event: &HeadEvent,
-) -> Result<(), EndReason> {
+) -> Result<(), SubscriptionEndReason> {
     match (logs, &event.change) {
-        (None, HeadChange::Added(block)) => {
+        (None, HeadChange::BlockAdded(block)) => {
             let json = event.header_json.get_or_init(|| new_head_json(api, block));
-            subscriber.notify(PLAIN_BYTES + json.len(), || json.clone()).await
+            subscriber.notify(NOTIFICATION_OVERHEAD_BYTES + json.len(), || json.clone()).await
         }
-        (Some(LogSubscription { filter, allowed }), HeadChange::Added(block)) => {
-            let Some(mut positions) = event.candidates(allowed).map(|lists| lists.concat()) else {
+        (Some(LogSubscription { filter, allowed_values }), HeadChange::BlockAdded(block)) => {
+            let Some(mut positions) =
+                event.candidate_logs(allowed_values).map(|lists| lists.concat())
+            else {
                 for log in filter.matching_logs(block) {
                     notify_log(subscriber, &log).await?;
                 }
@@ -216,7 +240,7 @@ async fn notify_head(
             Ok(())
         }
         // Removed logs are sent newest first.
-        (Some(LogSubscription { filter, .. }), HeadChange::Removed(blocks)) => {
+        (Some(LogSubscription { filter, .. }), HeadChange::BlocksUnwound(blocks)) => {
             for block in blocks.iter().rev() {
                 let removed: Vec<Log> = filter.matching_logs(block).collect();
                 for log in removed.into_iter().rev() {
@@ -225,62 +249,71 @@ async fn notify_head(
             }
             Ok(())
         }
-        (None, HeadChange::Removed(_)) | (_, HeadChange::Jumped { .. }) => Ok(()),
+        (None, HeadChange::BlocksUnwound(_)) | (_, HeadChange::StateTransferred { .. }) => Ok(()),
     }
 }
 
-fn new_head_json(api: &Api, block: &SealedBlock) -> String {
+fn new_head_json(api: &RpcApi, block: &SealedBlock) -> String {
     if !api.rules.new_heads_are_blocks {
-        return text(&convert::header(&block.header));
+        return to_json_string(&convert::to_rpc_header(&block.header));
     }
-    let mut rpc_block = convert::block(block, false);
+    let mut rpc_block = convert::to_rpc_block(block, false);
     let is_merged = rpc_block.header.difficulty.is_zero();
     rpc_block.header.total_difficulty = is_merged.then_some(U256::ZERO);
-    text(&rpc_block)
+    to_json_string(&rpc_block)
 }
 
-async fn notify_log(subscriber: &Subscriber, log: &Log) -> Result<(), EndReason> {
-    subscriber.notify(PLAIN_BYTES + 2 * log.inner.data.data.len(), || text(log)).await
+async fn notify_log(
+    subscriber: &SubscriptionSender,
+    log: &Log,
+) -> Result<(), SubscriptionEndReason> {
+    subscriber
+        .notify(NOTIFICATION_OVERHEAD_BYTES + 2 * log.inner.data.data.len(), || to_json_string(log))
+        .await
 }
 
-async fn follow_arrivals(
-    subscriber: &Subscriber,
+async fn stream_pending_transactions(
+    subscriber: &SubscriptionSender,
     mut arrivals: mpsc::Receiver<Arc<[Transaction]>>,
     full: bool,
-) -> Result<Infallible, EndReason> {
+) -> Result<Infallible, SubscriptionEndReason> {
     loop {
-        for tx in next(subscriber, &mut arrivals).await?.iter() {
+        for tx in next_message(subscriber, &mut arrivals).await?.iter() {
             if full {
-                let encode = || text(&convert::pending_transaction(tx));
-                subscriber.notify(PLAIN_BYTES + 3 * tx.encode_2718_len(), encode).await?;
+                let encode = || to_json_string(&convert::to_rpc_pool_transaction(tx));
+                subscriber
+                    .notify(NOTIFICATION_OVERHEAD_BYTES + 3 * tx.encode_2718_len(), encode)
+                    .await?;
             } else {
-                subscriber.notify(PLAIN_BYTES, || text(tx.tx_hash())).await?;
+                subscriber
+                    .notify(NOTIFICATION_OVERHEAD_BYTES, || to_json_string(tx.tx_hash()))
+                    .await?;
             }
         }
     }
 }
 
 /// Notifies the subscriber when the node starts syncing, and when it has caught up.
-async fn follow_sync(
-    api: &Api,
-    subscriber: &Subscriber,
+async fn stream_sync_status(
+    api: &RpcApi,
+    subscriber: &SubscriptionSender,
     mut cluster: watch::Receiver<()>,
-) -> Result<Infallible, EndReason> {
+) -> Result<Infallible, SubscriptionEndReason> {
     let mut was_syncing = false;
     loop {
         cluster.mark_unchanged();
-        let progress = SyncProgress::of(api);
+        let progress = SyncProgress::current(api);
         if progress.is_some() != was_syncing {
             was_syncing = progress.is_some();
             let encode = || match progress {
-                Some(status) => text(&SyncNotification { syncing: true, status }),
-                None => text(&false),
+                Some(status) => to_json_string(&SyncNotification { syncing: true, status }),
+                None => to_json_string(&false),
             };
-            subscriber.notify(PLAIN_BYTES, encode).await?;
+            subscriber.notify(NOTIFICATION_OVERHEAD_BYTES, encode).await?;
         }
         tokio::select! {
-            () = subscriber.wait_for_close() => return Err(EndReason::Gone),
-            changed = cluster.changed() => changed.map_err(|_| EndReason::Gone)?,
+            () = subscriber.wait_for_close() => return Err(SubscriptionEndReason::ClientClosed),
+            changed = cluster.changed() => changed.map_err(|_| SubscriptionEndReason::ClientClosed)?,
         }
     }
 }
@@ -293,16 +326,16 @@ struct SyncNotification {
 }
 
 /// Returns the next message. Fails if the client has disconnected or has not kept up.
-async fn next<T: Send>(
-    subscriber: &Subscriber,
+async fn next_message<T: Send>(
+    subscriber: &SubscriptionSender,
     messages: &mut mpsc::Receiver<T>,
-) -> Result<T, EndReason> {
+) -> Result<T, SubscriptionEndReason> {
     tokio::select! {
-        () = subscriber.wait_for_close() => Err(EndReason::Gone),
-        message = next_event(messages) => message.ok_or(EndReason::TooSlow),
+        () = subscriber.wait_for_close() => Err(SubscriptionEndReason::ClientClosed),
+        message = next_event(messages) => message.ok_or(SubscriptionEndReason::ClientTooSlow),
     }
 }
 
-fn text(value: &impl Serialize) -> String {
+fn to_json_string(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("notifications have string keys")
 }

@@ -11,16 +11,16 @@ use alloy_primitives::{Address, B256, Bytes, TxKind, U256};
 use alloy_rpc_types_eth::{AccessList, TransactionInput, TransactionRequest};
 use alloy_serde::quantity;
 use blockraft_primitives::limits::BLOBS_PER_TX_MAX;
-use blockraft_txpool::load_trusted_setup;
+use blockraft_txpool::load_kzg_trusted_setup;
 use serde::Deserialize;
 
 /// A decoded transaction request. It is a separate type because alloy's own decoder drops blobs
 /// that come without commitments and proofs.
 ///
-/// Such blobs are kept in a sidecar without commitments, which [`Self::resolve`] or
-/// [`Self::resolve_with_sidecar`] completes.
+/// Such blobs are kept in a sidecar without commitments, which [`Self::into_call_request`] or
+/// [`Self::into_request_with_sidecar`] completes.
 #[derive(Clone, Debug, Deserialize)]
-#[serde(try_from = "Fields")]
+#[serde(try_from = "TransactionArgsJson")]
 pub(crate) struct TransactionArgs(TransactionRequest);
 
 impl From<TransactionRequest> for TransactionArgs {
@@ -43,7 +43,7 @@ impl TransactionArgs {
     ///
     /// A call reads only the hashes. If the request has one for each blob, as viem's estimates do,
     /// no commitment is computed: the first one takes seconds, which count against the call.
-    pub(crate) fn resolve(mut self) -> RpcResult<TransactionRequest> {
+    pub(crate) fn into_call_request(mut self) -> RpcResult<TransactionRequest> {
         let hash_count = self.0.blob_versioned_hashes.as_ref().map(Vec::len);
         if let Some(BlobTransactionSidecarVariant::Eip4844(bare)) = &self.0.sidecar
             && bare.commitments.is_empty()
@@ -51,11 +51,11 @@ impl TransactionArgs {
         {
             self.0.sidecar = None;
         }
-        self.resolve_with_sidecar()
+        self.into_request_with_sidecar()
     }
 
     /// Returns the request with the commitments, proofs and hashes of its blobs. Blocking.
-    pub(crate) fn resolve_with_sidecar(self) -> RpcResult<TransactionRequest> {
+    pub(crate) fn into_request_with_sidecar(self) -> RpcResult<TransactionRequest> {
         let mut request = self.0;
         if request.authorization_list.is_some() && request.has_eip4844_blob_data() {
             return Err(RpcError::server("both authorizationList and blobs specified"));
@@ -63,7 +63,7 @@ impl TransactionArgs {
         let sidecar = match request.sidecar.take() {
             None => return Ok(request),
             Some(BlobTransactionSidecarVariant::Eip4844(bare)) if bare.commitments.is_empty() => {
-                prove_blobs(bare.blobs)?.into()
+                compute_blob_sidecar(bare.blobs)?.into()
             }
             Some(sidecar) => sidecar,
         };
@@ -78,14 +78,14 @@ impl TransactionArgs {
     }
 }
 
-fn prove_blobs(blobs: Vec<Blob>) -> RpcResult<BlobTransactionSidecar> {
+fn compute_blob_sidecar(blobs: Vec<Blob>) -> RpcResult<BlobTransactionSidecar> {
     if blobs.len() > BLOBS_PER_TX_MAX {
         return Err(RpcError::server(format!(
             "too many blobs in transaction (have={}, max={BLOBS_PER_TX_MAX})",
             blobs.len()
         )));
     }
-    BlobTransactionSidecar::try_from_blobs_with_settings(blobs, load_trusted_setup())
+    BlobTransactionSidecar::try_from_blobs_with_settings(blobs, load_kzg_trusted_setup())
         .map_err(|error| RpcError::server(format!("blobs: error computing commitment: {error}")))
 }
 
@@ -114,7 +114,7 @@ pub(crate) fn check_compatible_fields(
 /// without a copy.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", expecting = "struct TransactionRequest")]
-struct Fields {
+struct TransactionArgsJson {
     from: Option<Address>,
     to: Option<TxKind>,
     #[serde(default, with = "quantity::opt")]
@@ -138,7 +138,7 @@ struct Fields {
     #[serde(default, rename = "type", with = "quantity::opt")]
     transaction_type: Option<u8>,
     blob_versioned_hashes: Option<Vec<B256>>,
-    blobs: Option<Blobs>,
+    blobs: Option<JsonBlobList>,
     commitments: Option<Vec<Bytes48>>,
     proofs: Option<Vec<Bytes48>>,
     cell_proofs: Option<Vec<Bytes48>>,
@@ -147,16 +147,16 @@ struct Fields {
 
 #[derive(Deserialize)]
 #[serde(transparent)]
-struct Blobs(#[serde(deserialize_with = "deserialize_blobs")] Vec<Blob>);
+struct JsonBlobList(#[serde(deserialize_with = "deserialize_blobs")] Vec<Blob>);
 
-impl TryFrom<Fields> for TransactionArgs {
+impl TryFrom<TransactionArgsJson> for TransactionArgs {
     type Error = &'static str;
 
-    fn try_from(fields: Fields) -> Result<Self, Self::Error> {
+    fn try_from(fields: TransactionArgsJson) -> Result<Self, Self::Error> {
         if fields.proofs.is_some() && fields.cell_proofs.is_some() {
             return Err("Both 'cellProofs' and 'proofs' cannot be present");
         }
-        let sidecar = sidecar(
+        let sidecar = sidecar_from_parts(
             fields.blobs.map_or_else(Vec::new, |blobs| blobs.0),
             fields.commitments.unwrap_or_default(),
             fields.proofs.or(fields.cell_proofs).unwrap_or_default(),
@@ -183,7 +183,7 @@ impl TryFrom<Fields> for TransactionArgs {
 }
 
 /// Returns the sidecar of a request. The number of proofs selects its version, as in geth.
-fn sidecar(
+fn sidecar_from_parts(
     blobs: Vec<Blob>,
     commitments: Vec<Bytes48>,
     proofs: Vec<Bytes48>,

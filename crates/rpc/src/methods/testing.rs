@@ -2,13 +2,13 @@
 //! block is not added to the chain.
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{Access, Declaration, PoolRead, state_at},
-        engine::newest_answer,
+        declaration::{MethodAccess, MethodDeclaration, PoolReadCondition, state_read_at_param},
+        engine::encode_payload_in_newest_version,
         lists::check_transaction_count,
-        module::{Module, Run},
+        module::{MethodRegistry, MethodRunMode},
         params::decode_transaction,
     },
 };
@@ -16,20 +16,28 @@ use alloy_consensus::{Block, BlockBody, Typed2718};
 use alloy_primitives::{B256, Bytes};
 use alloy_rpc_types_engine::PayloadAttributes;
 use blockraft_api::BuiltPayload;
-use blockraft_execution::{BlockAttributes, build_block, execute_block, next_header};
+use blockraft_execution::{BlockAttributes, build_block, execute_block, next_block_header};
 use blockraft_primitives::Transaction;
 use serde_json::value::RawValue;
 
 /// Registers the method. It is only for development nodes, because it lets any caller make the node
 /// build blocks.
-pub(crate) fn register(module: &mut Module) {
-    let declaration =
-        Declaration { access: Access::TestKey, pool: PoolRead::Always, ..state_at(0) };
-    module.add_cancellable(Run::Call, "testing_buildBlockV1", declaration, build);
+pub(crate) fn register(module: &mut MethodRegistry) {
+    let declaration = MethodDeclaration {
+        access: MethodAccess::TestKey,
+        pool_read: PoolReadCondition::Always,
+        ..state_read_at_param(0)
+    };
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "testing_buildBlockV1",
+        declaration,
+        build_test_block,
+    );
 }
 
-fn build(
-    api: &Api,
+fn build_test_block(
+    api: &RpcApi,
     (parent, payload_attributes, raw_transactions, extra_data): (
         B256,
         PayloadAttributes,
@@ -38,7 +46,7 @@ fn build(
     ),
     cancel: &CancelToken,
 ) -> RpcResult<Box<RawValue>> {
-    let parent = api.state(parent.into())?;
+    let parent = api.state_at(parent.into())?;
     let attributes = BlockAttributes {
         timestamp: payload_attributes.timestamp,
         fee_recipient: payload_attributes.suggested_fee_recipient,
@@ -50,10 +58,10 @@ fn build(
         slot_number: payload_attributes.slot_number,
         gasless: api.is_gasless(),
         base_fee: None,
-        exact_gas_limit: false,
+        use_exact_gas_limit: false,
         difficulty: None,
     };
-    let spec = api.spec();
+    let spec = api.chain_spec();
     let withdrawals = &attributes.withdrawals;
     let candidates = match &raw_transactions {
         Some(raw) => {
@@ -64,31 +72,32 @@ fn build(
     };
     let mut built = build_block(&spec, &parent.view, &parent.header, &attributes, &candidates)
         .map_err(RpcError::server)?;
-    if raw_transactions.is_some() && built.included.len() < candidates.len() {
+    if raw_transactions.is_some() && built.included_indices.len() < candidates.len() {
         // Executing them as a fixed block names the transaction and the rule that it breaks.
-        let header = next_header(&spec, &parent.header, &attributes);
+        let header = next_block_header(&spec, &parent.header, &attributes);
         execute_block(&spec, &parent.view, &header, &candidates, &[], withdrawals)
             .map_err(RpcError::server)?;
         return Err(RpcError::server("not all transactions fit into one block"));
     }
     built.header.state_root =
-        api.backend.state_root(parent.header.number, &built.diff, &|| cancel.is_set())?;
+        api.backend
+            .state_root_with_changes(parent.header.number, &built.diff, &|| cancel.should_stop())?;
     let transactions = built.transactions.iter().map(|tx| tx.inner().clone()).collect();
     let body =
         BlockBody { transactions, ommers: Vec::new(), withdrawals: built.withdrawals.clone() };
     let payload = BuiltPayload {
         hash: built.header.hash_slow(),
-        value: built.tips(),
+        block_value: built.total_priority_fees(),
         access_list: built.access_list,
         requests: built.requests,
         block: Block { header: built.header, body },
-        blobs: Vec::new(),
+        blob_sidecars: Vec::new(),
     };
-    newest_answer(&payload, &spec).map_err(RpcError::internal)
+    encode_payload_in_newest_version(&payload, &spec).map_err(RpcError::internal)
 }
 
 /// Returns the pool's executable transactions, without blob transactions.
-fn pool_candidates(api: &Api) -> Vec<Transaction> {
+fn pool_candidates(api: &RpcApi) -> Vec<Transaction> {
     let content = api.pool.read().content();
     let executable = content.into_values().flat_map(|sender| sender.executable);
     executable.filter(|tx| !tx.is_eip4844()).collect()

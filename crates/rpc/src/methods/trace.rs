@@ -19,20 +19,22 @@ mod senders;
 mod struct_logs;
 mod timeout;
 
-pub use script::{SCRIPT_SECONDS_VARIABLE, host_scripts};
+pub use script::{SCRIPT_CPU_SECONDS_ENV_VAR, run_script_host};
 
-pub(crate) use creations::calls_and_creations;
-pub(crate) use parity::{call as trace_call, calls_of_block, calls_of_transaction, rewards};
+pub(crate) use creations::call_traces_with_created_addresses;
+pub(crate) use parity::{
+    block_call_traces, block_reward_amounts, trace_call, transaction_call_traces,
+};
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::{
-            evm::{CallState, DynInspector, Simulation},
-            replay::{env_of, state_before_block, state_before_transaction, state_inside_block},
+            evm::{CachedCallState, CallSimulation, DynInspector},
+            replay::{state_before_block, state_before_transaction, state_inside_block, tx_env_of},
         },
-        module::Module,
+        module::MethodRegistry,
     },
 };
 use alloy_evm::eth::EthEvmContext;
@@ -40,7 +42,7 @@ use blockraft_primitives::{
     SealedBlock,
     limits::{RPC_RESPONSE_BYTES_MAX, RPC_TRACE_BYTES_MAX, RPC_TRACE_STEP_COUNT_MAX},
 };
-use events::EventCompleter;
+use events::MissingEventInspector;
 use revm::{
     DatabaseCommit, Inspector,
     context::{
@@ -51,7 +53,7 @@ use revm::{
 };
 use revm_inspectors::tracing::{TraceLimitBehavior, TraceLimits, TracingInspector};
 
-pub(crate) fn register(module: &mut Module) {
+pub(crate) fn register(module: &mut MethodRegistry) {
     blocks::register(module);
     geth::register(module);
     parity::register(module);
@@ -59,19 +61,19 @@ pub(crate) fn register(module: &mut Module) {
 }
 
 /// Re-executes a block's transactions, each with its own tracer, and passes on their results.
-pub(crate) fn watch_block<I>(
-    api: &Api,
+pub(crate) fn inspect_block<I>(
+    api: &RpcApi,
     block: &SealedBlock,
     cancel: &CancelToken,
     tracer: impl Fn() -> I,
     mut after_each: impl FnMut(I, &ExecutionResult),
 ) -> RpcResult<()>
 where
-    I: for<'s> Inspector<EthEvmContext<&'s mut CallState>>,
+    I: for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>>,
 {
     let mut simulation = state_before_block(api, &block.header, cancel)?;
     for tx in &block.transactions {
-        let (tracer, executed) = watch(&mut simulation, &env_of(tx), tracer(), None)?;
+        let (tracer, executed) = run_with_tracer(&mut simulation, &tx_env_of(tx), tracer(), None)?;
         after_each(tracer, &executed.result);
         simulation.state.commit(executed.state);
     }
@@ -81,20 +83,20 @@ where
 /// The steps and bytes that the traces of one response may still record.
 struct TraceBudget {
     /// Remaining steps for `vmTrace`, which records every step.
-    steps: u64,
+    steps_left: u64,
     /// Remaining bytes of struct log JSON.
-    text: usize,
+    struct_log_bytes_left: usize,
     /// Remaining bytes of memory and input that tracers may copy.
-    bytes: usize,
+    recorded_bytes_left: usize,
 }
 
 impl Default for TraceBudget {
     fn default() -> Self {
         Self {
-            steps: RPC_TRACE_STEP_COUNT_MAX,
+            steps_left: RPC_TRACE_STEP_COUNT_MAX,
             // Reserve the remainder for the enclosing JSON.
-            text: RPC_RESPONSE_BYTES_MAX as usize / 16 * 15,
-            bytes: RPC_TRACE_BYTES_MAX,
+            struct_log_bytes_left: RPC_RESPONSE_BYTES_MAX as usize / 16 * 15,
+            recorded_bytes_left: RPC_TRACE_BYTES_MAX,
         }
     }
 }
@@ -102,58 +104,59 @@ impl Default for TraceBudget {
 impl TraceBudget {
     /// Returns the limits for the next tracer, which halts execution when the remaining budget is
     /// exhausted.
-    fn limits(&self) -> TraceLimits {
+    fn tracer_limits(&self) -> TraceLimits {
         TraceLimits::default()
-            .set_max_recorded_bytes(Some(self.bytes))
+            .set_max_recorded_bytes(Some(self.recorded_bytes_left))
             .set_behavior(TraceLimitBehavior::Halt)
     }
 
     /// Deducts the bytes that a tracer has recorded from the budget.
-    fn note(&mut self, tracer: &TracingInspector) {
-        self.bytes = self.bytes.saturating_sub(tracer.recorded_bytes());
+    fn deduct_recorded_bytes(&mut self, tracer: &TracingInspector) {
+        self.recorded_bytes_left = self.recorded_bytes_left.saturating_sub(tracer.recorded_bytes());
     }
 }
 
 /// Runs a transaction with a tracer, without committing, and returns the tracer and the result. A
 /// tracer that records every step deducts them from `steps`.
-fn watch<I>(
-    simulation: &mut Simulation<'_>,
+fn run_with_tracer<I>(
+    simulation: &mut CallSimulation<'_>,
     tx: &TxEnv,
     tracer: I,
     steps: Option<&mut u64>,
 ) -> RpcResult<(I, ResultAndState)>
 where
-    I: for<'s> Inspector<EthEvmContext<&'s mut CallState>>,
+    I: for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>>,
 {
-    let limit = StepLimit { left: steps.as_deref().copied().unwrap_or(u64::MAX) };
-    let mut inspectors = (EventCompleter::new(tracer), (limit, simulation.stopper()));
-    let executed = simulation.run_with::<DynInspector<'_>>(tx.clone(), &mut inspectors);
+    let limit = StepLimitInspector { steps_left: steps.as_deref().copied().unwrap_or(u64::MAX) };
+    let mut inspectors =
+        (MissingEventInspector::new(tracer), (limit, simulation.cancel_inspector()));
+    let executed = simulation.run_with_inspector::<DynInspector<'_>>(tx.clone(), &mut inspectors);
     let (tracer, (limit, _)) = inspectors;
-    if limit.left == 0 {
+    if limit.steps_left == 0 {
         let text = format!(
             "more than {RPC_TRACE_STEP_COUNT_MAX} steps: choose a tracer that does not keep them all"
         );
         return Err(RpcError::server(text));
     }
     if let Some(steps) = steps {
-        *steps = limit.left;
+        *steps = limit.steps_left;
     }
     let executed = executed?.map_err(|invalid| {
-        RpcError::server(format!("tracing failed: {}", simulation.invalid_text(&invalid, tx)))
+        RpcError::server(format!("tracing failed: {}", simulation.invalid_tx_text(&invalid, tx)))
             .with_kind(&invalid)
     })?;
     Ok((tracer.finish(simulation, tx)?, executed))
 }
 
 /// An inspector that halts execution once more steps would be recorded than fit into a response.
-struct StepLimit {
-    left: u64,
+struct StepLimitInspector {
+    steps_left: u64,
 }
 
-impl<CTX> Inspector<CTX> for StepLimit {
+impl<CTX> Inspector<CTX> for StepLimitInspector {
     fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
-        self.left = self.left.saturating_sub(1);
-        if self.left == 0 {
+        self.steps_left = self.steps_left.saturating_sub(1);
+        if self.steps_left == 0 {
             // All parent frames halt in the same way.
             interpreter.halt(InstructionResult::OutOfGas);
         }

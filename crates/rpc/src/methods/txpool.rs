@@ -4,37 +4,41 @@ use crate::{
     context::convert,
     methods::{
         declaration::POOL_READ,
-        module::{Module, Run},
+        module::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, U64};
 use blockraft_primitives::Transaction;
-use blockraft_txpool::SenderContent;
+use blockraft_txpool::SenderPoolContent;
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
-pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "txpool_status", POOL_READ, |api, ()| {
-        let (pending, queued) = api.pool.read().status();
+pub(crate) fn register(module: &mut MethodRegistry) {
+    module.add(MethodRunMode::Inline, "txpool_status", POOL_READ, |api, ()| {
+        let (pending, queued) = api.pool.read().executable_and_queued_counts();
         Ok(TxPoolContent { pending: U64::from(pending), queued: U64::from(queued) })
     });
-    module.add(Run::BULK, "txpool_content", POOL_READ, |api, ()| {
+    module.add(MethodRunMode::LONG_BULK_READ, "txpool_content", POOL_READ, |api, ()| {
         let content = api.pool.read().content();
-        Ok(WholePool { content, show: convert::pending_transaction })
+        Ok(PoolContentSerializer { content, format_tx: convert::to_rpc_pool_transaction })
     });
-    module.add(Run::BULK, "txpool_inspect", POOL_READ, |api, ()| {
+    module.add(MethodRunMode::LONG_BULK_READ, "txpool_inspect", POOL_READ, |api, ()| {
         let content = api.pool.read().content();
-        let held = api.fork().map(|base| base.held()).unwrap_or_default();
+        let held =
+            api.fork_backend().map(|base| base.deferred_sender_reasons()).unwrap_or_default();
         let format_tx = move |tx: &Transaction| match held.get(&tx.signer()) {
-            Some(reason) => format!("{}; waits: {reason}", summary(tx)),
-            None => summary(tx),
+            Some(reason) => format!("{}; waits: {reason}", tx_summary_line(tx)),
+            None => tx_summary_line(tx),
         };
-        Ok(WholePool { content, show: format_tx })
+        Ok(PoolContentSerializer { content, format_tx })
     });
-    module.add(Run::Read, "txpool_contentFrom", POOL_READ, |api, (sender,): (Address,)| {
-        Ok(SenderTransactions(api.pool.read().content_from(sender)))
-    });
+    module.add(
+        MethodRunMode::Read,
+        "txpool_contentFrom",
+        POOL_READ,
+        |api, (sender,): (Address,)| Ok(SenderTransactions(api.pool.read().content_from(sender))),
+    );
 }
 
 /// The transactions that could go into the next block, and those that wait for an earlier nonce.
@@ -45,78 +49,86 @@ struct TxPoolContent<T> {
 }
 
 /// Selects either the executable or the queued transactions of a sender.
-type SubpoolSelector = fn(&SenderContent) -> &[Transaction];
+type SubpoolSelector = fn(&SenderPoolContent) -> &[Transaction];
 
 /// Serializes a subpool's transactions by checksummed address and nonce, as geth does. Each is
 /// converted only when it is written, because converting the whole pool would take several times
 /// the memory of the response.
-struct SenderMap<'a, F> {
-    content: &'a BTreeMap<Address, SenderContent>,
+struct SubpoolBySender<'a, F> {
+    content: &'a BTreeMap<Address, SenderPoolContent>,
     subpool: SubpoolSelector,
-    show: F,
+    format_tx: F,
 }
 
 /// Serializes the transactions of one sender by nonce.
-struct NonceMap<'a, F> {
+struct TransactionsByNonce<'a, F> {
     transactions: &'a [Transaction],
-    show: F,
+    format_tx: F,
 }
 
-impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for SenderMap<'_, F> {
+impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for SubpoolBySender<'_, F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let senders =
             self.content.iter().filter(|(_, content)| !(self.subpool)(content).is_empty());
         serializer.collect_map(senders.map(|(sender, content)| {
             let transactions = (self.subpool)(content);
-            (sender.to_checksum(None), NonceMap { transactions, show: &self.show })
+            (
+                sender.to_checksum(None),
+                TransactionsByNonce { transactions, format_tx: &self.format_tx },
+            )
         }))
     }
 }
 
-impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for NonceMap<'_, F> {
+impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for TransactionsByNonce<'_, F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.transactions.iter().map(|tx| (tx.nonce(), (self.show)(tx))))
+        serializer
+            .collect_map(self.transactions.iter().map(|tx| (tx.nonce(), (self.format_tx)(tx))))
     }
 }
 
 /// Serializes the whole pool, converting each transaction with one function.
-struct WholePool<F> {
-    content: BTreeMap<Address, SenderContent>,
-    show: F,
+struct PoolContentSerializer<F> {
+    content: BTreeMap<Address, SenderPoolContent>,
+    format_tx: F,
 }
 
-impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for WholePool<F> {
+impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for PoolContentSerializer<F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let subpool = |subpool| SenderMap { content: &self.content, subpool, show: &self.show };
-        TxPoolContent { pending: subpool(executable), queued: subpool(queued) }
+        let subpool = |subpool| SubpoolBySender {
+            content: &self.content,
+            subpool,
+            format_tx: &self.format_tx,
+        };
+        TxPoolContent { pending: subpool(executable_subpool), queued: subpool(queued_subpool) }
             .serialize(serializer)
     }
 }
 
 /// Serializes the pending and queued transactions of one sender.
-struct SenderTransactions(SenderContent);
+struct SenderTransactions(SenderPoolContent);
 
 impl Serialize for SenderTransactions {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let subpool = |subpool: SubpoolSelector| NonceMap {
+        let subpool = |subpool: SubpoolSelector| TransactionsByNonce {
             transactions: subpool(&self.0),
-            show: convert::pending_transaction,
+            format_tx: convert::to_rpc_pool_transaction,
         };
-        TxPoolContent { pending: subpool(executable), queued: subpool(queued) }
+        TxPoolContent { pending: subpool(executable_subpool), queued: subpool(queued_subpool) }
             .serialize(serializer)
     }
 }
 
-fn executable(content: &SenderContent) -> &[Transaction] {
+fn executable_subpool(content: &SenderPoolContent) -> &[Transaction] {
     &content.executable
 }
 
-fn queued(content: &SenderContent) -> &[Transaction] {
+fn queued_subpool(content: &SenderPoolContent) -> &[Transaction] {
     &content.queued
 }
 
 /// Formats a transaction as geth's `txpool_inspect` does.
-fn summary(tx: &Transaction) -> String {
+fn tx_summary_line(tx: &Transaction) -> String {
     let to = tx.to().map_or_else(|| "contract creation".to_owned(), |to| to.to_checksum(None));
     format!("{to}: {} wei + {} gas × {} wei", tx.value(), tx.gas_limit(), tx.max_fee_per_gas())
 }
@@ -132,14 +144,16 @@ mod tests {
     fn txpool_rpc_does_not_serialize_transactions_beyond_the_response_size_limit() {
         let tx = TxLegacy::default().into_signed(Signature::test_signature());
         let txs = vec![Transaction::new(Recovered::new_unchecked(tx.into(), Address::ZERO)); 50];
-        let content = SenderContent { executable: txs.clone(), queued: txs };
+        let content = SenderPoolContent { executable: txs.clone(), queued: txs };
         let converted = Cell::new(0);
         let format_tx = |_: &Transaction| {
             converted.set(converted.get() + 1);
             "0".repeat(1_000)
         };
-        let pool =
-            WholePool { content: BTreeMap::from([(Address::ZERO, content)]), show: format_tx };
+        let pool = PoolContentSerializer {
+            content: BTreeMap::from([(Address::ZERO, content)]),
+            format_tx,
+        };
         serde_json::to_writer(&mut [0_u8; 2_500][..], &pool).unwrap_err();
         assert_eq!(converted.get(), 3);
     }

@@ -2,17 +2,19 @@
 //! to the node, as Hardhat does.
 
 use crate::{
-    context::{api::Api, retry::stamp::current_advice, workers::CancelToken},
-    error::{ErrorKind, RpcError, RpcResult, UNAVAILABLE},
+    context::{api::RpcApi, retry::stamp::current_unknown_outcome_advice, workers::CancelToken},
+    error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE},
     methods::{
-        declaration::{Declaration, NODE_SIGNED_SUBMISSION, POOL_READ, PoolRead, TEST_READ},
+        declaration::{
+            MethodDeclaration, NODE_SIGNED_SUBMISSION, POOL_READ, PoolReadCondition, TEST_READ,
+        },
         eth::{
             estimate::estimate_gas,
-            submit::{receipt_within, sync_timeout_ms},
+            submit::{receipt_timeout_ms, wait_for_receipt_with_timeout},
         },
-        lists::Weights,
-        module::{Module, Run},
-        params::{FreeText, Ignored, Param},
+        lists::JsonMemoryWeights,
+        module::{MethodRegistry, MethodRunMode},
+        params::{FreeTextParam, IgnoredParam, RpcParam},
         request::{TransactionArgs, check_compatible_fields},
     },
 };
@@ -23,43 +25,48 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use alloy_signer::SignerSync;
-use blockraft_api::{Quantity, SubmitError};
+use blockraft_api::{Quantity, TxSubmitError};
 use blockraft_primitives::{StateReader, impersonated_signature};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// Adds `eth_fillTransaction`. It needs no signing key, so every node serves it.
-pub(crate) fn register_filling(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_fillTransaction", POOL_READ, fill_transaction);
+pub(crate) fn register_fill_transaction(module: &mut MethodRegistry) {
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "eth_fillTransaction",
+        POOL_READ,
+        fill_transaction,
+    );
 }
 
 /// Fills in the missing fields of a request and returns it with its encoding for a signer. As in
 /// geth, the encoding is that of the transaction with a zero signature.
 fn fill_transaction(
-    api: &Api,
+    api: &RpcApi,
     (request,): (TransactionArgs,),
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
-    let request = complete(api, request.resolve_with_sidecar()?, cancel)?;
+    let request = fill_geth_defaults(api, request.into_request_with_sidecar()?, cancel)?;
     let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
     Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))
 }
 
 /// Registers the signing methods, which exist only on nodes that hold keys.
-pub(crate) fn register(module: &mut Module) {
-    let signing = Declaration { pool: PoolRead::Always, ..TEST_READ };
+pub(crate) fn register(module: &mut MethodRegistry) {
+    let signing = MethodDeclaration { pool_read: PoolReadCondition::Always, ..TEST_READ };
     module.add_async(
         "eth_sendTransaction",
         NODE_SIGNED_SUBMISSION,
-        |api, (request,): (TransactionArgs,)| async move { api.send(request, false).await },
+        |api, (request,): (TransactionArgs,)| async move { api.sign_and_send(request, false).await },
     );
     module.add_async(
         "eth_sendTransactionSync",
         NODE_SIGNED_SUBMISSION,
         |api, (request, timeout): (TransactionArgs, Option<Quantity>)| async move {
-            let hash = api.send(request, false).await?;
-            receipt_within(&api, hash, sync_timeout_ms(timeout)).await
+            let hash = api.sign_and_send(request, false).await?;
+            wait_for_receipt_with_timeout(&api, hash, receipt_timeout_ms(timeout)).await
         },
     );
     module.add_async(
@@ -71,25 +78,29 @@ pub(crate) fn register(module: &mut Module) {
         },
     );
     // Browser wallets ask their user here; this node agrees at once.
-    module.add(Run::Inline, "eth_requestAccounts", TEST_READ, |api, ()| Ok(api.accounts()));
-    module.add(Run::Inline, "eth_sign", TEST_READ, |api, (address, message): (Address, Bytes)| {
-        api.wallet.sign_message(address, &message)
-    });
+    module
+        .add(MethodRunMode::Inline, "eth_requestAccounts", TEST_READ, |api, ()| Ok(api.accounts()));
+    module.add(
+        MethodRunMode::Inline,
+        "eth_sign",
+        TEST_READ,
+        |api, (address, message): (Address, Bytes)| api.wallet.sign_message(address, &message),
+    );
     // The third parameter is a password.
     module.add(
-        Run::Inline,
+        MethodRunMode::Inline,
         "personal_sign",
         TEST_READ,
-        |api, (message, address, _): (Bytes, Address, Ignored)| {
+        |api, (message, address, _): (Bytes, Address, IgnoredParam)| {
             api.wallet.sign_message(address, &message)
         },
     );
     let names = ["eth_signTypedData", "eth_signTypedData_v3", "eth_signTypedData_v4"];
     module.add(
-        Run::Inline,
+        MethodRunMode::Inline,
         names,
         TEST_READ,
-        |api, (address, FreeText(data)): (Address, FreeText<TypedDataParam>)| {
+        |api, (address, FreeTextParam(data)): (Address, FreeTextParam<TypedDataParam>)| {
             api.wallet.sign_typed_data(address, &data.0)
         },
     );
@@ -98,58 +109,58 @@ pub(crate) fn register(module: &mut Module) {
 /// EIP-712 typed data, given as an object or as a string with its JSON.
 struct TypedDataParam(TypedData);
 
-impl Param for TypedDataParam {
+impl RpcParam for TypedDataParam {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         if json.starts_with('"') {
-            Weights::SINGLE_VALUE.check(index, &String::decode(index, json)?)?;
+            JsonMemoryWeights::SINGLE_VALUE.check_density(index, &String::decode(index, json)?)?;
         }
-        Weights::SINGLE_VALUE.check(index, json)?;
-        Param::decode(index, json).map(Self)
+        JsonMemoryWeights::SINGLE_VALUE.check_density(index, json)?;
+        RpcParam::decode(index, json).map(Self)
     }
 }
 
-impl Api {
+impl RpcApi {
     /// Signs a transaction and sends it. With `unsigned`, it gets a placeholder signature and needs
     /// no key.
-    pub(crate) async fn send(
+    pub(crate) async fn sign_and_send(
         self: &Arc<Self>,
         request: TransactionArgs,
         unsigned: bool,
     ) -> RpcResult<B256> {
-        let send_guard = self.wallet.sending.lock().await;
+        let send_guard = self.wallet.send_lock.lock().await;
         let tx = sign_transaction(self, request, unsigned).await?;
-        if self.rules.rejects_known_transactions {
-            refuse_known(self, tx.tx_hash())?;
+        if self.rules.refuses_known_transactions {
+            refuse_known_transaction(self, tx.tx_hash())?;
         }
-        let submitted = self.admit_all(vec![tx.encoded_2718().into()]).await;
+        let submitted = self.admit_transactions(vec![tx.encoded_2718().into()]).await;
         // The next transaction takes its nonce from this member's pool, which now contains this
         // one.
         drop(send_guard);
         match self.wait_for_inclusion(submitted).await.pop() {
             // The usual advice is to send the transaction again, but a second call would sign
             // another one.
-            Some(Err(SubmitError::OutcomeUnknown { hash })) => {
-                let advice = current_advice();
+            Some(Err(TxSubmitError::OutcomeUnknown { hash })) => {
+                let advice = current_unknown_outcome_advice();
                 let text = format!("outcome unknown: the leader did not answer in time; {advice}");
-                Err(RpcError::new(UNAVAILABLE, text).with_data(&json!({ "hash": hash })))
+                Err(RpcError::new(UNAVAILABLE_CODE, text).with_data(&json!({ "hash": hash })))
             }
-            result => Ok(result.unwrap_or(Err(SubmitError::ShuttingDown))?),
+            result => Ok(result.unwrap_or(Err(TxSubmitError::ShuttingDown))?),
         }
     }
 }
 
 /// Refuses a transaction that was already sent. A cluster would return its hash, but replay tests
 /// expect an error.
-pub(super) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
-    if api.pool.read().by_hash(hash).is_some() {
-        return Err(RpcError::server("already known").with_kind(ErrorKind::AlreadyKnown));
+pub(super) fn refuse_known_transaction(api: &RpcApi, hash: &B256) -> RpcResult<()> {
+    if api.pool.read().get_by_hash(hash).is_some() {
+        return Err(RpcError::server("already known").with_kind(RpcErrorKind::AlreadyKnown));
     }
-    let Some((_, included)) = api.locate(hash)? else { return Ok(()) };
+    let Some((_, included)) = api.find_transaction(hash)? else { return Ok(()) };
     // After `anvil_setNonce` has lowered the sender's nonce, the transaction is valid again.
     let tx = included.transaction;
-    let sender = api.store.view(api.store.head_number())?.account(tx.signer())?;
+    let sender = api.store.state_view(api.store.head_number())?.account(tx.signer())?;
     if tx.nonce() < sender.unwrap_or_default().nonce {
-        Err(RpcError::server("nonce too low").with_kind(ErrorKind::NonceTooLow))
+        Err(RpcError::server("nonce too low").with_kind(RpcErrorKind::NonceTooLow))
     } else {
         Ok(())
     }
@@ -157,14 +168,14 @@ pub(super) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
 
 /// Signs a transaction request, filling in missing fields as a wallet would.
 pub(super) async fn sign_transaction(
-    api: &Arc<Api>,
+    api: &Arc<RpcApi>,
     request: TransactionArgs,
     unsigned: bool,
 ) -> RpcResult<TxEnvelope> {
     let worker_api = api.clone();
     api.workers
-        .call(move |cancel| {
-            let mut request = request.resolve_with_sidecar()?;
+        .run_call(move |cancel| {
+            let mut request = request.into_request_with_sidecar()?;
             if worker_api.has_test_methods() {
                 request.from =
                     request.from.or_else(|| worker_api.wallet.addresses().first().copied());
@@ -180,7 +191,7 @@ pub(super) async fn sign_transaction(
                     signer => Some(signer?),
                 }
             };
-            let request = worker_api.rules.complete_request.unwrap_or(complete)(
+            let request = worker_api.rules.fill_transaction.unwrap_or(fill_geth_defaults)(
                 &worker_api,
                 request,
                 cancel,
@@ -199,12 +210,12 @@ pub(super) async fn sign_transaction(
 
 /// Fills a request with geth's defaults: the pending nonce, the estimated gas, twice the base fee
 /// and the suggested tip.
-fn complete(
-    api: &Api,
+fn fill_geth_defaults(
+    api: &RpcApi,
     mut request: TransactionRequest,
     cancel: &CancelToken,
 ) -> RpcResult<TransactionRequest> {
-    let chain_id = api.spec().chain_id;
+    let chain_id = api.chain_spec().chain_id;
     if let Some(have) = request.chain_id.filter(|have| *have != chain_id) {
         let text = format!("chainId does not match node's (have={have}, want={chain_id})");
         return Err(RpcError::server(text));
@@ -220,7 +231,7 @@ fn complete(
         request.gas =
             Some(estimate_gas(api, (request.clone().into(), None, None, None), cancel)?.to());
     }
-    if api.spec().is_spurious_dragon_active_at_block(api.store.head_number() + 1) {
+    if api.chain_spec().is_spurious_dragon_active_at_block(api.store.head_number() + 1) {
         request.chain_id = Some(chain_id);
     }
     request.to.get_or_insert(TxKind::Create);

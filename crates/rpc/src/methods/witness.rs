@@ -2,37 +2,37 @@
 //! computes its state root.
 
 use crate::{
-    context::{api::Api, block_id::refuse_pending, workers::CancelToken},
+    context::{api::RpcApi, block_id::refuse_pending_block, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::proof_at,
-        module::{Module, Run},
+        declaration::proof_read_at_param,
+        module::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_eips::BlockId;
 use blockraft_api::ExecutionWitness;
 
-pub(crate) fn register(module: &mut Module) {
+pub(crate) fn register(module: &mut MethodRegistry) {
     module.add_cancellable(
-        Run::Call,
+        MethodRunMode::EvmCall,
         ["debug_executionWitness", "debug_executionWitnessByBlockHash"],
-        proof_at(0),
+        proof_read_at_param(0),
         execution_witness,
     );
 }
 
 fn execution_witness(
-    api: &Api,
+    api: &RpcApi,
     (id,): (BlockId,),
     cancel: &CancelToken,
 ) -> RpcResult<ExecutionWitness> {
-    refuse_pending(id)?;
+    refuse_pending_block(id)?;
     let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let parent = block.number().checked_sub(1);
     let parent = parent.ok_or_else(|| RpcError::server("genesis has no witness"))?;
-    if api.store.development().edits_on(parent).is_some() {
+    if api.store.development_state().edits_on_block(parent).is_some() {
         let text = "the block has no witness: test methods changed accounts after its parent";
         return Err(RpcError::server(text));
     }
-    Ok(api.backend.witness(&block, &|| cancel.is_set())?)
+    Ok(api.backend.execution_witness(&block, &|| cancel.should_stop())?)
 }

@@ -9,62 +9,64 @@ use std::{
 use tokio::time::Instant;
 
 /// Minimum drain time when `/readyz` is being probed. It covers two probes of most load balancers.
-const NOTICED_MIN: Duration = Duration::from_secs(1);
+const ADAPTIVE_DRAIN_MIN: Duration = Duration::from_secs(1);
 /// Maximum drain time when `/readyz` is being probed.
-const NOTICED_MAX: Duration = Duration::from_secs(10);
+const ADAPTIVE_DRAIN_MAX: Duration = Duration::from_secs(10);
 /// Probes further apart than this are not treated as periodic.
-const INTERVAL_MAX: Duration = Duration::from_secs(30);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// How late a periodic probe may arrive before it counts as overdue.
-const PROBE_SLACK: Duration = Duration::from_millis(300);
+const PROBE_DELAY_TOLERANCE: Duration = Duration::from_millis(300);
 
 /// How long a stopping node keeps serving requests, with `/readyz` returning 503, before it shuts
 /// down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Drain {
+pub enum DrainPolicy {
     /// Drains for two probe intervals, between 1 and 10 s, if `/readyz` is probed regularly.
     /// Otherwise no delay.
     #[default]
-    Noticed,
+    Adaptive,
     /// Drains for a fixed duration.
-    For(Duration),
+    Fixed(Duration),
 }
 
 /// The state behind `/readyz`: whether the node is stopping, and how often it is probed.
 #[derive(Debug, Default)]
-pub(crate) struct Probes {
+pub(crate) struct DrainState {
     stopping: AtomicBool,
-    last: Mutex<Option<Probe>>,
+    last_probe: Mutex<Option<ReadinessProbe>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Probe {
-    at: Instant,
+struct ReadinessProbe {
+    received_at: Instant,
     /// The estimated probe interval: the time since the previous probe, or slightly less than an
     /// earlier, longer interval, because several load balancers may probe.
     interval: Duration,
 }
 
-impl Probes {
+impl DrainState {
     /// Records a probe of `/readyz`, and updates the estimated probe interval.
     pub(crate) fn record_probe(&self, received_at: Instant) {
-        let mut last = self.last.lock();
-        let interval = last.map_or(INTERVAL_MAX, |previous| {
-            let since = received_at.duration_since(previous.at);
-            if previous.interval < INTERVAL_MAX {
+        let mut last = self.last_probe.lock();
+        let interval = last.map_or(PROBE_INTERVAL_MAX, |previous| {
+            let since = received_at.duration_since(previous.received_at);
+            if previous.interval < PROBE_INTERVAL_MAX {
                 since.max(previous.interval * 3 / 4)
             } else {
                 since
             }
         });
-        *last = Some(Probe { at: received_at, interval });
+        *last = Some(ReadinessProbe { received_at, interval });
     }
 
     /// Makes `/readyz` return 503, and returns how long the node should keep serving.
-    pub(crate) fn begin_drain(&self, drain: Drain, now: Instant) -> Duration {
+    pub(crate) fn start_drain(&self, drain: DrainPolicy, now: Instant) -> Duration {
         self.stopping.store(true, Ordering::Relaxed);
         match drain {
-            Drain::For(time) => time,
-            Drain::Noticed => self.last.lock().map_or(Duration::ZERO, |last| last.notice_time(now)),
+            DrainPolicy::Fixed(time) => time,
+            DrainPolicy::Adaptive => {
+                self.last_probe.lock().map_or(Duration::ZERO, |last| last.drain_duration(now))
+            }
         }
     }
 
@@ -73,15 +75,17 @@ impl Probes {
     }
 }
 
-impl Probe {
+impl ReadinessProbe {
     /// Returns the drain time that covers two more probes; zero if probes are overdue or not
     /// periodic.
-    fn notice_time(self, now: Instant) -> Duration {
-        let two_intervals = self.interval * 2 + PROBE_SLACK;
-        if now.duration_since(self.at) > two_intervals || self.interval >= INTERVAL_MAX {
+    fn drain_duration(self, now: Instant) -> Duration {
+        let two_intervals = self.interval * 2 + PROBE_DELAY_TOLERANCE;
+        if now.duration_since(self.received_at) > two_intervals
+            || self.interval >= PROBE_INTERVAL_MAX
+        {
             return Duration::ZERO;
         }
-        two_intervals.clamp(NOTICED_MIN, NOTICED_MAX)
+        two_intervals.clamp(ADAPTIVE_DRAIN_MIN, ADAPTIVE_DRAIN_MAX)
     }
 }
 
@@ -90,12 +94,12 @@ mod tests {
     use super::*;
 
     /// Returns the drain time in milliseconds at `now_ms`, after probes at these times.
-    fn drained(probe_times_ms: &[u64], now_ms: u64) -> u128 {
+    fn drain_ms_after_probes(probe_times_ms: &[u64], now_ms: u64) -> u128 {
         let start = Instant::now();
-        let probes = Probes::default();
+        let probes = DrainState::default();
         let received_at = |ms| start + Duration::from_millis(ms);
         probe_times_ms.iter().for_each(|ms| probes.record_probe(received_at(*ms)));
-        let time = probes.begin_drain(Drain::Noticed, received_at(now_ms));
+        let time = probes.start_drain(DrainPolicy::Adaptive, received_at(now_ms));
         assert!(probes.is_stopping());
         time.as_millis()
     }
@@ -116,13 +120,20 @@ mod tests {
             (&[0, 10_000, 20_000], 29_000, 10_000),
         ];
         for (probe_times_ms, now_ms, expected) in rows {
-            assert_eq!(drained(probe_times_ms, now_ms), expected, "{probe_times_ms:?} at {now_ms}");
+            assert_eq!(
+                drain_ms_after_probes(probe_times_ms, now_ms),
+                expected,
+                "{probe_times_ms:?} at {now_ms}"
+            );
         }
     }
 
     #[test]
     fn configured_drain_duration_is_honoured() {
         let time = Duration::from_millis(7);
-        assert_eq!(Probes::default().begin_drain(Drain::For(time), Instant::now()), time);
+        assert_eq!(
+            DrainState::default().start_drain(DrainPolicy::Fixed(time), Instant::now()),
+            time
+        );
     }
 }

@@ -2,20 +2,20 @@
 //! `eth_syncing` and `blockraft_status` all derive from one
 //! [`ClusterStatus`](blockraft_api::ClusterStatus).
 
-use crate::{context::api::Api, pages::drain::Probes};
-use blockraft_api::Role;
+use crate::{context::api::RpcApi, pages::drain::DrainState};
+use blockraft_api::NodeRole;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
 /// The result of `GET /readyz`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Health {
+pub(crate) struct ReadinessReport {
     pub(crate) ready: bool,
     /// Why the node is not ready; empty when the node is ready.
     reasons: Vec<String>,
     node_id: u64,
-    role: Role,
+    role: NodeRole,
     term: u64,
     leader: Option<u64>,
     voters: BTreeSet<u64>,
@@ -23,13 +23,13 @@ pub(crate) struct Health {
     block: u64,
 }
 
-pub(crate) fn check(api: &Api, probes: &Probes) -> Health {
-    let cluster = api.cluster();
+pub(crate) fn check_readiness(api: &RpcApi, probes: &DrainState) -> ReadinessReport {
+    let cluster = api.cluster_status();
     let mut reasons = cluster.unready_reasons();
     if probes.is_stopping() {
         reasons.push("this node is stopping".to_owned());
     }
-    Health {
+    ReadinessReport {
         ready: reasons.is_empty(),
         reasons,
         node_id: cluster.node_id,

@@ -1,6 +1,6 @@
 //! HTTP response bodies, and helpers to build and compress responses.
 
-use crate::context::connections::{LONG_BYTES, MemoryReservation};
+use crate::context::connections::{LARGE_BUFFER_BYTES, MemoryReservation};
 use flate2::{Compression, write::GzEncoder};
 use futures::{Stream, StreamExt, stream::BoxStream};
 use http::{
@@ -15,32 +15,32 @@ use std::{
     task::{Context, Poll},
 };
 
-pub(crate) type HttpResponse = http::Response<ResponseBody>;
+pub(crate) type HttpResponse = http::Response<HttpResponseBody>;
 
 /// An HTTP response body: a buffer, or a stream of server-sent events. A large buffer is sent in
 /// chunks, and keeps its memory reservation until the client has read it.
 #[derive(Default)]
-pub(crate) struct ResponseBody {
-    rest: Bytes,
-    held: Option<MemoryReservation>,
+pub(crate) struct HttpResponseBody {
+    remaining: Bytes,
+    reservation: Option<MemoryReservation>,
     events: Option<BoxStream<'static, Bytes>>,
 }
 
-impl ResponseBody {
-    pub(crate) fn short(text: impl Into<Bytes>) -> Self {
-        Self { rest: text.into(), ..Self::default() }
+impl HttpResponseBody {
+    pub(crate) fn unreserved(text: impl Into<Bytes>) -> Self {
+        Self { remaining: text.into(), ..Self::default() }
     }
 
-    pub(crate) fn long(text: Bytes, reservation: MemoryReservation) -> Self {
-        Self { rest: text, held: Some(reservation), events: None }
+    pub(crate) fn reserved(text: Bytes, reservation: MemoryReservation) -> Self {
+        Self { remaining: text, reservation: Some(reservation), events: None }
     }
 
-    pub(crate) fn events(events: impl Stream<Item = Bytes> + Send + 'static) -> Self {
+    pub(crate) fn event_stream(events: impl Stream<Item = Bytes> + Send + 'static) -> Self {
         Self { events: Some(events.boxed()), ..Self::default() }
     }
 }
 
-impl Body for ResponseBody {
+impl Body for HttpResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -51,40 +51,40 @@ impl Body for ResponseBody {
         if let Some(events) = &mut self.events {
             return events.poll_next_unpin(context).map(|event| Some(Ok(Frame::data(event?))));
         }
-        if self.rest.is_empty() {
+        if self.remaining.is_empty() {
             return Poll::Ready(None);
         }
-        let chunk_len = if self.held.is_some() { LONG_BYTES } else { usize::MAX };
-        let length = self.rest.len().min(chunk_len);
-        Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(length)))))
+        let chunk_len = if self.reservation.is_some() { LARGE_BUFFER_BYTES } else { usize::MAX };
+        let length = self.remaining.len().min(chunk_len);
+        Poll::Ready(Some(Ok(Frame::data(self.remaining.split_to(length)))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.events.is_none()
+        self.remaining.is_empty() && self.events.is_none()
     }
 
     fn size_hint(&self) -> SizeHint {
         match self.events {
             Some(_) => SizeHint::default(),
-            None => SizeHint::with_exact(self.rest.len() as u64),
+            None => SizeHint::with_exact(self.remaining.len() as u64),
         }
     }
 }
 
 /// Creates a response with a body of one content type.
-pub(crate) fn page(
+pub(crate) fn new_http_response(
     status: StatusCode,
     content_type: &'static str,
     body: impl Into<Bytes>,
 ) -> HttpResponse {
-    let mut response = HttpResponse::new(ResponseBody::short(body));
+    let mut response = HttpResponse::new(HttpResponseBody::unreserved(body));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
 /// Marks a response as the last one of its connection.
-pub(crate) fn with_close(mut response: HttpResponse) -> HttpResponse {
+pub(crate) fn with_connection_close(mut response: HttpResponse) -> HttpResponse {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }

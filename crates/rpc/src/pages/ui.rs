@@ -3,11 +3,11 @@
 //! The page has no privileges: it calls the same RPC methods as any client.
 
 use crate::{
-    context::api::Api,
-    pages::response::{HttpResponse, ResponseBody, accepts_gzip, gzip, page},
+    context::api::RpcApi,
+    pages::response::{HttpResponse, HttpResponseBody, accepts_gzip, gzip, new_http_response},
 };
 use alloy_primitives::{hex, keccak256};
-use blockraft_primitives::limits::UI_WATCHER_COUNT_MAX;
+use blockraft_primitives::limits::LIVE_PAGE_CLIENT_COUNT_MAX;
 use bytes::Bytes;
 use flate2::Compression;
 use futures::stream;
@@ -26,18 +26,18 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 /// Interval between the cluster reports that the web UI receives.
-const EVENT_INTERVAL: Duration = Duration::from_millis(250);
+const UI_EVENT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The content security policy: the page may run its own files and call nodes.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+const UI_CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
     connect-src 'self' http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// An embedded file of the web UI.
-struct File {
+struct UiFile {
     path: &'static str,
     content_type: &'static str,
     content: &'static [u8],
-    packed: OnceLock<CompressedFile>,
+    compressed: OnceLock<CompressedFile>,
 }
 
 /// The gzipped content and the ETag of a file, computed at its first request.
@@ -48,16 +48,16 @@ struct CompressedFile {
 
 macro_rules! files {
     ($($path:literal $name:literal $content_type:literal),* $(,)?) => {
-        [$(File {
+        [$(UiFile {
             path: $path,
             content_type: $content_type,
             content: include_bytes!(concat!("../../ui/", $name)),
-            packed: OnceLock::new(),
+            compressed: OnceLock::new(),
         }),*]
     };
 }
 
-static FILES: [File; 12] = files! {
+static UI_FILES: [UiFile; 12] = files! {
     "/" "index.html" "text/html; charset=utf-8",
     "/ui/style.css" "style.css" "text/css; charset=utf-8",
     "/ui/main.js" "main.js" "text/javascript; charset=utf-8",
@@ -72,16 +72,16 @@ static FILES: [File; 12] = files! {
     "/ui/wallet.js" "wallet.js" "text/javascript; charset=utf-8",
 };
 
-impl File {
+impl UiFile {
     fn compressed_file(&self) -> &CompressedFile {
-        self.packed.get_or_init(|| {
+        self.compressed.get_or_init(|| {
             let gzip = gzip(self.content, Compression::best());
             let etag = format!("\"{}\"", hex::encode(&keccak256(self.content)[..8]));
             CompressedFile { gzip, etag: etag.parse().expect("hex digits in quotes") }
         })
     }
 
-    fn answer<B>(&self, request: &http::Request<B>) -> HttpResponse {
+    fn respond<B>(&self, request: &http::Request<B>) -> HttpResponse {
         let CompressedFile { gzip, etag } = self.compressed_file();
         let header = |name: HeaderName| request.headers().get(name).and_then(|v| v.to_str().ok());
         let is_gzip_accepted = accepts_gzip(request.headers());
@@ -92,14 +92,15 @@ impl File {
             (false, true) => (StatusCode::OK, gzip.clone()),
             (false, false) => (StatusCode::OK, Bytes::from_static(self.content)),
         };
-        let mut response = page(status, self.content_type, body);
+        let mut response = new_http_response(status, self.content_type, body);
         let headers = response.headers_mut();
         if is_gzip_accepted && !is_cached {
             headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         }
         headers.insert(ETAG, etag.clone());
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+        headers
+            .insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(UI_CONTENT_SECURITY_POLICY));
         headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         response
@@ -107,20 +108,20 @@ impl File {
 }
 
 /// Serves the files and the event stream of the web UI.
-pub(crate) struct Ui {
-    api: Arc<Api>,
+pub(crate) struct WebUi {
+    api: Arc<RpcApi>,
     /// One permit for each stream of events.
-    seats: Arc<Semaphore>,
+    event_stream_permits: Arc<Semaphore>,
 }
 
-impl Ui {
-    pub(crate) fn new(api: Arc<Api>) -> Self {
-        Self { api, seats: Arc::new(Semaphore::new(UI_WATCHER_COUNT_MAX)) }
+impl WebUi {
+    pub(crate) fn new(api: Arc<RpcApi>) -> Self {
+        Self { api, event_stream_permits: Arc::new(Semaphore::new(LIVE_PAGE_CLIENT_COUNT_MAX)) }
     }
 
     /// Responds to a request for one of the web UI's paths; `None` for any other request. Events
     /// end when `closing` is cancelled.
-    pub(crate) fn answer<B>(
+    pub(crate) fn respond<B>(
         &self,
         request: &http::Request<B>,
         closing: &CancellationToken,
@@ -129,52 +130,59 @@ impl Ui {
             return None;
         }
         match request.uri().path() {
-            "/ui/events" => Some(self.events(closing.clone())),
-            path => FILES.iter().find(|file| file.path == path).map(|file| file.answer(request)),
+            "/ui/events" => Some(self.open_event_stream(closing.clone())),
+            path => {
+                UI_FILES.iter().find(|file| file.path == path).map(|file| file.respond(request))
+            }
         }
     }
 
     /// Reports on the cluster as server-sent events. The first event has all retained recent
     /// blocks, and later events only the new ones.
-    fn events(&self, closing: CancellationToken) -> HttpResponse {
-        let Ok(permit) = self.seats.clone().try_acquire_owned() else {
+    fn open_event_stream(&self, closing: CancellationToken) -> HttpResponse {
+        let Ok(permit) = self.event_stream_permits.clone().try_acquire_owned() else {
             let text = "too many watch this node\n";
-            let mut full = page(StatusCode::SERVICE_UNAVAILABLE, "text/plain", text);
+            let mut full = new_http_response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", text);
             full.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("5"));
             return full;
         };
-        let watcher = Watcher { api: self.api.clone(), closing, last_block: None, _seat: permit };
-        let events = stream::unfold(watcher, Watcher::next);
-        let mut response = page(StatusCode::OK, "text/event-stream", "");
+        let watcher = UiEventStream {
+            api: self.api.clone(),
+            closing,
+            last_block_sequence: None,
+            _permit: permit,
+        };
+        let events = stream::unfold(watcher, UiEventStream::next);
+        let mut response = new_http_response(StatusCode::OK, "text/event-stream", "");
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         // nginx would otherwise buffer the events.
         response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
-        response.map(|_| ResponseBody::events(events))
+        response.map(|_| HttpResponseBody::event_stream(events))
     }
 }
 
 /// The state of one browser's stream of server-sent events.
-struct Watcher {
-    api: Arc<Api>,
+struct UiEventStream {
+    api: Arc<RpcApi>,
     closing: CancellationToken,
     /// Sequence number of the last block that it was sent; `None` before the first event.
-    last_block: Option<u64>,
-    _seat: OwnedSemaphorePermit,
+    last_block_sequence: Option<u64>,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Watcher {
+impl UiEventStream {
     /// Waits for the next event, and returns it with the stream's next state.
     async fn next(mut self) -> Option<(Bytes, Self)> {
-        let delay = self.last_block.map_or(Duration::ZERO, |_| EVENT_INTERVAL);
+        let delay = self.last_block_sequence.map_or(Duration::ZERO, |_| UI_EVENT_INTERVAL);
         let next = async {
             tokio::time::sleep(delay).await;
             self.api.backend.cluster_report().await
         };
         let report = self.closing.run_until_cancelled(next).await?;
-        let known = self.last_block.unwrap_or_default();
+        let known = self.last_block_sequence.unwrap_or_default();
         let report_json = serde_json::to_string(&report.with_blocks_after(known));
         let event = format!("data: {}\n\n", report_json.expect("reports have string keys"));
-        self.last_block = Some(report.blocks.last().map_or(known, |block| block.sequence));
+        self.last_block_sequence = Some(report.blocks.last().map_or(known, |block| block.sequence));
         Some((event.into(), self))
     }
 }
@@ -185,13 +193,13 @@ mod tests {
 
     #[test]
     fn web_ui_is_small_and_self_contained() {
-        let bytes: usize = FILES.iter().map(|file| file.compressed_file().gzip.len()).sum();
+        let bytes: usize = UI_FILES.iter().map(|file| file.compressed_file().gzip.len()).sum();
         assert!(bytes < 120_000, "{bytes} bytes compressed");
-        for file in &FILES {
+        for file in &UI_FILES {
             let text = std::str::from_utf8(file.content).expect("files are text");
             for part in text.split("from \"./").skip(1) {
                 let name = part.split('"').next().unwrap_or_default();
-                assert!(FILES.iter().any(|f| f.path == format!("/ui/{name}")), "{name}");
+                assert!(UI_FILES.iter().any(|f| f.path == format!("/ui/{name}")), "{name}");
             }
             // Text of users must never become markup.
             for pattern in
@@ -203,7 +211,7 @@ mod tests {
     }
 
     /// Returns a function signature without the names of its parameters.
-    fn types_of(signature: &str) -> String {
+    fn strip_parameter_names(signature: &str) -> String {
         let mut types = String::new();
         let mut is_name = false;
         let mut is_start = true;
@@ -232,7 +240,7 @@ mod tests {
             lines.filter(|(hash, _)| hash.len() == 8 && hex::decode(hash).is_ok()).collect();
         assert!(known.len() > 150);
         for (hash, signature) in known {
-            let types = types_of(signature);
+            let types = strip_parameter_names(signature);
             assert_eq!(hex::encode(&keccak256(&types)[..4]), hash, "{types}");
         }
     }

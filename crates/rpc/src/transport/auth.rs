@@ -4,7 +4,7 @@
 use super::jwt::JwtSecret;
 use crate::{
     config::UnixClock,
-    pages::response::{HttpResponse, page},
+    pages::response::{HttpResponse, new_http_response},
 };
 use http::{
     HeaderValue, StatusCode,
@@ -13,24 +13,28 @@ use http::{
 use std::sync::Arc;
 
 /// Verifies the JWT of each Engine API request.
-pub(crate) struct TokenCheck {
+pub(crate) struct EngineJwtAuth {
     pub(crate) secret: JwtSecret,
     pub(crate) clock: Arc<UnixClock>,
 }
 
-impl TokenCheck {
+impl EngineJwtAuth {
     /// Returns a 401 response if the request lacks a valid token; `None` if it is authorised.
-    pub(crate) fn refuse<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
+    pub(crate) fn refuse_if_unauthorized<B>(
+        &self,
+        request: &http::Request<B>,
+    ) -> Option<HttpResponse> {
         let authorization = request.headers().get(AUTHORIZATION);
         let authorization = authorization.and_then(|value| value.to_str().ok());
-        self.secret.admits(authorization, (self.clock)()).err().map(unauthorized)
+        self.secret.verify_token(authorization, (self.clock)()).err().map(unauthorized_response)
     }
 }
 
 /// Returns a 401 response in the format of Go's `http.Error`.
-fn unauthorized(text: &str) -> HttpResponse {
+fn unauthorized_response(text: &str) -> HttpResponse {
     let text = format!("{text}\n");
-    let mut response = page(StatusCode::UNAUTHORIZED, "text/plain; charset=utf-8", text);
+    let mut response =
+        new_http_response(StatusCode::UNAUTHORIZED, "text/plain; charset=utf-8", text);
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }

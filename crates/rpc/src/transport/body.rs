@@ -1,6 +1,6 @@
 //! The body of an HTTP request, read within the limits of size, time and memory.
 
-use crate::context::connections::{Connection, LONG_BYTES, MemoryReservation};
+use crate::context::connections::{ClientConnection, LARGE_BUFFER_BYTES, MemoryReservation};
 use http::header::CONTENT_LENGTH;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -10,32 +10,32 @@ use std::{sync::Arc, time::Duration};
 pub(crate) type HttpRequest = http::Request<Incoming>;
 
 /// The bytes of a request, charged to its connection's memory budget until it has a response.
-pub(crate) struct RequestText {
+pub(crate) struct RequestBuffer {
     pub(crate) bytes: Vec<u8>,
-    held: Option<MemoryReservation>,
+    reservation: Option<MemoryReservation>,
 }
 
 /// The reason why a request body could not be read completely.
-pub(crate) enum BodyError {
+pub(crate) enum BodyReadError {
     /// The body exceeds the size limit.
-    TooLong,
+    TooLarge,
     /// The client sends too slowly.
-    TooSlow,
+    TimedOut,
     /// The port's memory budget is exhausted.
-    NoRoom,
+    MemoryBudgetExhausted,
     /// The client disconnected.
-    Gone,
+    Disconnected,
 }
 
-impl RequestText {
+impl RequestBuffer {
     pub(crate) fn new() -> Self {
-        Self { bytes: Vec::new(), held: None }
+        Self { bytes: Vec::new(), reservation: None }
     }
 
     /// Appends received bytes. Returns `false` if the limit on buffered data is exceeded.
-    pub(crate) fn push(&mut self, bytes: &[u8], connection: &Arc<Connection>) -> bool {
+    pub(crate) fn try_append(&mut self, bytes: &[u8], connection: &Arc<ClientConnection>) -> bool {
         self.bytes.extend_from_slice(bytes);
-        connection.hold_growing(&mut self.held, self.bytes.len())
+        connection.try_grow_request_reservation(&mut self.reservation, self.bytes.len())
     }
 
     /// Reads a request's body.
@@ -43,30 +43,30 @@ impl RequestText {
         request: HttpRequest,
         bytes_max: usize,
         read_timeout: Duration,
-        connection: &Arc<Connection>,
-    ) -> Result<Self, BodyError> {
+        connection: &Arc<ClientConnection>,
+    ) -> Result<Self, BodyReadError> {
         let length = request.headers().get(CONTENT_LENGTH);
         let length = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
         if length.is_some_and(|length| length > bytes_max as u64) {
-            return Err(BodyError::TooLong);
+            return Err(BodyReadError::TooLarge);
         }
         let mut body = request.into_body();
         let mut text = Self::new();
-        text.bytes.reserve_exact(length.unwrap_or(0).min(LONG_BYTES as u64) as usize);
+        text.bytes.reserve_exact(length.unwrap_or(0).min(LARGE_BUFFER_BYTES as u64) as usize);
         let read = async {
             while let Some(frame) = body.frame().await {
-                let frame = frame.map_err(|_| BodyError::Gone)?;
+                let frame = frame.map_err(|_| BodyReadError::Disconnected)?;
                 let Some(bytes) = frame.data_ref() else { continue };
                 if text.bytes.len() + bytes.len() > bytes_max {
-                    return Err(BodyError::TooLong);
+                    return Err(BodyReadError::TooLarge);
                 }
-                if !text.push(bytes, connection) {
-                    return Err(BodyError::NoRoom);
+                if !text.try_append(bytes, connection) {
+                    return Err(BodyReadError::MemoryBudgetExhausted);
                 }
             }
             Ok(())
         };
-        tokio::time::timeout(read_timeout, read).await.unwrap_or(Err(BodyError::TooSlow))?;
+        tokio::time::timeout(read_timeout, read).await.unwrap_or(Err(BodyReadError::TimedOut))?;
         Ok(text)
     }
 }

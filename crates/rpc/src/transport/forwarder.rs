@@ -16,32 +16,32 @@ mod stamps;
 mod subscriptions;
 mod upstream;
 
-pub(super) use identity::{MEMBERSHIP, membership_header};
+pub(super) use identity::{MEMBERSHIP_HEADER, membership_header};
 
 use super::{
-    port::{ACCEPT_PAUSE, ALL_BUSY},
-    stream::{Socket, Stream},
+    port::{ACCEPT_ERROR_BACKOFF, CONNECTION_LIMIT_RESPONSE},
+    stream::{ClientStream, MaybeTlsSocket},
 };
 use crate::{
-    config::Timeouts,
-    context::connections::{ConnectionPermit, Connections},
+    config::RpcTimeouts,
+    context::connections::{ConnectionPermit, PortConnections},
 };
-use blockraft_primitives::limits::{FORWARDER_RETRY_MS, RPC_CONNECTION_COUNT_MAX};
+use blockraft_primitives::limits::{FORWARDER_RETRY_TIMEOUT_MS, RPC_CONNECTION_COUNT_MAX};
 use futures::{FutureExt, future::BoxFuture};
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use members::Members;
-use relay::Relay;
+use members::ForwarderMembers;
+use relay::HttpRelay;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 /// Delay before another attempt at the same member.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const FAILOVER_BACKOFF: Duration = Duration::from_millis(50);
 /// How long a request or a WebSocket waits for a member after its first failure.
-const RETRY_TIME: Duration = Duration::from_millis(FORWARDER_RETRY_MS);
-/// The error message for a client when no member has responded within [`RETRY_TIME`].
-const NO_MEMBER: &str = "no member of the cluster is available";
+const FAILOVER_TIMEOUT: Duration = Duration::from_millis(FORWARDER_RETRY_TIMEOUT_MS);
+/// The error message for a client when no member has responded within [`FAILOVER_TIMEOUT`].
+const NO_MEMBER_MESSAGE: &str = "no member of the cluster is available";
 
 /// Forwards the clients of `listener` to the members at `addresses` (`host:port`), until the future
 /// is dropped.
@@ -49,27 +49,30 @@ const NO_MEMBER: &str = "no member of the cluster is available";
 /// # Panics
 ///
 /// If `addresses` is empty.
-pub fn forward(listener: TcpListener, addresses: Vec<String>) -> BoxFuture<'static, Infallible> {
+pub fn run_forwarder(
+    listener: TcpListener,
+    addresses: Vec<String>,
+) -> BoxFuture<'static, Infallible> {
     assert!(!addresses.is_empty(), "a forwarder needs a member");
     Box::pin(async move {
         let stopped = CancellationToken::new();
         let _stop = stopped.drop_guard_ref();
-        let members = Members::start(addresses, &stopped);
-        let connections = Connections::new(RPC_CONNECTION_COUNT_MAX, stopped.clone());
+        let members = ForwarderMembers::start(addresses, &stopped);
+        let connections = PortConnections::new(RPC_CONNECTION_COUNT_MAX, stopped.clone());
         loop {
             match listener.accept().await {
-                Ok((socket, _)) => match connections.open() {
+                Ok((socket, _)) => match connections.register() {
                     Some(permit) => {
-                        let close_token = permit.0.cut.clone();
-                        let client = serve(members.clone(), socket, permit);
+                        let close_token = permit.0.close_token.clone();
+                        let client = serve_forwarder_client(members.clone(), socket, permit);
                         members.tasks.spawn(close_token.run_until_cancelled_owned(client));
                     }
-                    None => drop(socket.try_write(ALL_BUSY)),
+                    None => drop(socket.try_write(CONNECTION_LIMIT_RESPONSE)),
                 },
                 Err(error) => {
                     tracing::debug!(%error, "failed to accept a connection on the cluster address");
-                    connections.make_room();
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    connections.evict_idle();
+                    tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
                 }
             }
         }
@@ -77,13 +80,18 @@ pub fn forward(listener: TcpListener, addresses: Vec<String>) -> BoxFuture<'stat
 }
 
 /// Serves the requests of one client, and then its WebSocket if it opens one.
-async fn serve(members: Arc<Members>, socket: TcpStream, permit: ConnectionPermit) {
+async fn serve_forwarder_client(
+    members: Arc<ForwarderMembers>,
+    socket: TcpStream,
+    permit: ConnectionPermit,
+) {
     if socket.set_nodelay(true).is_err() {
         return;
     }
-    let timeouts = Timeouts::default();
-    let stream = Stream::new(Socket::Left(socket), permit.0.clone(), timeouts.stall);
-    let relay = &Relay::new(members, permit.0.clone());
+    let timeouts = RpcTimeouts::default();
+    let stream =
+        ClientStream::new(MaybeTlsSocket::Left(socket), permit.0.clone(), timeouts.write_stall);
+    let relay = &HttpRelay::new(members, permit.0.clone());
     let service =
         service_fn(move |request| relay.respond(request).map(Ok::<_, Infallible>).boxed());
     let http = http1::Builder::new()

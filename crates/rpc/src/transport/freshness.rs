@@ -1,16 +1,16 @@
 //! Request headers with which a client demands a minimum freshness of the state.
 
 use crate::{
-    context::api::Api,
-    error::{RpcError, RpcResult, UNAVAILABLE},
+    context::api::RpcApi,
+    error::{RpcError, RpcResult, UNAVAILABLE_CODE},
 };
-use blockraft_primitives::limits::RPC_BLOCK_WAIT_MS;
+use blockraft_primitives::limits::RPC_MIN_BLOCK_TIMEOUT_MS;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use std::{fmt::Display, time::Duration};
 
 /// How recent the state must be for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Freshness {
+pub(crate) struct FreshnessRequirement {
     /// `x-blockraft-min-block`: the state of this block, or a later one.
     min_block: Option<u64>,
     /// `x-blockraft-consistency: linearizable`: everything that was committed before the request.
@@ -18,26 +18,28 @@ pub(crate) struct Freshness {
 }
 
 /// The request header with the lowest head block number that the client accepts.
-pub(crate) const MIN_BLOCK: HeaderName = HeaderName::from_static("x-blockraft-min-block");
+pub(crate) const MIN_BLOCK_HEADER: HeaderName = HeaderName::from_static("x-blockraft-min-block");
 /// The request header that selects `local` or `linearizable` reads.
-pub(crate) const CONSISTENCY: HeaderName = HeaderName::from_static("x-blockraft-consistency");
+pub(crate) const CONSISTENCY_HEADER: HeaderName =
+    HeaderName::from_static("x-blockraft-consistency");
 
-impl Freshness {
+impl FreshnessRequirement {
     /// Parses the headers; the error names a header that cannot be read.
     pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Self, String> {
         let text = |value: &HeaderValue| value.to_str().unwrap_or("?").trim().to_owned();
-        let min_block = match headers.get(MIN_BLOCK).map(text) {
+        let min_block = match headers.get(MIN_BLOCK_HEADER).map(text) {
             None => None,
             Some(text) => Some(
-                number(&text).ok_or_else(|| format!("{MIN_BLOCK}: `{text}` is no block number"))?,
+                parse_block_number(&text)
+                    .ok_or_else(|| format!("{MIN_BLOCK_HEADER}: `{text}` is no block number"))?,
             ),
         };
-        let linearizable = match headers.get(CONSISTENCY).map(text).as_deref() {
+        let linearizable = match headers.get(CONSISTENCY_HEADER).map(text).as_deref() {
             None | Some("local") => false,
             Some("linearizable") => true,
             Some(other) => {
                 return Err(format!(
-                    "{CONSISTENCY}: `{other}` is neither `linearizable` nor `local`"
+                    "{CONSISTENCY_HEADER}: `{other}` is neither `linearizable` nor `local`"
                 ));
             }
         };
@@ -45,7 +47,7 @@ impl Freshness {
     }
 
     /// Waits until this member's state is fresh enough, or returns the reason why it is not.
-    pub(crate) async fn reach(self, api: &Api) -> RpcResult<()> {
+    pub(crate) async fn wait_until_met(self, api: &RpcApi) -> RpcResult<()> {
         let caught_up = async {
             if self.linearizable {
                 api.backend.read_barrier().await.map_err(stale_state_error)?;
@@ -59,7 +61,8 @@ impl Freshness {
             }
             Ok(())
         };
-        match tokio::time::timeout(Duration::from_millis(RPC_BLOCK_WAIT_MS), caught_up).await {
+        match tokio::time::timeout(Duration::from_millis(RPC_MIN_BLOCK_TIMEOUT_MS), caught_up).await
+        {
             Ok(caught_up) => caught_up,
             Err(_) => Err(stale_state_error(format!(
                 "this node is still at block {}",
@@ -69,7 +72,7 @@ impl Freshness {
     }
 }
 
-fn number(text: &str) -> Option<u64> {
+fn parse_block_number(text: &str) -> Option<u64> {
     match text.strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16).ok(),
         None => text.parse().ok(),
@@ -78,5 +81,5 @@ fn number(text: &str) -> Option<u64> {
 
 /// Returns the error for a request that demands a newer state than this member has.
 fn stale_state_error(reason: impl Display) -> RpcError {
-    RpcError::new(UNAVAILABLE, format!("the state is not new enough: {reason}"))
+    RpcError::new(UNAVAILABLE_CODE, format!("the state is not new enough: {reason}"))
 }

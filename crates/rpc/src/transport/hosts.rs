@@ -16,12 +16,12 @@ const PRIVATE_DOMAINS: [&str; 5] = ["localhost", "local", "home.arpa", "internal
 pub(super) fn is_allowed_host(allowed: &[String], host: &str) -> bool {
     let name = without_port(host);
     let matches = |pattern: &String| match pattern.strip_prefix("*.") {
-        Some(domain) => is_below(name, domain),
+        Some(domain) => is_subdomain(name, domain),
         None => pattern == "*" || is_same_host(pattern, host),
     };
     name.parse::<IpAddr>().is_ok()
         || !name.is_empty() && !name.contains('.')
-        || PRIVATE_DOMAINS.iter().any(|domain| is_below(name, domain))
+        || PRIVATE_DOMAINS.iter().any(|domain| is_subdomain(name, domain))
         || allowed.iter().any(matches)
 }
 
@@ -37,7 +37,7 @@ pub(super) fn is_allowed_origin(allowed: &[String], origin: &str) -> bool {
     let is_listed = |known: &String| known == "*" || known.eq_ignore_ascii_case(origin);
     let is_loopback = |name: &str| {
         name.eq_ignore_ascii_case("localhost")
-            || is_below(name, "localhost")
+            || is_subdomain(name, "localhost")
             || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
     };
     allowed.iter().any(is_listed)
@@ -54,7 +54,7 @@ fn without_port(host: &str) -> &str {
     host.split(':').next().unwrap_or(host)
 }
 
-fn is_below(name: &str, domain: &str) -> bool {
+fn is_subdomain(name: &str, domain: &str) -> bool {
     let name = name.strip_suffix('.').unwrap_or(name);
     name.match_indices('.').any(|(dot, _)| name[dot + 1..].eq_ignore_ascii_case(domain))
 }

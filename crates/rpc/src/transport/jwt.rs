@@ -11,7 +11,7 @@ use std::fmt;
 
 /// Maximum difference between a token's `iat` and the current time, in seconds (execution-apis,
 /// authentication.md).
-const TOKEN_AGE_MAX_S: u64 = 60;
+const TOKEN_AGE_SECONDS_MAX: u64 = 60;
 
 /// The 256-bit JWT secret that the node shares with its consensus client.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -51,18 +51,22 @@ impl JwtSecret {
     }
 
     /// Verifies the token in an `Authorization` header at `now`. The error is geth's message.
-    pub(crate) fn admits(&self, authorization: Option<&str>, now: u64) -> Result<(), &'static str> {
+    pub(crate) fn verify_token(
+        &self,
+        authorization: Option<&str>,
+        now: u64,
+    ) -> Result<(), &'static str> {
         let token = authorization.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or("");
         if token.is_empty() {
             return Err("missing token");
         }
-        let (signed, signature) = token.rsplit_once('.').ok_or(SEGMENTS)?;
-        let (header, claims) = signed.split_once('.').ok_or(SEGMENTS)?;
+        let (signed, signature) = token.rsplit_once('.').ok_or(INVALID_SEGMENT_COUNT_MESSAGE)?;
+        let (header, claims) = signed.split_once('.').ok_or(INVALID_SEGMENT_COUNT_MESSAGE)?;
         if claims.contains('.') {
-            return Err(SEGMENTS);
+            return Err(INVALID_SEGMENT_COUNT_MESSAGE);
         }
-        let header: TokenHeader = decode(header)?;
-        let claims: Claims = decode(claims)?;
+        let header: JwtHeader = decode_jwt_segment(header)?;
+        let claims: JwtClaims = decode_jwt_segment(claims)?;
         match header.alg.as_deref() {
             Some("HS256") => {}
             Some("none") => return Err("signing method none is invalid"),
@@ -71,7 +75,7 @@ impl JwtSecret {
         }
         let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| "illegal base64 data")?;
         self.mac(signed).verify_slice(&signature).map_err(|_| "signature is invalid")?;
-        check_times(&claims, now)
+        verify_time_claims(&claims, now)
     }
 
     fn mac(&self, signed: &str) -> Hmac<Sha256> {
@@ -87,29 +91,29 @@ impl fmt::Debug for JwtSecret {
     }
 }
 
-const SEGMENTS: &str = "token contains an invalid number of segments";
+const INVALID_SEGMENT_COUNT_MESSAGE: &str = "token contains an invalid number of segments";
 
 #[derive(Deserialize)]
-struct TokenHeader {
+struct JwtHeader {
     alg: Option<String>,
 }
 
 /// A token's time claims in Unix seconds, which the standard allows to have fractions. Other claims
 /// are ignored.
 #[derive(Deserialize)]
-struct Claims {
+struct JwtClaims {
     iat: Option<f64>,
     exp: Option<f64>,
 }
 
-fn decode<T: serde::de::DeserializeOwned>(segment: &str) -> Result<T, &'static str> {
+fn decode_jwt_segment<T: serde::de::DeserializeOwned>(segment: &str) -> Result<T, &'static str> {
     let bytes = URL_SAFE_NO_PAD.decode(segment).map_err(|_| "illegal base64 data")?;
     serde_json::from_slice(&bytes).map_err(|_| "token is not JSON")
 }
 
-fn check_times(claims: &Claims, now: u64) -> Result<(), &'static str> {
+fn verify_time_claims(claims: &JwtClaims, now: u64) -> Result<(), &'static str> {
     let now = now as f64;
-    let tolerance = TOKEN_AGE_MAX_S as f64;
+    let tolerance = TOKEN_AGE_SECONDS_MAX as f64;
     if claims.exp.is_some_and(|expires| expires <= now) {
         return Err("token is expired");
     }
@@ -129,26 +133,28 @@ mod tests {
     const SECRET: JwtSecret = JwtSecret::new([7; 32]);
 
     /// Returns a bearer token with this header and these claims, signed with [`SECRET`].
-    fn signed(header: &str, claims: &str) -> String {
+    fn signed_bearer_token(header: &str, claims: &str) -> String {
         let signed =
             format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(claims));
         let signature = SECRET.mac(&signed).finalize().into_bytes();
         format!("Bearer {signed}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 
-    fn of_claims(claims: &str) -> String {
-        signed(r#"{"alg":"HS256","typ":"JWT"}"#, claims)
+    fn bearer_token_with_claims(claims: &str) -> String {
+        signed_bearer_token(r#"{"alg":"HS256","typ":"JWT"}"#, claims)
     }
 
     #[test]
     fn jwt_issued_within_a_minute_of_now_is_accepted() {
         for iat in [NOW - 60, NOW - 59, NOW, NOW + 60] {
             let header = format!("Bearer {}", SECRET.token(iat));
-            assert_eq!(SECRET.admits(Some(&header), NOW), Ok(()), "{iat}");
+            assert_eq!(SECRET.verify_token(Some(&header), NOW), Ok(()), "{iat}");
         }
-        let extra =
-            of_claims(&format!(r#"{{"iat":{NOW}.5,"id":"a","clv":"b","exp":{}}}"#, NOW + 1));
-        assert_eq!(SECRET.admits(Some(&extra), NOW), Ok(()));
+        let extra = bearer_token_with_claims(&format!(
+            r#"{{"iat":{NOW}.5,"id":"a","clv":"b","exp":{}}}"#,
+            NOW + 1
+        ));
+        assert_eq!(SECRET.verify_token(Some(&extra), NOW), Ok(()));
     }
 
     #[test]
@@ -164,21 +170,24 @@ mod tests {
             (String::new(), "missing token"),
             ("Bearer ".to_owned(), "missing token"),
             ("Basic abc".to_owned(), "missing token"),
-            ("Bearer abc".to_owned(), SEGMENTS),
-            ("Bearer a.b".to_owned(), SEGMENTS),
-            ("Bearer a.b.c.d".to_owned(), SEGMENTS),
+            ("Bearer abc".to_owned(), INVALID_SEGMENT_COUNT_MESSAGE),
+            ("Bearer a.b".to_owned(), INVALID_SEGMENT_COUNT_MESSAGE),
+            ("Bearer a.b.c.d".to_owned(), INVALID_SEGMENT_COUNT_MESSAGE),
             (unsigned, "signing method none is invalid"),
-            (signed(r#"{"alg":"HS512"}"#, &now), "signing method is invalid"),
+            (signed_bearer_token(r#"{"alg":"HS512"}"#, &now), "signing method is invalid"),
             (foreign, "signature is invalid"),
-            (of_claims("{}"), "missing issued-at"),
-            (of_claims(&format!(r#"{{"iat":{}}}"#, NOW - 61)), "stale token"),
-            (of_claims(&format!(r#"{{"iat":{}}}"#, NOW + 61)), "future token"),
-            (of_claims(&format!(r#"{{"iat":{NOW},"exp":{NOW}}}"#)), "token is expired"),
+            (bearer_token_with_claims("{}"), "missing issued-at"),
+            (bearer_token_with_claims(&format!(r#"{{"iat":{}}}"#, NOW - 61)), "stale token"),
+            (bearer_token_with_claims(&format!(r#"{{"iat":{}}}"#, NOW + 61)), "future token"),
+            (
+                bearer_token_with_claims(&format!(r#"{{"iat":{NOW},"exp":{NOW}}}"#)),
+                "token is expired",
+            ),
         ];
         for (header, text) in rows {
-            assert_eq!(SECRET.admits(Some(&header), NOW), Err(text), "{header}");
+            assert_eq!(SECRET.verify_token(Some(&header), NOW), Err(text), "{header}");
         }
-        assert_eq!(SECRET.admits(None, NOW), Err("missing token"));
+        assert_eq!(SECRET.verify_token(None, NOW), Err("missing token"));
     }
 
     #[test]

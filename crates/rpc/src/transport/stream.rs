@@ -1,7 +1,7 @@
 //! A client's socket, with or without TLS. It records activity, times out a client that stops
 //! reading, and lingers on close so that a client that is still sending can read the response.
 
-use crate::context::connections::Connection;
+use crate::context::connections::ClientConnection;
 use futures::FutureExt;
 use std::{
     future::Future,
@@ -20,45 +20,45 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 /// How long a client may keep sending a request after its response has been written.
-const LINGER: Duration = Duration::from_secs(10);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection counts as active each time it has transferred this many bytes.
-const MOVED_BYTES: usize = 16 * 1024;
+const ACTIVITY_THRESHOLD_BYTES: usize = 16 * 1024;
 
 /// A plain TCP socket or a TLS stream.
-pub(crate) type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub(crate) type MaybeTlsSocket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// A client's socket, with activity tracking, a write stall timeout and a lingering close.
-pub(crate) struct Stream {
-    socket: Socket,
-    connection: Arc<Connection>,
-    moved_bytes: usize,
-    stall_time: Duration,
+pub(crate) struct ClientStream {
+    socket: MaybeTlsSocket,
+    connection: Arc<ClientConnection>,
+    transferred_bytes: usize,
+    stall_timeout: Duration,
     /// Timer that runs while the client is not reading.
-    stall: Option<Pin<Box<Sleep>>>,
+    stall_timer: Option<Pin<Box<Sleep>>>,
     /// Timer that runs while the client's remaining input is discarded.
-    linger: Option<Pin<Box<Sleep>>>,
+    linger_timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Stream {
+impl ClientStream {
     pub(crate) fn new(
-        socket: Socket,
-        connection: Arc<Connection>,
+        socket: MaybeTlsSocket,
+        connection: Arc<ClientConnection>,
         stall_timeout: Duration,
     ) -> Self {
         Self {
             socket,
             connection,
-            moved_bytes: 0,
-            stall_time: stall_timeout,
-            stall: None,
-            linger: None,
+            transferred_bytes: 0,
+            stall_timeout,
+            stall_timer: None,
+            linger_timer: None,
         }
     }
 
-    fn note(&mut self, bytes: usize) {
-        self.moved_bytes += bytes;
-        if self.moved_bytes >= MOVED_BYTES {
-            self.moved_bytes = 0;
+    fn record_transferred(&mut self, bytes: usize) {
+        self.transferred_bytes += bytes;
+        if self.transferred_bytes >= ACTIVITY_THRESHOLD_BYTES {
+            self.transferred_bytes = 0;
             self.connection.record_activity();
         }
     }
@@ -77,23 +77,24 @@ impl Stream {
     }
 
     /// Passes on the result of a write, or fails if the client has stalled for too long.
-    fn check_write<T>(
+    fn apply_stall_timeout<T>(
         &mut self,
         context: &mut Context<'_>,
         result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if result.is_ready() {
-            self.stall = None;
+            self.stall_timer = None;
             return result;
         }
-        let stall_timeout = self.stall_time;
-        let stall = self.stall.get_or_insert_with(|| Box::pin(tokio::time::sleep(stall_timeout)));
+        let stall_timeout = self.stall_timeout;
+        let stall =
+            self.stall_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(stall_timeout)));
         ready!(stall.as_mut().poll(context));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for ClientStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -101,20 +102,20 @@ impl AsyncRead for Stream {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
-        self.note(buffer.filled().len() - before);
+        self.record_transferred(buffer.filled().len() - before);
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for ClientStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.socket).poll_write(context, bytes);
-        let count = ready!(self.check_write(context, written))?;
-        self.note(count);
+        let count = ready!(self.apply_stall_timeout(context, written))?;
+        self.record_transferred(count);
         Poll::Ready(Ok(count))
     }
 
@@ -124,8 +125,8 @@ impl AsyncWrite for Stream {
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.socket).poll_write_vectored(context, buffers);
-        let count = ready!(self.check_write(context, written))?;
-        self.note(count);
+        let count = ready!(self.apply_stall_timeout(context, written))?;
+        self.record_transferred(count);
         Poll::Ready(Ok(count))
     }
 
@@ -138,22 +139,25 @@ impl AsyncWrite for Stream {
         // task wakes.
         self.detect_closed_input();
         let flushed = Pin::new(&mut self.socket).poll_flush(context);
-        self.check_write(context, flushed)
+        self.apply_stall_timeout(context, flushed)
     }
 
     /// Closes the sending side. Input that arrives later would reset the connection, and the client
-    /// might lose the response. So input is read and discarded for up to [`LINGER`].
+    /// might lose the response. So input is read and discarded for up to [`LINGER_TIMEOUT`].
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.linger.is_none() {
+        if self.linger_timer.is_none() {
             let closed = Pin::new(&mut self.socket).poll_shutdown(context);
-            ready!(self.check_write(context, closed))?;
+            ready!(self.apply_stall_timeout(context, closed))?;
             if !self.connection.has_unread_body.load(Relaxed) {
                 return Poll::Ready(Ok(()));
             }
-            self.linger = Some(Box::pin(tokio::time::sleep(LINGER)));
+            self.linger_timer = Some(Box::pin(tokio::time::sleep(LINGER_TIMEOUT)));
         }
         let mut bytes = [0; 16 * 1024];
-        while self.linger.as_mut().is_some_and(|linger| linger.as_mut().poll(context).is_pending())
+        while self
+            .linger_timer
+            .as_mut()
+            .is_some_and(|linger| linger.as_mut().poll(context).is_pending())
         {
             let mut buffer = ReadBuf::new(&mut bytes);
             let read = ready!(Pin::new(&mut self.socket).poll_read(context, &mut buffer));

@@ -2,22 +2,22 @@
 //! client keeps reading their responses.
 
 use super::{
-    body::{HttpRequest, RequestText},
+    body::{HttpRequest, RequestBuffer},
     forwarded,
-    frames::{ClientMessage, FrameError, FrameReader},
-    port::Port,
+    frames::{IncomingWebSocketMessage, WebSocketReadError, WebSocketReader},
+    port::RpcPort,
 };
 use crate::{
     context::{
-        connections::Connection,
-        session::resumption::{LINE_BYTES_MAX, RESUMABLE},
-        session::{Message, ROOM_RETRY, ServerMessage, Session},
+        connections::ClientConnection,
+        session::resumption::{CONTROL_LINE_BYTES_MAX, RESUMABLE_HEADER},
+        session::{CAPACITY_POLL_INTERVAL, MessageContext, OutgoingFrame, WebSocketSession},
     },
-    dispatch::error_response,
+    dispatch::null_id_error_response,
     error::RpcError,
-    pages::response::{HttpResponse, ResponseBody, page},
+    pages::response::{HttpResponse, HttpResponseBody, new_http_response},
 };
-use blockraft_primitives::limits::RPC_SOCKET_MESSAGE_COUNT_MAX;
+use blockraft_primitives::limits::RPC_WEBSOCKET_MESSAGE_COUNT_MAX;
 use futures::FutureExt;
 use http::{HeaderValue, StatusCode};
 use hyper::upgrade::Upgraded;
@@ -41,126 +41,137 @@ use tokio::{
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long running calls may delay the close frame, and how long the client may then take to
 /// close.
-const CLOSE_TIME: Duration = Duration::from_secs(1);
+const CLOSE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum length of the reason in a close frame (RFC 6455, 5.5).
-const REASON_BYTES_MAX: usize = 123;
+const CLOSE_REASON_BYTES_MAX: usize = 123;
 
 /// The close code for a client that is refused.
-pub(super) const POLICY_VIOLATION: u16 = 1008;
+pub(super) const CLOSE_POLICY_VIOLATION: u16 = 1008;
 /// The close code for a fault of the server.
-pub(super) const INTERNAL_ERROR: u16 = 1011;
+pub(super) const CLOSE_INTERNAL_ERROR: u16 = 1011;
 /// The close code that asks a client to connect again.
-pub(super) const SERVICE_RESTART: u16 = 1012;
+pub(super) const CLOSE_SERVICE_RESTART: u16 = 1012;
 /// The close code for a temporary condition.
-pub(super) const TRY_AGAIN_LATER: u16 = 1013;
+pub(super) const CLOSE_TRY_AGAIN_LATER: u16 = 1013;
 
 /// The payload of a close frame.
 pub(super) struct CloseFrame(Vec<u8>);
 
 impl CloseFrame {
     pub(super) fn new(code: u16, reason: &str) -> Self {
-        let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
+        let reason = &reason[..reason.floor_char_boundary(CLOSE_REASON_BYTES_MAX)];
         Self([&code.to_be_bytes(), reason.as_bytes()].concat())
     }
 }
 
-/// Responds to a WebSocket handshake. The connection's task then continues with [`serve`].
-pub(crate) fn upgrade(connection: &Connection, mut request: HttpRequest) -> HttpResponse {
+/// Responds to a WebSocket handshake. The connection's task then continues with
+/// [`serve_websocket`].
+pub(crate) fn upgrade_to_websocket(
+    connection: &ClientConnection,
+    mut request: HttpRequest,
+) -> HttpResponse {
     match soketto::handshake::http::Server::new().receive_request(&request) {
         Ok(mut response) => {
-            if request.headers().contains_key(RESUMABLE) {
+            if request.headers().contains_key(RESUMABLE_HEADER) {
                 connection.is_resumable.store(true, Relaxed);
-                response.headers_mut().insert(RESUMABLE, HeaderValue::from_static("1"));
+                response.headers_mut().insert(RESUMABLE_HEADER, HeaderValue::from_static("1"));
             }
             *connection.upgrade.lock() = Some(hyper::upgrade::on(&mut request));
-            response.map(|()| ResponseBody::default())
+            response.map(|()| HttpResponseBody::default())
         }
         Err(error) => {
             let text = format!("cannot become a WebSocket: {error}\n");
-            page(StatusCode::BAD_REQUEST, "text/plain", text)
+            new_http_response(StatusCode::BAD_REQUEST, "text/plain", text)
         }
     }
 }
 
 /// Serves a WebSocket until either side closes it.
-pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Connection>) {
-    let (queue, queued) = mpsc::channel(RPC_SOCKET_MESSAGE_COUNT_MAX);
+pub(crate) async fn serve_websocket(
+    port: Arc<RpcPort>,
+    socket: Upgraded,
+    connection: Arc<ClientConnection>,
+) {
+    let (queue, queued) = mpsc::channel(RPC_WEBSOCKET_MESSAGE_COUNT_MAX);
     let is_resumable = connection.is_resumable.load(Relaxed);
-    let mut session = Session::new(connection, queue);
+    let mut session = WebSocketSession::new(connection, queue);
     if is_resumable {
-        session = session.resumable(port.filter.cursor_relay.clone());
+        session = session.into_resumable(port.filter.cursor_relay.clone());
     }
     let session = Arc::new(session);
-    let bytes_max = port.request_bytes_max + if is_resumable { LINE_BYTES_MAX } else { 0 };
-    let closing = port.stop.sockets.cancelled().map(|()| CloseFrame::new(SERVICE_RESTART, ""));
+    let bytes_max = port.request_bytes_max + if is_resumable { CONTROL_LINE_BYTES_MAX } else { 0 };
+    let closing =
+        port.shutdown.websockets.cancelled().map(|()| CloseFrame::new(CLOSE_SERVICE_RESTART, ""));
     let on_message = |text| {
         if is_resumable {
-            forwarded::accept(&port, &session, text).left_future()
+            forwarded::accept_forwarder_message(&port, &session, text).left_future()
         } else {
-            answer(port.clone(), session.clone(), text).right_future()
+            respond_to_message(port.clone(), session.clone(), text).right_future()
         }
     };
-    run(socket, &session, queued, bytes_max, closing, on_message).await;
+    run_websocket_loop(socket, &session, queued, bytes_max, closing, on_message).await;
 }
 
 /// Reads a client's messages and writes those in `queued`, until the client disconnects or
 /// `closing` completes. `on_message` returns the task that responds to a message; the number of
 /// such tasks is limited.
-pub(super) async fn run<F: Future<Output = ()> + Send + 'static>(
+pub(super) async fn run_websocket_loop<F: Future<Output = ()> + Send + 'static>(
     socket: Upgraded,
-    session: &Arc<Session>,
-    queued: mpsc::Receiver<ServerMessage>,
+    session: &Arc<WebSocketSession>,
+    queued: mpsc::Receiver<OutgoingFrame>,
     message_bytes_max: usize,
     closing: impl Future<Output = CloseFrame> + Send,
-    mut on_message: impl FnMut(RequestText) -> F + Send,
+    mut on_message: impl FnMut(RequestBuffer) -> F + Send,
 ) {
     let connection = &session.connection;
     let (reader, writer) = tokio::io::split(TokioIo::new(socket));
-    let mut frames = FrameReader::new(reader, connection.clone(), message_bytes_max);
+    let mut frames = WebSocketReader::new(reader, connection.clone(), message_bytes_max);
     let mut closing = pin!(closing);
-    let mut writing = pin!(write(BufWriter::new(writer), queued));
+    let mut writing = pin!(write_frames_to_client(BufWriter::new(writer), queued));
     let mut running = JoinSet::new();
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     let mut has_received_frame = true;
     let code = loop {
         let may_read = running.is_empty()
-            || running.len() < RPC_SOCKET_MESSAGE_COUNT_MAX && connection.may_ask();
+            || running.len() < RPC_WEBSOCKET_MESSAGE_COUNT_MAX && connection.has_request_capacity();
         let incoming = tokio::select! {
             // The client has disconnected or stopped reading.
             _ = &mut writing => return,
             close = &mut closing => break close.0,
             Some(_) = running.join_next() => continue,
-            () = sleep(ROOM_RETRY), if !may_read => continue,
+            () = sleep(CAPACITY_POLL_INTERVAL), if !may_read => continue,
             _ = pings.tick() => {
                 if !has_received_frame && connection.idle_time() > PING_INTERVAL {
                     return;
                 }
                 has_received_frame = false;
-                let _full_or_gone = session.queue.try_send(ServerMessage::Ping);
+                let _full_or_gone = session.queue.try_send(OutgoingFrame::Ping);
                 continue;
             }
             incoming = frames.next(), if may_read => incoming,
         };
         has_received_frame = true;
         match incoming {
-            Ok(Some(ClientMessage::Message(text))) => {
+            Ok(Some(IncomingWebSocketMessage::Data(text))) => {
                 connection.record_request();
                 running.spawn(on_message(text));
             }
-            Ok(Some(ClientMessage::Ping(payload))) => {
-                let _full_or_gone = session.queue.try_send(ServerMessage::Pong(payload));
+            Ok(Some(IncomingWebSocketMessage::Ping(payload))) => {
+                let _full_or_gone = session.queue.try_send(OutgoingFrame::Pong(payload));
             }
-            Ok(Some(ClientMessage::Pong)) => {}
-            Ok(Some(ClientMessage::Close(code))) => break code.map(Vec::from).unwrap_or_default(),
+            Ok(Some(IncomingWebSocketMessage::Pong)) => {}
+            Ok(Some(IncomingWebSocketMessage::Close(code))) => {
+                break code.map(Vec::from).unwrap_or_default();
+            }
             Ok(None) => return,
             Err(error) => {
                 tracing::debug!(%error, "closing a WebSocket connection after a read error");
                 let Some(code) = error.close_code() else { return };
-                if let FrameError::TooLong(bytes_max) = error {
+                if let WebSocketReadError::TooLarge(bytes_max) = error {
                     // No client can match this error to its call, but all fail their calls at the
                     // close.
                     let session = session.clone();
-                    let text = error_response(RpcError::request_too_big(bytes_max));
+                    let text = null_id_error_response(RpcError::request_too_big(bytes_max));
                     running.spawn(async move { session.send(text).await });
                 }
                 break CloseFrame::new(code, &error.to_string()).0;
@@ -168,26 +179,30 @@ pub(super) async fn run<F: Future<Output = ()> + Send + 'static>(
         }
     };
     let finish = async {
-        let _late =
-            timeout(CLOSE_TIME, async { while running.join_next().await.is_some() {} }).await;
-        let _gone = session.queue.send(ServerMessage::Close(code)).await;
+        let _late = timeout(CLOSE_HANDSHAKE_TIMEOUT, async {
+            while running.join_next().await.is_some() {}
+        })
+        .await;
+        let _gone = session.queue.send(OutgoingFrame::Close(code)).await;
     };
-    let _cut =
-        timeout(2 * CLOSE_TIME, async { tokio::join!(writing, finish, frames.discard()) }).await;
+    let _cut = timeout(2 * CLOSE_HANDSHAKE_TIMEOUT, async {
+        tokio::join!(writing, finish, frames.discard_until_closed())
+    })
+    .await;
 }
 
 /// Writes queued messages to the socket, up to and including the close frame.
-async fn write(
+async fn write_frames_to_client(
     mut writer: impl AsyncWrite + Unpin,
-    mut queued: mpsc::Receiver<ServerMessage>,
+    mut queued: mpsc::Receiver<OutgoingFrame>,
 ) -> io::Result<()> {
     let mut codec = Codec::new();
     while let Some(next) = queued.recv().await {
         let (opcode, payload) = match &next {
-            ServerMessage::Text(text, _reservation) => (OpCode::Text, text.as_bytes()),
-            ServerMessage::Ping => (OpCode::Ping, [].as_slice()),
-            ServerMessage::Pong(payload) => (OpCode::Pong, payload.as_slice()),
-            ServerMessage::Close(code) => (OpCode::Close, code.as_slice()),
+            OutgoingFrame::Text(text, _reservation) => (OpCode::Text, text.as_bytes()),
+            OutgoingFrame::Ping => (OpCode::Ping, [].as_slice()),
+            OutgoingFrame::Pong(payload) => (OpCode::Pong, payload.as_slice()),
+            OutgoingFrame::Close(code) => (OpCode::Close, code.as_slice()),
         };
         let mut header = Header::new(opcode);
         header.set_payload_len(payload.len());
@@ -204,9 +219,13 @@ async fn write(
 }
 
 /// Responds to one message, then starts the subscriptions that it requested.
-async fn answer(port: Arc<Port>, session: Arc<Session>, text: RequestText) {
-    let _busy = session.connection.begin_call();
-    let message = Arc::new(Message::new(session.clone()));
+async fn respond_to_message(
+    port: Arc<RpcPort>,
+    session: Arc<WebSocketSession>,
+    text: RequestBuffer,
+) {
+    let _busy = session.connection.start_call();
+    let message = Arc::new(MessageContext::new(session.clone()));
     let answer = tokio::select! {
         () = session.queue.closed() => return,
         answer = port.respond(&text.bytes, &session.connection, Some(&message)) => answer,
@@ -215,7 +234,7 @@ async fn answer(port: Arc<Port>, session: Arc<Session>, text: RequestText) {
     if let Some(answer) = answer {
         session.send(answer).await;
     }
-    for subscription in message.take_subscriptions() {
+    for subscription in message.take_subscription_tasks() {
         port.tasks.spawn(subscription);
     }
 }

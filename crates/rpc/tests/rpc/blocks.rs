@@ -1,14 +1,16 @@
 //! Tests the JSON of blocks, transactions and receipts, field by field.
 
-use crate::fixture::{BOB, STORE, alice, call, cheap_transfer, node, raw, transfer};
+use crate::fixture::{
+    BOB, STORE_CODE, alice, contract_call, encode_raw, start_node, transfer, underpriced_transfer,
+};
 use serde_json::{Value, json};
 
-const UNKNOWN: &str = "0x00000000000000000000000000000000000000000000000000000000deadbeef";
+const UNKNOWN_HASH: &str = "0x00000000000000000000000000000000000000000000000000000000deadbeef";
 
 #[tokio::test]
 async fn block_json_matches_geth() {
-    let node = node().await;
-    let block = node.append(&[transfer(0, 5)]);
+    let node = start_node().await;
+    let block = node.append_block(&[transfer(0, 5)]);
     let header = &block.header;
     let mut expected = json!({
         "hash": block.hash(),
@@ -38,29 +40,29 @@ async fn block_json_matches_geth() {
         "transactions": [block.transactions[0].tx_hash()],
     });
     let client = node.client;
-    let length = client.result("debug_getRawBlock", json!(["0x1"])).await;
+    let length = client.call("debug_getRawBlock", json!(["0x1"])).await;
     let length = (length.as_str().unwrap().len() - 2) / 2;
     expected["size"] = json!(format!("{length:#x}"));
 
     for params in [json!(["0x1", false]), json!(["latest"]), json!(["finalized", null])] {
-        assert_eq!(client.result("eth_getBlockByNumber", params).await, expected);
+        assert_eq!(client.call("eth_getBlockByNumber", params).await, expected);
     }
-    let by_hash = client.result("eth_getBlockByHash", json!([block.hash(), false])).await;
+    let by_hash = client.call("eth_getBlockByHash", json!([block.hash(), false])).await;
     assert_eq!(by_hash, expected);
 
     let mut expected_header = expected.clone();
     for name in ["size", "transactions", "uncles", "withdrawals"] {
         expected_header.as_object_mut().unwrap().remove(name);
     }
-    assert_eq!(client.result("eth_getHeaderByNumber", json!(["latest"])).await, expected_header);
-    assert_eq!(client.result("eth_getHeaderByHash", json!([block.hash()])).await, expected_header);
+    assert_eq!(client.call("eth_getHeaderByNumber", json!(["latest"])).await, expected_header);
+    assert_eq!(client.call("eth_getHeaderByHash", json!([block.hash()])).await, expected_header);
 
-    expected["transactions"] = json!([transaction(&block, 0)]);
-    assert_eq!(client.result("eth_getBlockByNumber", json!(["0x1", true])).await, expected);
+    expected["transactions"] = json!([expected_transfer_json(&block, 0)]);
+    assert_eq!(client.call("eth_getBlockByNumber", json!(["0x1", true])).await, expected);
 }
 
 /// Returns the expected JSON of Alice's first value transfer, at `index` in `block`.
-fn transaction(block: &blockraft_primitives::SealedBlock, index: usize) -> Value {
+fn expected_transfer_json(block: &blockraft_primitives::SealedBlock, index: usize) -> Value {
     let tx = &block.transactions[index];
     let signature = tx.signature();
     let parity = format!("{:#x}", u8::from(signature.v()));
@@ -91,9 +93,9 @@ fn transaction(block: &blockraft_primitives::SealedBlock, index: usize) -> Value
 
 #[tokio::test]
 async fn transaction_is_found_by_hash_and_by_block_index() {
-    let node = node().await;
-    let block = node.append(&[transfer(0, 5)]);
-    let expected = transaction(&block, 0);
+    let node = start_node().await;
+    let block = node.append_block(&[transfer(0, 5)]);
+    let expected = expected_transfer_json(&block, 0);
     let hash = block.transactions[0].tx_hash();
     let rows = [
         ("eth_getTransactionByHash", json!([hash])),
@@ -101,9 +103,9 @@ async fn transaction_is_found_by_hash_and_by_block_index() {
         ("eth_getTransactionByBlockNumberAndIndex", json!(["latest", "0x0"])),
     ];
     for (method, params) in rows {
-        assert_eq!(node.client.result(method, params).await, expected, "{method}");
+        assert_eq!(node.client.call(method, params).await, expected, "{method}");
     }
-    let bytes = json!(raw(&block.transactions[0]));
+    let bytes = json!(encode_raw(&block.transactions[0]));
     let rows = [
         ("eth_getRawTransactionByHash", json!([hash])),
         ("eth_getRawTransactionByBlockHashAndIndex", json!([block.hash(), "0x0"])),
@@ -111,16 +113,19 @@ async fn transaction_is_found_by_hash_and_by_block_index() {
         ("debug_getRawTransaction", json!([hash])),
     ];
     for (method, params) in rows {
-        assert_eq!(node.client.result(method, params).await, bytes, "{method}");
+        assert_eq!(node.client.call(method, params).await, bytes, "{method}");
     }
 }
 
 #[tokio::test]
 async fn receipt_logs_include_their_block_positions() {
-    let node = node().await;
-    let contract = node.deploy(0, STORE);
-    let block =
-        node.append(&[transfer(1, 5), call(2, contract, &[1; 32]), call(3, contract, &[2; 32])]);
+    let node = start_node().await;
+    let contract = node.deploy(0, STORE_CODE);
+    let block = node.append_block(&[
+        transfer(1, 5),
+        contract_call(2, contract, &[1; 32]),
+        contract_call(3, contract, &[2; 32]),
+    ]);
     let hash = block.transactions[2].tx_hash();
     let receipt = &block.receipts[2];
     let position = json!({
@@ -146,31 +151,30 @@ async fn receipt_logs_include_their_block_positions() {
         "from": format!("{:#x}", alice().address()),
         "to": format!("{contract:#x}"),
         "contractAddress": null,
-        "gasUsed": format!("{:#x}", block.gas_used_by(2)),
+        "gasUsed": format!("{:#x}", block.transaction_gas_used(2)),
         "cumulativeGasUsed": format!("{:#x}", receipt.cumulative_gas_used),
         "effectiveGasPrice": format!("{:#x}", block.effective_gas_price(2)),
         "logsBloom": receipt.bloom_slow(),
         "logs": [log],
     }));
     let client = node.client;
-    assert_eq!(client.result("eth_getTransactionReceipt", json!([hash])).await, expected);
-    let all = client.result("eth_getBlockReceipts", json!(["latest"])).await;
+    assert_eq!(client.call("eth_getTransactionReceipt", json!([hash])).await, expected);
+    let all = client.call("eth_getBlockReceipts", json!(["latest"])).await;
     assert_eq!((all.as_array().unwrap().len(), &all[2]), (3, &expected));
-    let by_hash = client.result("eth_getBlockReceipts", json!([block.hash()])).await;
+    let by_hash = client.call("eth_getBlockReceipts", json!([block.hash()])).await;
     assert_eq!(by_hash, all);
 
     let creation = node.store.block(1).unwrap().unwrap();
-    let creation = client
-        .result("eth_getTransactionReceipt", json!([creation.transactions[0].tx_hash()]))
-        .await;
+    let creation =
+        client.call("eth_getTransactionReceipt", json!([creation.transactions[0].tx_hash()])).await;
     assert_eq!(creation["contractAddress"], format!("{contract:#x}"));
     assert_eq!(creation["to"], Value::Null);
 }
 
 #[tokio::test]
 async fn transaction_and_uncle_counts_match_the_block_by_number_or_hash() {
-    let node = node().await;
-    let block = node.append(&[transfer(0, 1), transfer(1, 1)]);
+    let node = start_node().await;
+    let block = node.append_block(&[transfer(0, 1), transfer(1, 1)]);
     let rows = [
         ("eth_getBlockTransactionCountByNumber", json!(["latest"]), json!("0x2")),
         ("eth_getBlockTransactionCountByHash", json!([block.hash()]), json!("0x2")),
@@ -179,45 +183,45 @@ async fn transaction_and_uncle_counts_match_the_block_by_number_or_hash() {
         ("eth_getUncleCountByBlockHash", json!([block.hash()]), json!("0x0")),
     ];
     for (method, params, expected) in rows {
-        assert_eq!(node.client.result(method, params).await, expected, "{method}");
+        assert_eq!(node.client.call(method, params).await, expected, "{method}");
     }
 }
 
 #[tokio::test]
 async fn unknown_blocks_and_transactions_return_null() {
-    let node = node().await;
+    let node = start_node().await;
     let rows = [
         ("eth_getBlockByNumber", json!(["0x99", true])),
-        ("eth_getBlockByHash", json!([UNKNOWN, true])),
+        ("eth_getBlockByHash", json!([UNKNOWN_HASH, true])),
         ("eth_getHeaderByNumber", json!(["0x99"])),
-        ("eth_getHeaderByHash", json!([UNKNOWN])),
-        ("eth_getBlockReceipts", json!([UNKNOWN])),
+        ("eth_getHeaderByHash", json!([UNKNOWN_HASH])),
+        ("eth_getBlockReceipts", json!([UNKNOWN_HASH])),
         ("eth_getBlockTransactionCountByNumber", json!(["0x99"])),
-        ("eth_getBlockTransactionCountByHash", json!([UNKNOWN])),
-        ("eth_getTransactionByHash", json!([UNKNOWN])),
-        ("eth_getTransactionByBlockHashAndIndex", json!([UNKNOWN, "0x0"])),
+        ("eth_getBlockTransactionCountByHash", json!([UNKNOWN_HASH])),
+        ("eth_getTransactionByHash", json!([UNKNOWN_HASH])),
+        ("eth_getTransactionByBlockHashAndIndex", json!([UNKNOWN_HASH, "0x0"])),
         ("eth_getTransactionByBlockNumberAndIndex", json!(["0x0", "0x0"])),
-        ("eth_getTransactionReceipt", json!([UNKNOWN])),
-        ("eth_getRawTransactionByHash", json!([UNKNOWN])),
+        ("eth_getTransactionReceipt", json!([UNKNOWN_HASH])),
+        ("eth_getRawTransactionByHash", json!([UNKNOWN_HASH])),
         ("eth_getUncleByBlockNumberAndIndex", json!(["0x0", "0x0"])),
-        ("eth_getUncleByBlockHashAndIndex", json!([UNKNOWN, "0x0"])),
-        ("eth_getUncleCountByBlockHash", json!([UNKNOWN])),
+        ("eth_getUncleByBlockHashAndIndex", json!([UNKNOWN_HASH, "0x0"])),
+        ("eth_getUncleCountByBlockHash", json!([UNKNOWN_HASH])),
     ];
     for (method, params) in rows {
-        assert_eq!(node.client.result(method, params).await, Value::Null, "{method}");
+        assert_eq!(node.client.call(method, params).await, Value::Null, "{method}");
     }
 }
 
 #[tokio::test]
 async fn pending_block_applies_pooled_transactions_to_the_head() {
-    let node = node().await;
-    let block = node.append(&[transfer(0, 5)]);
+    let node = start_node().await;
+    let block = node.append_block(&[transfer(0, 5)]);
     let tx = transfer(1, 6);
     let client = node.client;
-    client.result("eth_sendRawTransaction", json!([raw(&tx)])).await;
+    client.call("eth_sendRawTransaction", json!([encode_raw(&tx)])).await;
     // This transaction cannot pay the base fee, so the pending block omits it.
-    client.result("eth_sendRawTransaction", json!([raw(&cheap_transfer(2))])).await;
-    let pending = client.result("eth_getBlockByNumber", json!(["pending", false])).await;
+    client.call("eth_sendRawTransaction", json!([encode_raw(&underpriced_transfer(2))])).await;
+    let pending = client.call("eth_getBlockByNumber", json!(["pending", false])).await;
     let pending_field = |name: &str| pending[name].clone();
     assert_eq!(pending_field("number"), "0x2");
     assert_eq!(pending_field("parentHash"), json!(block.hash()));
@@ -226,24 +230,24 @@ async fn pending_block_applies_pooled_transactions_to_the_head() {
         [pending_field("hash"), pending_field("nonce"), pending_field("miner")],
         [const { Value::Null }; 3]
     );
-    let full = client.result("eth_getBlockByNumber", json!(["pending", true])).await;
+    let full = client.call("eth_getBlockByNumber", json!(["pending", true])).await;
     assert_eq!(full["transactions"][0]["hash"], json!(tx.tx_hash()));
     assert_eq!(full["transactions"][0]["blockHash"], Value::Null);
-    let count = client.result("eth_getBlockTransactionCountByNumber", json!(["pending"])).await;
+    let count = client.call("eth_getBlockTransactionCountByNumber", json!(["pending"])).await;
     assert_eq!(count, "0x1");
 }
 
 #[tokio::test]
 async fn raw_encodings_decode_to_the_same_hashes() {
     use alloy_primitives::{Bytes, keccak256};
-    let node = node().await;
-    let block = node.append(&[transfer(0, 5)]);
+    let node = start_node().await;
+    let block = node.append_block(&[transfer(0, 5)]);
     let header: Bytes =
-        serde_json::from_value(node.client.result("debug_getRawHeader", json!(["0x1"])).await)
+        serde_json::from_value(node.client.call("debug_getRawHeader", json!(["0x1"])).await)
             .unwrap();
     assert_eq!(keccak256(header), block.hash());
-    let receipts = node.client.result("debug_getRawReceipts", json!(["0x1"])).await;
+    let receipts = node.client.call("debug_getRawReceipts", json!(["0x1"])).await;
     assert!(receipts[0].as_str().unwrap().starts_with("0x02"), "{receipts}");
-    let bad = node.client.refusal("debug_getRawHeader", json!(["2"])).await;
+    let bad = node.client.error_code_and_message("debug_getRawHeader", json!(["2"])).await;
     assert_eq!(bad.0, -32602);
 }

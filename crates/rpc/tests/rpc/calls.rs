@@ -1,55 +1,58 @@
 //! Tests `eth_call`, `eth_estimateGas` and `eth_createAccessList`.
 
-use crate::fixture::{BOB, ECHO, LOOP, NOBODY, STORE, alice, node, node_of};
+use crate::fixture::{
+    ABSENT_ACCOUNT, BOB, ECHO_CODE, ENDLESS_LOOP_CODE, STORE_CODE, alice, start_node,
+    start_node_with_genesis,
+};
 use alloy_primitives::U64;
 use blockraft_primitives::ClusterGenesis;
 use serde_json::{Value, json};
 
 /// The ABI encoding of `Error("user error")`, in hex.
-const USER_ERROR: &str = "08c379a00000000000000000000000000000000000000000000000000000000000000020000000000000000000000000000000000000000000000000000000000000000a75736572206572726f7200000000000000000000000000000000000000000000";
+const USER_ERROR_REVERT_DATA: &str = "08c379a00000000000000000000000000000000000000000000000000000000000000020000000000000000000000000000000000000000000000000000000000000000a75736572206572726f7200000000000000000000000000000000000000000000";
 
 #[tokio::test]
 async fn eth_call_returns_the_contract_output() {
-    let node = node().await;
-    let echo = node.deploy(0, ECHO);
+    let node = start_node().await;
+    let echo = node.deploy(0, ECHO_CODE);
     let client = node.client;
     let request = json!({"to": echo, "input": "0x010203"});
     for params in [json!([request]), json!([request, "latest"]), json!([request, "pending"])] {
-        assert_eq!(client.result("eth_call", params).await, "0x010203");
+        assert_eq!(client.call("eth_call", params).await, "0x010203");
     }
     // `data` is the old name.
     let old = json!([{"to": echo, "data": "0x01"}]);
-    assert_eq!(client.result("eth_call", old).await, "0x01");
+    assert_eq!(client.call("eth_call", old).await, "0x01");
     // The account has no code before the deployment.
-    assert_eq!(client.result("eth_call", json!([request, "0x0"])).await, "0x");
-    let refusal = client.refusal("eth_call", json!([request, "0x99"])).await;
+    assert_eq!(client.call("eth_call", json!([request, "0x0"])).await, "0x");
+    let refusal = client.error_code_and_message("eth_call", json!([request, "0x99"])).await;
     assert_eq!(refusal, (-32000, "header not found".to_owned()));
 }
 
 #[tokio::test]
 async fn revert_returns_error_code_3_with_data() {
-    let node = node().await;
-    let echo = node.deploy(0, ECHO);
+    let node = start_node().await;
+    let echo = node.deploy(0, ECHO_CODE);
     let client = node.client;
     // The echo contract reverts with its whole input when that begins with a zero byte.
     let plain = json!([{"to": echo, "input": "0x00aa"}]);
     let expected = json!({"code": 3, "message": "execution reverted", "data": "0x00aa"});
     for method in ["eth_call", "eth_estimateGas"] {
-        assert_eq!(client.error(method, plain.clone()).await, expected, "{method}");
+        assert_eq!(client.call_error(method, plain.clone()).await, expected, "{method}");
     }
     // This code copies the 100 bytes of an `Error(string)` from its own end, and reverts with them.
-    let code = format!("0x6064600a5f3960645ffd{USER_ERROR}");
-    let overrides = json!({NOBODY.to_string(): {"code": code}});
-    let call = json!([{"to": NOBODY}, "latest", overrides]);
-    let error = client.error("eth_call", call).await;
+    let code = format!("0x6064600a5f3960645ffd{USER_ERROR_REVERT_DATA}");
+    let overrides = json!({ABSENT_ACCOUNT.to_string(): {"code": code}});
+    let call = json!([{"to": ABSENT_ACCOUNT}, "latest", overrides]);
+    let error = client.call_error("eth_call", call).await;
     assert_eq!(error["code"], 3);
     assert_eq!(error["message"], "execution reverted: user error");
-    assert_eq!(error["data"], format!("0x{USER_ERROR}"));
+    assert_eq!(error["data"], format!("0x{USER_ERROR_REVERT_DATA}"));
 }
 
 #[tokio::test]
 async fn evm_halt_errors_match_geth() {
-    let node = node().await;
+    let node = start_node().await;
     let rows = [
         ("0xfe", "invalid opcode: INVALID"),
         ("0x600056", "invalid jump destination"),
@@ -57,16 +60,16 @@ async fn evm_halt_errors_match_geth() {
         ("0x5b5f56", "out of gas"),
     ];
     for (code, text) in rows {
-        let overrides = json!({NOBODY.to_string(): {"code": code}});
-        let call = json!([{"to": NOBODY, "gas": "0x186a0"}, "latest", overrides]);
-        let refusal = node.client.refusal("eth_call", call).await;
+        let overrides = json!({ABSENT_ACCOUNT.to_string(): {"code": code}});
+        let call = json!([{"to": ABSENT_ACCOUNT, "gas": "0x186a0"}, "latest", overrides]);
+        let refusal = node.client.error_code_and_message("eth_call", call).await;
         assert!(refusal.0 == -32000 && refusal.1.starts_with(text), "{text}: {refusal:?}");
     }
 }
 
 #[tokio::test]
 async fn eth_call_applies_state_and_block_overrides() {
-    let node = node().await;
+    let node = start_node().await;
     let client = node.client;
     let word = |n: u64| json!(format!("{n:#066x}"));
     // sload(0); number; balance(self): each returned as a word.
@@ -88,40 +91,41 @@ async fn eth_call_applies_state_and_block_overrides() {
     ];
     for (code, mut account, block, expected) in rows {
         account["code"] = json!(code);
-        let params = json!([{"to": NOBODY}, "latest", {NOBODY.to_string(): account}, block]);
-        assert_eq!(client.result("eth_call", params).await, expected, "{code}");
+        let params =
+            json!([{"to": ABSENT_ACCOUNT}, "latest", {ABSENT_ACCOUNT.to_string(): account}, block]);
+        assert_eq!(client.call("eth_call", params).await, expected, "{code}");
     }
     // An override can replace a precompile with code, or move it to another address.
     let identity = "0x0000000000000000000000000000000000000004";
     let request = |to: &str| json!({"to": to, "input": "0x0102"});
     let replaced = json!([request(identity), "latest", {identity: {"code": "0x602a5f5260205ff3"}}]);
-    assert_eq!(client.result("eth_call", replaced).await, word(42));
-    let move_override = json!({identity: {"movePrecompileToAddress": NOBODY}});
-    let moved = json!([request(&NOBODY.to_string()), "latest", move_override]);
-    assert_eq!(client.result("eth_call", moved).await, "0x0102");
-    let not_a_precompile = json!([request(identity), "latest", {BOB.to_string(): {"movePrecompileToAddress": NOBODY}}]);
+    assert_eq!(client.call("eth_call", replaced).await, word(42));
+    let move_override = json!({identity: {"movePrecompileToAddress": ABSENT_ACCOUNT}});
+    let moved = json!([request(&ABSENT_ACCOUNT.to_string()), "latest", move_override]);
+    assert_eq!(client.call("eth_call", moved).await, "0x0102");
+    let not_a_precompile = json!([request(identity), "latest", {BOB.to_string(): {"movePrecompileToAddress": ABSENT_ACCOUNT}}]);
     let text = format!("account {BOB} is not a precompile");
-    assert_eq!(client.refusal("eth_call", not_a_precompile).await, (-32000, text));
+    assert_eq!(client.error_code_and_message("eth_call", not_a_precompile).await, (-32000, text));
     // Without a price the base fee reads zero; with one it is the block's.
-    let base_fee = json!({NOBODY.to_string(): {"code": "0x485f5260205ff3"}});
-    let free = json!([{"to": NOBODY}, "latest", base_fee]);
-    assert_eq!(client.result("eth_call", free).await, word(0));
+    let base_fee = json!({ABSENT_ACCOUNT.to_string(): {"code": "0x485f5260205ff3"}});
+    let free = json!([{"to": ABSENT_ACCOUNT}, "latest", base_fee]);
+    assert_eq!(client.call("eth_call", free).await, word(0));
     let priced = json!([
-        {"from": alice().address(), "to": NOBODY, "gas": "0x186a0", "maxFeePerGas": "0x77359400"},
+        {"from": alice().address(), "to": ABSENT_ACCOUNT, "gas": "0x186a0", "maxFeePerGas": "0x77359400"},
         "latest", base_fee,
     ]);
     let head = node.store.head().base_fee_per_gas.unwrap();
-    assert_eq!(client.result("eth_call", priced).await, word(head));
+    assert_eq!(client.call("eth_call", priced).await, word(head));
 }
 
 #[tokio::test]
 async fn unaffordable_call_is_rejected_before_execution() {
-    let node = node().await;
-    let request = json!([{"from": NOBODY, "to": BOB, "value": "0x1", "gas": "0x5208"}]);
+    let node = start_node().await;
+    let request = json!([{"from": ABSENT_ACCOUNT, "to": BOB, "value": "0x1", "gas": "0x5208"}]);
     let text = format!(
-        "err: insufficient funds for gas * price + value: address {NOBODY} have 0 want 1 (supplied gas 21000)"
+        "err: insufficient funds for gas * price + value: address {ABSENT_ACCOUNT} have 0 want 1 (supplied gas 21000)"
     );
-    assert_eq!(node.client.refusal("eth_call", request).await, (-32000, text));
+    assert_eq!(node.client.error_code_and_message("eth_call", request).await, (-32000, text));
 
     let from = alice().address();
     let base_fee = node.store.head().base_fee_per_gas.unwrap();
@@ -130,71 +134,73 @@ async fn unaffordable_call_is_rejected_before_execution() {
     );
     for price in ["gasPrice", "maxFeePerGas"] {
         let request = json!([{"from": from, "to": BOB, "gas": "0x5208", price: "0x1"}]);
-        let refusal = node.client.refusal("eth_call", request.clone()).await;
+        let refusal = node.client.error_code_and_message("eth_call", request.clone()).await;
         assert_eq!(refusal, (-32000, format!("err: {fee_error} (supplied gas 21000)")));
-        let refusal = node.client.refusal("eth_estimateGas", request).await;
+        let refusal = node.client.error_code_and_message("eth_estimateGas", request).await;
         assert_eq!(refusal, (-32000, format!("failed with 21000 gas: {fee_error}")));
     }
 }
 
 #[tokio::test]
 async fn infinite_loop_stops_at_the_gas_cap() {
-    let node = node().await;
-    let contract = node.deploy(0, LOOP);
+    let node = start_node().await;
+    let contract = node.deploy(0, ENDLESS_LOOP_CODE);
     let call = json!([{"to": contract, "gas": "0xffffffffffff"}]);
-    let refusal = node.client.refusal("eth_call", call).await;
+    let refusal = node.client.error_code_and_message("eth_call", call).await;
     assert_eq!(refusal, (-32000, "out of gas".to_owned()));
-    let estimate = node.client.refusal("eth_estimateGas", json!([{"to": contract}])).await;
+    let estimate =
+        node.client.error_code_and_message("eth_estimateGas", json!([{"to": contract}])).await;
     assert_eq!(estimate, (-32000, "gas required exceeds allowance (16777216)".to_owned()));
 }
 
 #[tokio::test]
 async fn gas_estimates_are_sufficient_and_tight() {
-    let node = node().await;
-    let store = node.deploy(0, STORE);
+    let node = start_node().await;
+    let store = node.deploy(0, STORE_CODE);
     let client = node.client;
     let from = alice().address();
     let transfer = json!([{"from": from, "to": BOB, "value": "0x1"}]);
-    assert_eq!(client.result("eth_estimateGas", transfer).await, "0x5208");
+    assert_eq!(client.call("eth_estimateGas", transfer).await, "0x5208");
 
     // The next block's base fee is sufficient, although the last block's was higher.
-    let history = client.result("eth_feeHistory", json!(["0x1", "latest", []])).await;
+    let history = client.call("eth_feeHistory", json!(["0x1", "latest", []])).await;
     let next = &history["baseFeePerGas"][1];
     let at_next_base_fee =
         json!([{"from": from, "to": BOB, "maxFeePerGas": next, "maxPriorityFeePerGas": "0x0"}]);
-    assert_eq!(client.result("eth_estimateGas", at_next_base_fee).await, "0x5208");
+    assert_eq!(client.call("eth_estimateGas", at_next_base_fee).await, "0x5208");
 
     let input = format!("0x{}", "11".repeat(32));
     let call = json!({"from": from, "to": store, "input": input});
-    let estimate = client.result("eth_estimateGas", json!([call])).await;
+    let estimate = client.call("eth_estimateGas", json!([call])).await;
     let estimate = u64::from_str_radix(&estimate.as_str().unwrap()[2..], 16).unwrap();
-    let block = node.append(&[crate::fixture::call(1, store, &[0x11; 32])]);
+    let block = node.append_block(&[crate::fixture::contract_call(1, store, &[0x11; 32])]);
     let used = block.receipts[0].cumulative_gas_used;
     assert!(estimate >= used && estimate <= used + used / 50, "{estimate} for {used}");
 
-    let unfunded = json!([{"from": NOBODY, "to": BOB, "value": "0x1", "gasPrice": "0x77359400"}]);
-    let refusal = client.refusal("eth_estimateGas", unfunded).await;
+    let unfunded =
+        json!([{"from": ABSENT_ACCOUNT, "to": BOB, "value": "0x1", "gasPrice": "0x77359400"}]);
+    let refusal = client.error_code_and_message("eth_estimateGas", unfunded).await;
     assert_eq!(refusal, (-32000, "insufficient funds for transfer".to_owned()));
-    let balance = client.result("eth_getBalance", json!([from, "latest"])).await;
+    let balance = client.call("eth_getBalance", json!([from, "latest"])).await;
     let whole_balance =
         json!([{"from": from, "to": BOB, "value": balance, "gasPrice": "0x77359400"}]);
-    let refusal = client.refusal("eth_estimateGas", whole_balance).await;
+    let refusal = client.error_code_and_message("eth_estimateGas", whole_balance).await;
     assert_eq!(refusal, (-32000, "insufficient funds for transfer".to_owned()));
 }
 
 #[tokio::test]
 async fn created_access_list_contains_touched_state() {
-    let node = node().await;
-    let store = node.deploy(0, STORE);
+    let node = start_node().await;
+    let store = node.deploy(0, STORE_CODE);
     let call = json!([{"from": alice().address(), "to": store, "input": "0x01"}]);
-    let list = node.client.result("eth_createAccessList", call).await;
+    let list = node.client.call("eth_createAccessList", call).await;
     let zero = "0x0000000000000000000000000000000000000000000000000000000000000000";
     let expected = json!([{"address": format!("{store:#x}"), "storageKeys": [zero]}]);
     assert_eq!(list["accessList"], expected);
     assert!(list["gasUsed"].is_string() && list.get("error").is_none(), "{list}");
 
-    let failing = json!([{"to": NOBODY}, "latest", {NOBODY.to_string(): {"code": "0x5f5f545ffd"}}]);
-    let list = node.client.result("eth_createAccessList", failing).await;
+    let failing = json!([{"to": ABSENT_ACCOUNT}, "latest", {ABSENT_ACCOUNT.to_string(): {"code": "0x5f5f545ffd"}}]);
+    let list = node.client.call("eth_createAccessList", failing).await;
     assert_eq!(list["error"], "execution reverted");
 }
 
@@ -203,20 +209,25 @@ async fn state_gas_lets_a_call_use_up_to_the_block_gas_limit() {
     let mut genesis: Value =
         serde_json::from_str(include_str!("../../../../genesis/dev.json")).unwrap();
     genesis["config"]["amsterdamTime"] = json!(0);
-    let node = node_of(&ClusterGenesis::from_json(&genesis.to_string()).unwrap(), |_| {}).await;
+    let node =
+        start_node_with_genesis(&ClusterGenesis::from_json(&genesis.to_string()).unwrap(), |_| {})
+            .await;
     let client = node.client;
     // Returns 40,000 bytes of code, at 1,530 gas each.
     let deployment = json!([{"from": alice().address(), "input": "0x619c405ff3"}]);
-    let gas = client.result("eth_estimateGas", deployment.clone()).await;
+    let gas = client.call("eth_estimateGas", deployment.clone()).await;
     let gas: u64 = serde_json::from_value::<U64>(gas).unwrap().to();
     assert!((61_200_000..63_000_000).contains(&gas), "{gas}");
-    let code = client.result("eth_call", deployment).await;
+    let code = client.call("eth_call", deployment).await;
     assert_eq!(code, format!("0x{}", "00".repeat(40_000)));
 
     // Memory expansion that costs 20 million gas exceeds a transaction's limit, and 79 million
     // exceeds a call's.
-    let refusal = client.refusal("eth_estimateGas", json!([{"input": "0x5f6230d40052"}])).await;
+    let refusal = client
+        .error_code_and_message("eth_estimateGas", json!([{"input": "0x5f6230d40052"}]))
+        .await;
     assert_eq!(refusal, (-32000, "gas required exceeds allowance (100000000)".to_owned()));
-    let refusal = client.refusal("eth_call", json!([{"input": "0x5f6261a80052"}])).await;
+    let refusal =
+        client.error_code_and_message("eth_call", json!([{"input": "0x5f6261a80052"}])).await;
     assert_eq!(refusal, (-32000, "out of gas".to_owned()));
 }

@@ -1,12 +1,12 @@
 //! Tests the methods that need no block: chain, node and cluster information.
 
-use crate::fixture::node;
+use crate::fixture::start_node;
 use alloy_primitives::B256;
 use serde_json::json;
 
 #[tokio::test]
 async fn chain_and_client_identity_methods_return_expected_values() {
-    let node = node().await;
+    let node = start_node().await;
     let rows = [
         ("eth_chainId", json!([]), json!("0x539")),
         ("eth_blockNumber", json!([]), json!("0x0")),
@@ -33,13 +33,13 @@ async fn chain_and_client_identity_methods_return_expected_values() {
         ),
     ];
     for (method, params, expected) in rows {
-        assert_eq!(node.client.result(method, params).await, expected, "{method}");
+        assert_eq!(node.client.call(method, params).await, expected, "{method}");
     }
 }
 
 #[tokio::test]
 async fn status_reports_raft_head_block_and_pool() {
-    let node = node().await;
+    let node = start_node().await;
     let member = |id: u64| {
         json!({
             "id": id, "raftAddr": format!("127.0.0.1:{}", 8559 + id),
@@ -53,7 +53,7 @@ async fn status_reports_raft_head_block_and_pool() {
         "blockNumber": 0, "blockHash": node.store.head().hash(), "poolPending": 0, "poolQueued": 0,
         "clientVersion": "blockraft/test",
     });
-    assert_eq!(node.client.result("blockraft_status", json!([])).await, expected);
+    assert_eq!(node.client.call("blockraft_status", json!([])).await, expected);
 }
 
 #[tokio::test]
@@ -62,12 +62,12 @@ async fn evidence_rpc_lists_both_nodes_and_their_differing_execution_results() {
         "leader": 1, "term": 4, "blockNumber": 3, "parentHash": B256::repeat_byte(2), "transactions": [B256::repeat_byte(7)],
         "answers": [{ "node": 2, "outcomes": "0xaa" }, { "node": 3, "outcomes": "0xbb" }],
     }]);
-    assert_eq!(node().await.client.result("blockraft_evidence", json!([])).await, expected);
+    assert_eq!(start_node().await.client.call("blockraft_evidence", json!([])).await, expected);
 }
 
 #[tokio::test]
 async fn timeline_rpc_returns_the_processing_stages_that_the_node_observed() {
-    let node = node().await;
+    let node = start_node().await;
     let hash = B256::repeat_byte(9);
     let expected = json!({
         "transactionHash": hash, "blockNumber": 3, "blockHash": B256::repeat_byte(3),
@@ -78,7 +78,7 @@ async fn timeline_rpc_returns_the_processing_stages_that_the_node_observed() {
             "rooted": null, "proposed": null, "committed": null, "applied": 250,
         },
     });
-    assert_eq!(node.client.result("blockraft_txTimeline", json!([hash])).await, expected);
-    let unknown = node.client.result("blockraft_txTimeline", json!([B256::ZERO])).await;
+    assert_eq!(node.client.call("blockraft_txTimeline", json!([hash])).await, expected);
+    let unknown = node.client.call("blockraft_txTimeline", json!([B256::ZERO])).await;
     assert_eq!(unknown, json!(null));
 }

@@ -2,8 +2,8 @@
 //! documented.
 
 use crate::{
-    fixture::{Node, node_with},
-    http::{Answer, Client},
+    fixture::{TestNode, start_node_with_config},
+    http::{HttpResponse, RawHttpClient},
 };
 use alloy_consensus::Header;
 use alloy_eips::{
@@ -20,25 +20,25 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use tokio::{sync::mpsc, task::JoinSet};
 
-const NOW: u64 = 1_700_000_000;
-const SECRET: JwtSecret = JwtSecret::new([0x2a; 32]);
+const NOW_UNIX_SECONDS: u64 = 1_700_000_000;
+const JWT_SECRET: JwtSecret = JwtSecret::new([0x2a; 32]);
 
 /// A test node with a stub engine, which reports every payload as valid and never moves the head.
 struct EngineFixture {
-    node: Node,
-    client: Client,
+    node: TestNode,
+    client: RawHttpClient,
     _engine: JoinSet<()>,
 }
 
 async fn start_engine() -> EngineFixture {
     let (calls, mut call_receiver) = mpsc::channel(8);
-    let node = node_with(|config| {
-        config.ui = true;
+    let node = start_node_with_config(|config| {
+        config.serves_ui = true;
         config.engine = Some(EngineConfig {
             listen: "127.0.0.1:0".parse().expect("an address"),
-            secret: SECRET,
-            hosts: vec!["engine.example".to_owned()],
-            clock: Arc::new(|| NOW),
+            secret: JWT_SECRET,
+            allowed_hosts: vec!["engine.example".to_owned()],
+            clock: Arc::new(|| NOW_UNIX_SECONDS),
             calls,
             commit: "0x01234567".to_owned(),
         });
@@ -48,64 +48,67 @@ async fn start_engine() -> EngineFixture {
     engine.spawn(async move {
         while let Some(call) = call_receiver.recv().await {
             let _gone = match call {
-                EngineCall::NewPayload { hash, reply, .. } => {
-                    reply.begin().is_some_and(|(reply, _)| reply.send(Ok(valid(hash))).is_ok())
+                EngineCall::NewPayload { hash, responder, .. } => responder
+                    .start()
+                    .is_some_and(|(responder, _)| responder.send(Ok(valid_status(hash))).is_ok()),
+                EngineCall::ForkchoiceUpdated { state, responder, .. } => {
+                    let updated = ForkchoiceUpdated::new(valid_status(state.head_block_hash));
+                    responder
+                        .start()
+                        .is_some_and(|(responder, _)| responder.send(Ok(updated)).is_ok())
                 }
-                EngineCall::Forkchoice { state, reply, .. } => {
-                    let updated = ForkchoiceUpdated::new(valid(state.head_block_hash));
-                    reply.begin().is_some_and(|(reply, _)| reply.send(Ok(updated)).is_ok())
-                }
-                EngineCall::GetPayload { reply, .. } => {
+                EngineCall::GetPayload { responder, .. } => {
                     let unknown = Err(EngineError::UnknownPayload);
-                    reply.begin().is_some_and(|(reply, _)| reply.send(unknown).is_ok())
+                    responder.start().is_some_and(|(responder, _)| responder.send(unknown).is_ok())
                 }
             };
         }
     });
-    let client = Client::new(node.running.engine_addr().expect("it is served"));
+    let client = RawHttpClient::new(node.server.engine_addr().expect("it is served"));
     EngineFixture { node, client, _engine: engine }
 }
 
-fn valid(hash: B256) -> PayloadStatus {
+fn valid_status(hash: B256) -> PayloadStatus {
     PayloadStatus::new(PayloadStatusEnum::Valid, Some(hash))
 }
 
 impl EngineFixture {
-    async fn post(&self, headers: &str, method: &str, params: Value) -> Answer {
+    async fn post(&self, headers: &str, method: &str, params: Value) -> HttpResponse {
         let body = json!({"jsonrpc": "2.0", "id": 1, "method": method, "params": params});
         let headers = format!("Content-Type: application/json\r\n{headers}");
         self.client.send("POST", "/", &headers, &body.to_string()).await
     }
 
     /// Calls a method with a valid JWT, and returns the whole response.
-    async fn call(&self, method: &str, params: Value) -> Value {
-        let headers = format!("Host: localhost\r\n{}", bearer(NOW));
+    async fn call_raw(&self, method: &str, params: Value) -> Value {
+        let headers = format!("Host: localhost\r\n{}", authorization_header(NOW_UNIX_SECONDS));
         let response = self.post(&headers, method, params).await;
         assert_eq!(response.status, 200, "{}", response.body);
         response.json()
     }
 
-    async fn refusal(&self, method: &str, params: Value) -> (i64, String) {
-        let response = self.call(method, params).await;
+    async fn error_code_and_message(&self, method: &str, params: Value) -> (i64, String) {
+        let response = self.call_raw(method, params).await;
         let error = &response["error"];
         let text = error["message"].as_str().unwrap_or_else(|| panic!("{method}: {response}"));
         (error["code"].as_i64().expect("a code"), text.to_owned())
     }
 }
 
-fn bearer(issued_at: u64) -> String {
-    format!("Authorization: Bearer {}\r\n", SECRET.token(issued_at))
+fn authorization_header(issued_at: u64) -> String {
+    format!("Authorization: Bearer {}\r\n", JWT_SECRET.token(issued_at))
 }
 
 #[tokio::test]
 async fn engine_api_requires_a_fresh_jwt() {
     let fixture = start_engine().await;
-    let foreign = format!("Authorization: Bearer {}\r\n", JwtSecret::new([1; 32]).token(NOW));
+    let foreign =
+        format!("Authorization: Bearer {}\r\n", JwtSecret::new([1; 32]).token(NOW_UNIX_SECONDS));
     let rows = [
         (String::new(), "missing token"),
         (foreign, "signature is invalid"),
-        (bearer(NOW - 61), "stale token"),
-        (bearer(NOW + 61), "future token"),
+        (authorization_header(NOW_UNIX_SECONDS - 61), "stale token"),
+        (authorization_header(NOW_UNIX_SECONDS + 61), "future token"),
     ];
     for (header, text) in rows {
         let headers = format!("Host: localhost\r\n{header}");
@@ -118,7 +121,7 @@ async fn engine_api_requires_a_fresh_jwt() {
     assert_eq!(fixture.client.send("GET", "/", upgrade, "").await.status, 401);
     // A valid token does not bypass the host allowlist.
     for (host, status) in [("engine.example", 200), ("evil.example", 403)] {
-        let headers = format!("Host: {host}\r\n{}", bearer(NOW));
+        let headers = format!("Host: {host}\r\n{}", authorization_header(NOW_UNIX_SECONDS));
         let response = fixture.post(&headers, "eth_chainId", json!([])).await;
         assert_eq!(response.status, status, "{host}");
     }
@@ -127,12 +130,16 @@ async fn engine_api_requires_a_fresh_jwt() {
 #[tokio::test]
 async fn engine_port_serves_engine_and_regular_namespaces() {
     let fixture = start_engine().await;
-    assert_eq!(fixture.call("eth_chainId", json!([])).await["result"], "0x539");
-    assert_eq!(fixture.call("eth_syncing", json!([])).await["result"], false);
-    let versions = fixture.call("engine_getClientVersionV1", json!([{}])).await;
+    assert_eq!(fixture.call_raw("eth_chainId", json!([])).await["result"], "0x539");
+    assert_eq!(fixture.call_raw("eth_syncing", json!([])).await["result"], false);
+    let versions = fixture.call_raw("engine_getClientVersionV1", json!([{}])).await;
     assert_eq!(versions["result"][0]["name"], "BlockRaFT");
     // The public port does not serve the Engine API.
-    let refused = fixture.node.client.refusal("engine_exchangeCapabilities", json!([[]])).await;
+    let refused = fixture
+        .node
+        .client
+        .error_code_and_message("engine_exchangeCapabilities", json!([[]]))
+        .await;
     assert_eq!(refused.0, -32601);
 }
 
@@ -148,7 +155,7 @@ async fn registered_engine_methods_match_the_documentation() {
         .filter(|name| name.starts_with("engine_") || name.starts_with("reth_"))
         .collect();
     assert_eq!(documented, registered);
-    let capabilities = fixture.call("engine_exchangeCapabilities", json!([[]])).await;
+    let capabilities = fixture.call_raw("engine_exchangeCapabilities", json!([[]])).await;
     let expected_capabilities: Vec<&str> = registered
         .iter()
         .copied()
@@ -161,13 +168,13 @@ async fn registered_engine_methods_match_the_documentation() {
 async fn engine_port_does_not_serve_the_web_ui() {
     let fixture = start_engine().await;
     assert!(fixture.node.client.get("/").await.body.contains("<title>BlockRaFT</title>"));
-    let headers = format!("Host: localhost\r\n{}", bearer(NOW));
+    let headers = format!("Host: localhost\r\n{}", authorization_header(NOW_UNIX_SECONDS));
     let response = fixture.client.send("GET", "/", &headers, "").await;
     assert_eq!((response.status, response.body.as_str()), (200, ""));
 }
 
 /// Returns an empty Paris payload in the format of `engine_newPayloadV1`.
-fn payload() -> Value {
+fn paris_payload() -> Value {
     let header = Header { base_fee_per_gas: Some(7), ..Header::default() };
     let block = alloy_consensus::Block::<alloy_consensus::TxEnvelope>::uncle(header);
     serde_json::to_value(ExecutionPayloadV1::from_block_slow(&block)).expect("JSON")
@@ -177,23 +184,23 @@ fn payload() -> Value {
 async fn new_payload_validates_block_hash_and_transaction_encoding() {
     let fixture = start_engine().await;
     // The fixture's chain is at Osaka, but V1 checks no hardfork, so only the block hash decides.
-    let good = payload();
-    let response = fixture.call("engine_newPayloadV1", json!([good])).await;
+    let good = paris_payload();
+    let response = fixture.call_raw("engine_newPayloadV1", json!([good])).await;
     let expected =
         json!({"status": "VALID", "latestValidHash": good["blockHash"], "validationError": null});
     assert_eq!(response["result"], expected);
 
-    let mut other = payload();
+    let mut other = paris_payload();
     other["gasUsed"] = json!("0x1");
-    let response = fixture.call("engine_newPayloadV1", json!([other])).await;
+    let response = fixture.call_raw("engine_newPayloadV1", json!([other])).await;
     assert_eq!(response["result"]["status"], "INVALID");
     assert_eq!(response["result"]["latestValidHash"], Value::Null);
     let text = response["result"]["validationError"].as_str().expect("a text");
     assert!(text.starts_with("block hash mismatch"), "{text}");
 
-    let mut broken = payload();
+    let mut broken = paris_payload();
     broken["transactions"] = json!(["0x02c0", "0x"]);
-    let response = fixture.call("engine_newPayloadV1", json!([broken])).await;
+    let response = fixture.call_raw("engine_newPayloadV1", json!([broken])).await;
     assert_eq!(response["result"]["status"], "INVALID");
     let text = response["result"]["validationError"].as_str().expect("a text");
     assert!(text.starts_with("invalid transaction 0: "), "{text}");
@@ -216,11 +223,11 @@ async fn engine_error_codes_match_the_specification() {
         ("engine_getPayloadV5", json!(["0x01"]), -32602, "invalid argument 0"),
         (
             "engine_newPayloadV4",
-            json!([payload(), [], B256::ZERO, []]),
+            json!([paris_payload(), [], B256::ZERO, []]),
             -32602,
             "Invalid parameters",
         ),
-        ("engine_newPayloadV2", json!([payload()]), -38005, "Unsupported fork"),
+        ("engine_newPayloadV2", json!([paris_payload()]), -38005, "Unsupported fork"),
         ("engine_newPayloadV1", json!([]), -32602, "missing value"),
         ("engine_forkchoiceUpdatedV3", json!([{}]), -32602, "invalid argument 0"),
         (
@@ -232,12 +239,12 @@ async fn engine_error_codes_match_the_specification() {
         ("engine_forkchoiceUpdatedV1", json!([state, attributes]), -38005, "Unsupported fork"),
     ];
     for (method, params, code, text) in rows {
-        let got = fixture.refusal(method, params).await;
+        let got = fixture.error_code_and_message(method, params).await;
         assert!(got.0 == code && got.1.starts_with(text), "{method}: {got:?}");
     }
     attributes["withdrawals"] = json!([]);
     attributes["parentBeaconBlockRoot"] = json!(B256::ZERO);
-    let response = fixture.call("engine_forkchoiceUpdatedV3", json!([state, attributes])).await;
+    let response = fixture.call_raw("engine_forkchoiceUpdatedV3", json!([state, attributes])).await;
     assert_eq!(response["result"]["payloadStatus"]["status"], "VALID");
 }
 
@@ -254,7 +261,7 @@ async fn blob_cell_mask_is_little_endian() {
         ("0x80010000000000000000000000000080", vec![7, 8, 127]),
     ];
     for (mask, cells) in rows {
-        let response = fixture.call("engine_getBlobsV4", json!([[hash], mask])).await;
+        let response = fixture.call_raw("engine_getBlobsV4", json!([[hash], mask])).await;
         let expected: Vec<_> = cells.into_iter().map(Bytes48::repeat_byte).collect();
         assert_eq!(response["result"][0]["proofs"], json!(expected), "{mask}");
     }

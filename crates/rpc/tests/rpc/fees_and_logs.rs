@@ -1,6 +1,9 @@
 //! Tests the fee methods and log filtering.
 
-use crate::fixture::{NOBODY, STORE, alice, call, node, node_of, node_with, transfer};
+use crate::fixture::{
+    ABSENT_ACCOUNT, STORE_CODE, alice, contract_call, start_node, start_node_with_config,
+    start_node_with_genesis, transfer,
+};
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_primitives::Signature;
 use blockraft_primitives::ClusterGenesis;
@@ -10,18 +13,18 @@ use tokio::sync::{oneshot, watch};
 
 #[tokio::test]
 async fn gas_price_combines_next_base_fee_and_recent_tips() {
-    let node = node().await;
-    node.append(&[transfer(0, 1), transfer(1, 1)]);
+    let node = start_node().await;
+    node.append_block(&[transfer(0, 1), transfer(1, 1)]);
     let client = node.client;
     let next = {
         let params = alloy_eips::eip1559::BaseFeeParams::ethereum();
         node.store.head().next_block_base_fee(params).unwrap()
     };
-    assert_eq!(client.result("eth_maxPriorityFeePerGas", json!([])).await, "0x1");
+    assert_eq!(client.call("eth_maxPriorityFeePerGas", json!([])).await, "0x1");
     let price = json!(format!("{:#x}", next + 1));
-    assert_eq!(client.result("eth_gasPrice", json!([])).await, price);
-    assert_eq!(client.result("eth_baseFee", json!([])).await, format!("{next:#x}"));
-    assert_eq!(client.result("eth_blobBaseFee", json!([])).await, "0x1");
+    assert_eq!(client.call("eth_gasPrice", json!([])).await, price);
+    assert_eq!(client.call("eth_baseFee", json!([])).await, format!("{next:#x}"));
+    assert_eq!(client.call("eth_blobBaseFee", json!([])).await, "0x1");
 }
 
 #[tokio::test]
@@ -30,18 +33,18 @@ async fn gasless_chain_suggests_zero_fees() {
         serde_json::from_str(include_str!("../../../../genesis/dev.json")).unwrap();
     genesis["config"]["blockraft"]["gasless"] = json!(true);
     let genesis = ClusterGenesis::from_json(&genesis.to_string()).unwrap();
-    let node = node_of(&genesis, |_| {}).await;
+    let node = start_node_with_genesis(&genesis, |_| {}).await;
     for method in ["eth_gasPrice", "eth_maxPriorityFeePerGas", "eth_baseFee"] {
-        assert_eq!(node.client.result(method, json!([])).await, "0x0", "{method}");
+        assert_eq!(node.client.call(method, json!([])).await, "0x0", "{method}");
     }
 }
 
 #[tokio::test]
 async fn fee_history_covers_each_block_plus_the_next_base_fee() {
-    let node = node().await;
-    let block = node.append(&[transfer(0, 1)]);
+    let node = start_node().await;
+    let block = node.append_block(&[transfer(0, 1)]);
     let client = node.client;
-    let history = client.result("eth_feeHistory", json!(["0x2", "latest", [25.0, 75.0]])).await;
+    let history = client.call("eth_feeHistory", json!(["0x2", "latest", [25.0, 75.0]])).await;
     let next = {
         let params = alloy_eips::eip1559::BaseFeeParams::ethereum();
         block.header.next_block_base_fee(params).unwrap()
@@ -61,7 +64,7 @@ async fn fee_history_covers_each_block_plus_the_next_base_fee() {
     });
     assert_eq!(history, expected);
     // A count beyond the chain's length returns all blocks. The count may also be decimal.
-    let all = client.result("eth_feeHistory", json!([1024, "latest", null])).await;
+    let all = client.call("eth_feeHistory", json!([1024, "latest", null])).await;
     assert_eq!((all["oldestBlock"].clone(), all.get("reward")), (json!("0x0"), None));
     let rows = [
         (json!(["0x1", "0x9"]), "request beyond head block: requested 9, head 1"),
@@ -69,23 +72,24 @@ async fn fee_history_covers_each_block_plus_the_next_base_fee() {
         (json!(["0x1", "latest", [5.0, 5.0]]), "invalid reward percentile: #0:5 >= #1:5"),
     ];
     for (params, text) in rows {
-        let refusal = client.refusal("eth_feeHistory", params).await;
+        let refusal = client.error_code_and_message("eth_feeHistory", params).await;
         assert_eq!(refusal, (-32000, text.to_owned()));
     }
 }
 
 #[tokio::test]
 async fn logs_are_found_by_block_address_and_topic() {
-    let node = node().await;
-    let store = node.deploy(0, STORE);
-    let first = node.append(&[call(1, store, &[1; 32])]);
-    node.append(&[transfer(2, 1)]);
-    let third = node.append(&[call(3, store, &[3; 32]), call(4, store, &[4; 32])]);
+    let node = start_node().await;
+    let store = node.deploy(0, STORE_CODE);
+    let first = node.append_block(&[contract_call(1, store, &[1; 32])]);
+    node.append_block(&[transfer(2, 1)]);
+    let third =
+        node.append_block(&[contract_call(3, store, &[3; 32]), contract_call(4, store, &[4; 32])]);
     let topic = "0x000000000000000000000000000000000000000000000000000000000000002a";
     let other = "0x000000000000000000000000000000000000000000000000000000000000002b";
     let client = node.client;
     let data = |filter: Value| async move {
-        let logs = client.result("eth_getLogs", json!([filter])).await;
+        let logs = client.call("eth_getLogs", json!([filter])).await;
         let logs = logs.as_array().unwrap().clone();
         logs.iter().map(|log| log["data"].as_str().unwrap()[2..4].to_owned()).collect::<Vec<_>>()
     };
@@ -96,7 +100,7 @@ async fn logs_are_found_by_block_address_and_topic() {
             json!({"fromBlock": "earliest", "toBlock": "latest", "address": store}),
             vec!["01", "03", "04"],
         ),
-        (json!({"fromBlock": "0x0", "address": [NOBODY]}), vec![]),
+        (json!({"fromBlock": "0x0", "address": [ABSENT_ACCOUNT]}), vec![]),
         (json!({"fromBlock": "0x0", "topics": [topic]}), vec!["01", "03", "04"]),
         (json!({"fromBlock": "0x0", "topics": [[other, topic]]}), vec!["01", "03", "04"]),
         (json!({"fromBlock": "0x0", "topics": [null]}), vec!["01", "03", "04"]),
@@ -127,40 +131,38 @@ async fn logs_are_found_by_block_address_and_topic() {
         ),
     ];
     for (filter, (code, text)) in rows {
-        let refusal = client.refusal("eth_getLogs", json!([filter])).await;
+        let refusal = client.error_code_and_message("eth_getLogs", json!([filter])).await;
         assert_eq!(refusal, (code, text.to_owned()));
     }
     let reversed = json!([{"fromBlock": "0x3", "toBlock": "0x2"}]);
-    let refusal = client.refusal("eth_newFilter", reversed).await;
+    let refusal = client.error_code_and_message("eth_newFilter", reversed).await;
     assert_eq!(refusal, (-32602, "invalid block range params".to_owned()));
     let both = json!([{"blockHash": unknown, "fromBlock": "0x1"}]);
-    assert_eq!(client.refusal("eth_getLogs", both).await.0, -32602);
-    let many =
-        json!([{"fromBlock": "0x0", "topics": [vec![topic; 1]], "address": addresses(1001)}]);
-    assert_eq!(client.refusal("eth_getLogs", many).await.0, -32602);
+    assert_eq!(client.error_code_and_message("eth_getLogs", both).await.0, -32602);
+    let many = json!([{"fromBlock": "0x0", "topics": [vec![topic; 1]], "address": distinct_addresses(1001)}]);
+    assert_eq!(client.error_code_and_message("eth_getLogs", many).await.0, -32602);
 }
 
-fn addresses(count: u64) -> Vec<String> {
+fn distinct_addresses(count: u64) -> Vec<String> {
     (0..count).map(|n| format!("{n:#042x}")).collect()
 }
 
 #[tokio::test]
 async fn filters_return_changes_since_the_last_poll() {
-    let node = node().await;
-    let store = node.deploy(0, STORE);
+    let node = start_node().await;
+    let store = node.deploy(0, STORE_CODE);
     let client = node.client;
-    let blocks = client.result("eth_newBlockFilter", json!([])).await;
-    let logs = client.result("eth_newFilter", json!([{"address": store}])).await;
-    let arrivals = client.result("eth_newPendingTransactionFilter", json!([])).await;
-    let changes =
-        |id: Value| async move { client.result("eth_getFilterChanges", json!([id])).await };
+    let blocks = client.call("eth_newBlockFilter", json!([])).await;
+    let logs = client.call("eth_newFilter", json!([{"address": store}])).await;
+    let arrivals = client.call("eth_newPendingTransactionFilter", json!([])).await;
+    let changes = |id: Value| async move { client.call("eth_getFilterChanges", json!([id])).await };
     for id in [&blocks, &logs, &arrivals] {
         assert_eq!(changes(id.clone()).await, json!([]));
     }
-    let tx = call(1, store, &[1; 32]);
-    client.result("eth_sendRawTransaction", json!([crate::fixture::raw(&tx)])).await;
-    let first = node.append(std::slice::from_ref(&tx));
-    let second = node.append(&[]);
+    let tx = contract_call(1, store, &[1; 32]);
+    client.call("eth_sendRawTransaction", json!([crate::fixture::encode_raw(&tx)])).await;
+    let first = node.append_block(std::slice::from_ref(&tx));
+    let second = node.append_block(&[]);
     assert_eq!(changes(blocks.clone()).await, json!([first.hash(), second.hash()]));
     assert_eq!(changes(arrivals.clone()).await, json!([tx.tx_hash()]));
     let reported = changes(logs.clone()).await;
@@ -172,11 +174,11 @@ async fn filters_return_changes_since_the_last_poll() {
         assert_eq!(changes(id.clone()).await, json!([]));
     }
     let uninstall = json!([blocks]);
-    assert_eq!(client.result("eth_uninstallFilter", uninstall.clone()).await, true);
-    assert_eq!(client.result("eth_uninstallFilter", uninstall).await, false);
-    let gone = client.refusal("eth_getFilterChanges", json!([blocks])).await;
+    assert_eq!(client.call("eth_uninstallFilter", uninstall.clone()).await, true);
+    assert_eq!(client.call("eth_uninstallFilter", uninstall).await, false);
+    let gone = client.error_code_and_message("eth_getFilterChanges", json!([blocks])).await;
     assert_eq!(gone, (-32000, "filter not found".to_owned()));
-    let wrong = client.refusal("eth_getFilterLogs", json!([arrivals])).await;
+    let wrong = client.error_code_and_message("eth_getFilterLogs", json!([arrivals])).await;
     assert_eq!(wrong, (-32000, "filter not found".to_owned()));
 }
 
@@ -185,28 +187,28 @@ async fn tip_suggestion_ignores_a_single_outlier() {
     let with_consensus_client = |config: &mut RpcConfig| {
         config.finality = Some(watch::channel(Default::default()).1);
     };
-    for node in [node().await, node_with(with_consensus_client).await] {
+    for node in [start_node().await, start_node_with_config(with_consensus_client).await] {
         let tx = TxEip1559 {
             chain_id: node.store.settings().spec().chain_id,
             gas_limit: 21_000,
             max_fee_per_gas: 200_000_000_000,
             max_priority_fee_per_gas: 100_000_000_000,
-            to: NOBODY.into(),
+            to: ABSENT_ACCOUNT.into(),
             ..Default::default()
         };
         let signed = tx.into_signed(Signature::test_signature());
         let sender = alice().address();
         let tx = Recovered::new_unchecked(TxEnvelope::from(signed), sender);
-        assert_eq!(node.append(&[tx.into()]).transactions.len(), 1);
-        assert_eq!(node.client.result("eth_maxPriorityFeePerGas", json!([])).await, "0x1");
+        assert_eq!(node.append_block(&[tx.into()]).transactions.len(), 1);
+        assert_eq!(node.client.call("eth_maxPriorityFeePerGas", json!([])).await, "0x1");
     }
 }
 
 #[tokio::test]
 async fn small_log_search_is_served_while_the_read_workers_are_busy() {
-    let node = node_with(|config| config.read_worker_count = 1).await;
-    let store = node.deploy(0, STORE);
-    node.append(&[call(1, store, &[1; 32])]);
+    let node = start_node_with_config(|config| config.read_worker_count = 1).await;
+    let store = node.deploy(0, STORE_CODE);
+    node.append_block(&[contract_call(1, store, &[1; 32])]);
     // A read of the pool occupies the only worker for as long as the pool is locked.
     let (locked, is_locked) = oneshot::channel();
     let (unlock, may_unlock) = oneshot::channel::<()>();
@@ -219,11 +221,11 @@ async fn small_log_search_is_served_while_the_read_workers_are_busy() {
     is_locked.await.unwrap();
     let searches = async {
         for _ in 0..20 {
-            let logs = node.client.result("eth_getLogs", json!([{ "fromBlock": "0x0" }])).await;
+            let logs = node.client.call("eth_getLogs", json!([{ "fromBlock": "0x0" }])).await;
             assert_eq!(logs.as_array().unwrap().len(), 1);
         }
         drop(unlock);
     };
-    tokio::join!(node.client.result("txpool_contentFrom", json!([NOBODY])), searches);
+    tokio::join!(node.client.call("txpool_contentFrom", json!([ABSENT_ACCOUNT])), searches);
     holder.await.unwrap();
 }

@@ -1,6 +1,6 @@
 //! A test node without Raft: a store with a few blocks, a pool, and a gateway that admits at once.
 
-use crate::http::Client;
+use crate::http::RawHttpClient;
 use alloy_consensus::{
     SignableTransaction, TxEip1559, TxEip4844, TxEip4844Variant, TxEnvelope, transaction::Recovered,
 };
@@ -12,19 +12,23 @@ use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex, keccak2
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::{
-    Backend, BadBlocks, BlockReport, BuildReport, ClusterReport, ClusterStatus, Disagreement,
-    DisagreementAnswer, ExecutionWitness, HeadChange, MemberReport, MemberStatus, NodeReport,
-    PartReport, ProofError, Role, RpcContext, StageTimes, Submission, SubmitError, TxTimeline,
-    async_trait,
+    BadBlockCache, BlockBuildReport, BlockReport, ClusterReport, ClusterStatus,
+    DisagreeingMemberResult, ExecutionDisagreement, ExecutionWitness, HeadChange,
+    MemberExecutionReport, MemberReport, MemberStatus, NodeReport, NodeRole, ProofError,
+    RpcBackend, RpcContext, TxStageTimes, TxSubmission, TxSubmitError, TxTimeline, async_trait,
 };
 use blockraft_execution::{BlockAttributes, build_block};
 use blockraft_primitives::{
-    Account, AccountProof, AdmitBatch, AppliedPosition, ClusterGenesis, ClusterOptions,
+    Account, AccountProof, AdmissionBatch, AppliedPosition, ClusterGenesis, ClusterOptions,
     SealedBlock, SlotProof, StateDiff, StateReader, Transaction,
 };
-use blockraft_rpc::{RpcConfig, RpcServer, RpcServerError, RunningRpc};
-use blockraft_storage::{AppliedStep, Identity, StorageError, Store, StoreOptions, init};
-use blockraft_txpool::{AdmissionRules, Pool, decode, hash_of};
+use blockraft_rpc::{RpcConfig, RpcServer, RpcServerError, RpcServerHandle};
+use blockraft_storage::{
+    NodeIdentity, StateMachineStep, StorageError, Store, StoreOptions, init_datadir,
+};
+use blockraft_txpool::{
+    AdmissionRules, TransactionPool, decode_raw_transaction, raw_transaction_hash,
+};
 use parking_lot::RwLock;
 use std::sync::Arc;
 use tokio::{
@@ -33,22 +37,22 @@ use tokio::{
 };
 
 /// The test node's fixed wall-clock time, in Unix seconds.
-pub(crate) const NOW: u64 = 4_000_000_000;
+pub(crate) const NOW_UNIX_SECONDS: u64 = 4_000_000_000;
 
 /// Bytecode that returns its input, or reverts with it if it begins with a zero byte:
 /// `calldatacopy(0,0,size); if calldata[0]==0 revert(0,size) else return(0,size)`.
-pub(crate) const ECHO: &str = "0x365f5f375f3560f81c600f57365ffd5b365ff3";
+pub(crate) const ECHO_CODE: &str = "0x365f5f375f3560f81c600f57365ffd5b365ff3";
 /// Bytecode that stores the first input word in slot 0 and logs it with topic 0x2a:
 /// `sstore(0, calldataload(0)); mstore(0, calldataload(0)); log1(0, 32, 0x2a)`.
-pub(crate) const STORE: &str = "0x5f355f555f355f52602a60205fa100";
+pub(crate) const STORE_CODE: &str = "0x5f355f555f355f52602a60205fa100";
 /// Bytecode that loops until it runs out of gas.
-pub(crate) const LOOP: &str = "0x5b5f56";
+pub(crate) const ENDLESS_LOOP_CODE: &str = "0x5b5f56";
 
 /// An account that does not exist.
-pub(crate) const NOBODY: Address = address!("0x00000000000000000000000000000000deadbeef");
+pub(crate) const ABSENT_ACCOUNT: Address = address!("0x00000000000000000000000000000000deadbeef");
 /// A transaction hash for which `blockraft_txTimelines` blocks until the test releases it: see
-/// [`Node::slow_calls`].
-pub(crate) const SLOW: B256 = B256::repeat_byte(0x51);
+/// [`Node::slow_call_count`].
+pub(crate) const SLOW_TX_HASH: B256 = B256::repeat_byte(0x51);
 /// The recipient of the tests' value transfers.
 pub(crate) const BOB: Address = address!("0x70997970C51812dc3A010C7d01b50e0d17dc79C8");
 
@@ -58,81 +62,81 @@ pub(crate) fn alice() -> PrivateKeySigner {
 }
 
 /// A running RPC server, with handles to the store, pool and channels behind it.
-pub(crate) struct Node {
-    pub(crate) client: Client,
+pub(crate) struct TestNode {
+    pub(crate) client: RawHttpClient,
     pub(crate) store: Store,
-    pub(crate) pool: Arc<RwLock<Pool>>,
-    pub(crate) cluster: watch::Sender<ClusterStatus>,
-    pub(crate) running: RunningRpc,
-    pub(crate) pending: broadcast::Sender<Arc<[Transaction]>>,
-    /// The number of calls of `blockraft_txTimelines` with [`SLOW`] that wait. They return when it
-    /// is set to zero.
-    pub(crate) slow_calls: watch::Sender<usize>,
-    heads: broadcast::Sender<HeadChange>,
+    pub(crate) pool: Arc<RwLock<TransactionPool>>,
+    pub(crate) cluster_status: watch::Sender<ClusterStatus>,
+    pub(crate) server: RpcServerHandle,
+    pub(crate) pending_transactions: broadcast::Sender<Arc<[Transaction]>>,
+    /// The number of calls of `blockraft_txTimelines` with [`SLOW_TX_HASH`] that wait. They return
+    /// when it is set to zero.
+    pub(crate) slow_call_count: watch::Sender<usize>,
+    head_changes: broadcast::Sender<HeadChange>,
     log_index: Arc<RwLock<u64>>,
     _gateway: JoinSet<()>,
     datadir: tempfile::TempDir,
 }
 
 /// Starts a node that has only the development genesis block.
-pub(crate) async fn node() -> Node {
-    node_with(|_| {}).await
+pub(crate) async fn start_node() -> TestNode {
+    start_node_with_config(|_| {}).await
 }
 
 /// Starts a node on the development genesis, with an RPC configuration adjusted by `configure`.
-pub(crate) async fn node_with(configure: impl FnOnce(&mut RpcConfig)) -> Node {
+pub(crate) async fn start_node_with_config(configure: impl FnOnce(&mut RpcConfig)) -> TestNode {
     let genesis = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json"));
-    node_of(&genesis.expect("dev genesis"), configure).await
+    start_node_with_genesis(&genesis.expect("dev genesis"), configure).await
 }
 
 /// Starts a node on `genesis`, with an RPC configuration adjusted by `configure`.
-pub(crate) async fn node_of(
+pub(crate) async fn start_node_with_genesis(
     genesis: &ClusterGenesis,
     configure: impl FnOnce(&mut RpcConfig),
-) -> Node {
-    start(genesis, StoreOptions::default(), configure).await
+) -> TestNode {
+    start_node_with_store_options(genesis, StoreOptions::default(), configure).await
 }
 
 /// Starts a node that retains the state of `history_blocks` blocks below the head.
-pub(crate) async fn node_with_history(history_blocks: u64) -> Node {
+pub(crate) async fn start_node_with_history(history_blocks: u64) -> TestNode {
     let genesis = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json"));
     let options = StoreOptions { history_blocks, ..StoreOptions::default() };
-    start(&genesis.expect("dev genesis"), options, |_| {}).await
+    start_node_with_store_options(&genesis.expect("dev genesis"), options, |_| {}).await
 }
 
 /// Starts a node on `genesis` with the given store options.
-pub(crate) async fn start(
+pub(crate) async fn start_node_with_store_options(
     genesis: &ClusterGenesis,
     options: StoreOptions,
     configure: impl FnOnce(&mut RpcConfig),
-) -> Node {
+) -> TestNode {
     let datadir = tempfile::tempdir().expect("a directory");
-    let identity = Identity { cluster_id: B256::repeat_byte(1), node_id: 1 };
-    init(datadir.path(), genesis, &identity).expect("init");
-    let store = Store::open_with(datadir.path(), options).expect("open");
-    serve(store, datadir, configure).await
+    let identity = NodeIdentity { cluster_id: B256::repeat_byte(1), node_id: 1 };
+    init_datadir(datadir.path(), genesis, &identity).expect("init");
+    let store = Store::open_with_options(datadir.path(), options).expect("open");
+    serve_store(store, datadir, configure).await
 }
 
-async fn serve(
+async fn serve_store(
     store: Store,
     datadir: tempfile::TempDir,
     configure: impl FnOnce(&mut RpcConfig),
-) -> Node {
-    let pool = Arc::new(RwLock::new(Pool::new()));
+) -> TestNode {
+    let pool = Arc::new(RwLock::new(TransactionPool::new()));
     let (submissions, submitted) = mpsc::channel(64);
-    let heads = broadcast::channel(64).0;
-    let pending = broadcast::channel(64).0;
-    let (cluster, status_receiver) = watch::channel(cluster_status());
+    let head_changes = broadcast::channel(64).0;
+    let pending_transactions = broadcast::channel(64).0;
+    let (cluster_status, status_receiver) = watch::channel(stub_cluster_status());
     let log_index = Arc::new(RwLock::new(1));
 
-    let slow_calls = watch::Sender::new(0);
+    let slow_call_count = watch::Sender::new(0);
 
     let mut gateway = JoinSet::new();
-    gateway.spawn(admit_all(
+    gateway.spawn(run_gateway(
         submitted,
         store.clone(),
         pool.clone(),
-        pending.clone(),
+        pending_transactions.clone(),
         log_index.clone(),
         status_receiver.clone(),
     ));
@@ -140,29 +144,29 @@ async fn serve(
         store: store.clone(),
         pool: pool.clone(),
         submissions,
-        heads: heads.clone(),
-        pending: pending.clone(),
-        cluster: status_receiver,
-        backend: Arc::new(Stub {
+        head_changes: head_changes.clone(),
+        pending_transactions: pending_transactions.clone(),
+        cluster_status: status_receiver,
+        backend: Arc::new(StubBackend {
             store: store.clone(),
-            bad_blocks: BadBlocks::default(),
-            slow_calls: slow_calls.clone(),
+            bad_blocks: BadBlockCache::default(),
+            slow_call_count: slow_call_count.clone(),
         }),
         development: None,
     };
     let mut config = RpcConfig::new("127.0.0.1:0".parse().expect("an address"));
     config.client_version = "blockraft/test".to_owned();
     configure(&mut config);
-    let running = RpcServer::start(config, context).await.expect("start");
-    Node {
-        client: Client::new(running.local_addr()),
+    let server = RpcServer::start(config, context).await.expect("start");
+    TestNode {
+        client: RawHttpClient::new(server.local_addr()),
         store,
         pool,
-        cluster,
-        running,
-        pending,
-        slow_calls,
-        heads,
+        cluster_status,
+        server,
+        pending_transactions,
+        slow_call_count,
+        head_changes,
         log_index,
         _gateway: gateway,
         datadir,
@@ -170,23 +174,23 @@ async fn serve(
 }
 
 /// A backend with fixed results.
-struct Stub {
+struct StubBackend {
     store: Store,
-    bad_blocks: BadBlocks,
-    slow_calls: watch::Sender<usize>,
+    bad_blocks: BadBlockCache,
+    slow_call_count: watch::Sender<usize>,
 }
 
 #[async_trait]
-impl Backend for Stub {
+impl RpcBackend for StubBackend {
     fn next_block_options(&self) -> ClusterOptions {
-        self.store.settings().at(self.store.head_number() + 1)
+        self.store.settings().options_at(self.store.head_number() + 1)
     }
 
     fn unix_seconds(&self) -> u64 {
-        NOW
+        NOW_UNIX_SECONDS
     }
 
-    fn prove(
+    fn account_proof(
         &self,
         block: u64,
         address: Address,
@@ -204,7 +208,7 @@ impl Backend for Stub {
         })
     }
 
-    fn state_root(
+    fn state_root_with_changes(
         &self,
         block: u64,
         _: &StateDiff,
@@ -213,7 +217,7 @@ impl Backend for Stub {
         Ok(B256::with_last_byte(block as u8))
     }
 
-    fn witness(
+    fn execution_witness(
         &self,
         _: &SealedBlock,
         _: &dyn Fn() -> bool,
@@ -221,41 +225,41 @@ impl Backend for Stub {
         Ok(ExecutionWitness::default())
     }
 
-    fn timeline(&self, hash: B256) -> Result<Option<TxTimeline>, StorageError> {
-        Ok(timeline(hash))
+    fn tx_timeline(&self, hash: B256) -> Result<Option<TxTimeline>, StorageError> {
+        Ok(stub_timeline(hash))
     }
 
-    fn bad_blocks(&self) -> &BadBlocks {
+    fn bad_blocks(&self) -> &BadBlockCache {
         &self.bad_blocks
     }
 
-    fn evidence(&self) -> Vec<Disagreement> {
-        vec![disagreement()]
+    fn disagreement_evidence(&self) -> Vec<ExecutionDisagreement> {
+        vec![stub_disagreement()]
     }
 
     async fn cluster_report(&self) -> Arc<ClusterReport> {
-        Arc::new(cluster_report())
+        Arc::new(stub_cluster_report())
     }
 
-    async fn all_timelines(&self, hash: B256) -> Vec<TxTimeline> {
-        if hash == SLOW {
-            self.slow_calls.send_modify(|count| *count += 1);
-            let _ = self.slow_calls.subscribe().wait_for(|count| *count == 0).await;
+    async fn collect_tx_timelines(&self, hash: B256) -> Vec<TxTimeline> {
+        if hash == SLOW_TX_HASH {
+            self.slow_call_count.send_modify(|count| *count += 1);
+            let _ = self.slow_call_count.subscribe().wait_for(|count| *count == 0).await;
         }
-        timeline(hash).into_iter().collect()
+        stub_timeline(hash).into_iter().collect()
     }
 
     async fn read_barrier(&self) -> Result<(), blockraft_api::BackendError> {
         Ok(())
     }
 
-    async fn forward(&self, _: u64, _: String) -> Option<String> {
+    async fn forward_to_member(&self, _: u64, _: String) -> Option<String> {
         None
     }
 }
 
 /// Returns a fixed timeline for every transaction hash except zero.
-fn timeline(hash: B256) -> Option<TxTimeline> {
+fn stub_timeline(hash: B256) -> Option<TxTimeline> {
     (hash != B256::ZERO).then(|| TxTimeline {
         transaction_hash: hash,
         block_number: 3,
@@ -264,26 +268,27 @@ fn timeline(hash: B256) -> Option<TxTimeline> {
         node_id: 2,
         builder_id: Some(1),
         start_unix_micros: 1_700_000_000_000_000,
-        stages: StageTimes { admitted: Some(0), applied: Some(250), ..StageTimes::default() },
+        stages: TxStageTimes { admitted: Some(0), applied: Some(250), ..TxStageTimes::default() },
         ..TxTimeline::default()
     })
 }
 
 /// Returns a fixed cluster report with two blocks, one of which was executed with work sharing.
-pub(crate) fn cluster_report() -> ClusterReport {
+pub(crate) fn stub_cluster_report() -> ClusterReport {
     let block = |number: u64| BlockReport { sequence: number, number, ..BlockReport::default() };
-    let part = PartReport { node_id: 2, transaction_count: 7, kept_count: None };
-    let build = BuildReport { execute_us: 900, parts: vec![part], ..BuildReport::default() };
+    let part = MemberExecutionReport { node_id: 2, transaction_count: 7, kept_count: None };
+    let build =
+        BlockBuildReport { execute_us: 900, parts: vec![part], ..BlockBuildReport::default() };
     let blocks = vec![block(4), BlockReport { build: Some(build), ..block(5) }];
     let member = MemberReport { id: 1, node: Some(NodeReport::default()), ..Default::default() };
     ClusterReport { node_id: 1, term: 3, members: vec![member], blocks, ..Default::default() }
 }
 
 /// Returns the disagreement that every test node reports.
-fn disagreement() -> Disagreement {
+fn stub_disagreement() -> ExecutionDisagreement {
     let member_outcomes =
-        |node, byte: u8| DisagreementAnswer { node, outcomes: Bytes::from(vec![byte]) };
-    Disagreement {
+        |node, byte: u8| DisagreeingMemberResult { node, outcomes: Bytes::from(vec![byte]) };
+    ExecutionDisagreement {
         leader: 1,
         term: 4,
         block_number: 3,
@@ -294,25 +299,25 @@ fn disagreement() -> Disagreement {
 }
 
 /// Tries to start a second RPC server on a node's store, and returns the expected error.
-pub(crate) async fn start_at(node: &Node, config: RpcConfig) -> RpcServerError {
+pub(crate) async fn second_server_error(node: &TestNode, config: RpcConfig) -> RpcServerError {
     let context = RpcContext {
         store: node.store.clone(),
         pool: node.pool.clone(),
         submissions: mpsc::channel(1).0,
-        heads: node.heads.clone(),
-        pending: node.pending.clone(),
-        cluster: node.cluster.subscribe(),
-        backend: Arc::new(Stub {
+        head_changes: node.head_changes.clone(),
+        pending_transactions: node.pending_transactions.clone(),
+        cluster_status: node.cluster_status.subscribe(),
+        backend: Arc::new(StubBackend {
             store: node.store.clone(),
-            bad_blocks: BadBlocks::default(),
-            slow_calls: node.slow_calls.clone(),
+            bad_blocks: BadBlockCache::default(),
+            slow_call_count: node.slow_call_count.clone(),
         }),
         development: None,
     };
     RpcServer::start(config, context).await.expect_err("does not start")
 }
 
-fn cluster_status() -> ClusterStatus {
+fn stub_cluster_status() -> ClusterStatus {
     let member = |id: u64| MemberStatus {
         id,
         raft_addr: format!("127.0.0.1:{}", 8559 + id),
@@ -323,7 +328,7 @@ fn cluster_status() -> ClusterStatus {
     };
     ClusterStatus {
         node_id: 1,
-        role: Role::Leader,
+        role: NodeRole::Leader,
         term: 3,
         leader: Some(1),
         last_log_index: 9,
@@ -335,100 +340,100 @@ fn cluster_status() -> ClusterStatus {
 }
 
 /// Imitates the gateway: admits each submitted transaction directly into the pool.
-async fn admit_all(
-    mut submitted: mpsc::Receiver<Submission>,
+async fn run_gateway(
+    mut submitted: mpsc::Receiver<TxSubmission>,
     store: Store,
-    pool: Arc<RwLock<Pool>>,
+    pool: Arc<RwLock<TransactionPool>>,
     pending: broadcast::Sender<Arc<[Transaction]>>,
     log_index: Arc<RwLock<u64>>,
     cluster: watch::Receiver<ClusterStatus>,
 ) {
-    while let Some(Submission { raw, reply, .. }) = submitted.recv().await {
-        let verdicts = raw.iter().map(|raw| {
+    while let Some(TxSubmission { raw_transactions, result_sender, .. }) = submitted.recv().await {
+        let verdicts = raw_transactions.iter().map(|raw_transactions| {
             // As in the real gateway, resubmitting a known transaction succeeds.
-            let hash = hash_of(raw);
-            let in_chain = store.transaction(&hash).expect("a readable store").is_some();
-            if in_chain || pool.read().by_hash(&hash).is_some() {
+            let hash = raw_transaction_hash(raw_transactions);
+            let in_chain = store.transaction_location(&hash).expect("a readable store").is_some();
+            if in_chain || pool.read().get_by_hash(&hash).is_some() {
                 return Ok(hash);
             }
-            let verdict = admit(raw, &store, &pool, &log_index, &cluster);
+            let verdict = admit_raw(raw_transactions, &store, &pool, &log_index, &cluster);
             if let Ok(tx) = &verdict {
                 let _may_have_no_receiver = pending.send(Arc::from([tx.clone()]));
             }
             verdict.map(|tx| *tx.tx_hash())
         });
-        let _gone = reply.send(verdicts.collect());
+        let _gone = result_sender.send(verdicts.collect());
     }
 }
 
-fn admit(
+fn admit_raw(
     raw: &[u8],
     store: &Store,
-    pool: &RwLock<Pool>,
+    pool: &RwLock<TransactionPool>,
     log_index: &RwLock<u64>,
     cluster: &watch::Receiver<ClusterStatus>,
-) -> Result<Transaction, SubmitError> {
+) -> Result<Transaction, TxSubmitError> {
     if cluster.borrow().leader.is_none() {
-        return Err(SubmitError::NoLeader { term: 3, last_leader: Some(2), retry_after_ms: 250 });
+        return Err(TxSubmitError::NoLeader { term: 3, last_leader: Some(2), retry_after_ms: 250 });
     }
     let head = store.head();
     let genesis = store.genesis();
-    let rules = AdmissionRules::at(&genesis.spec, &head, &genesis.options);
-    admit_decoded(decode(raw, &rules)?, store, pool, log_index)
+    let rules = AdmissionRules::after_head(&genesis.spec, &head, &genesis.options);
+    admit_decoded(decode_raw_transaction(raw, &rules)?, store, pool, log_index)
 }
 
 fn admit_decoded(
     tx: Transaction,
     store: &Store,
-    pool: &RwLock<Pool>,
+    pool: &RwLock<TransactionPool>,
     log_index: &RwLock<u64>,
-) -> Result<Transaction, SubmitError> {
+) -> Result<Transaction, TxSubmitError> {
     let head = store.head();
     let genesis = store.genesis();
-    let rules = AdmissionRules::at(&genesis.spec, &head, &genesis.options);
-    let view = store.view(head.number).expect("the head has a state");
+    let rules = AdmissionRules::after_head(&genesis.spec, &head, &genesis.options);
+    let view = store.state_view(head.number).expect("the head has a state");
     let account_of = |address| -> Account {
         view.account(address).expect("a readable state").unwrap_or_default()
     };
-    let index = next(log_index);
-    let batch = AdmitBatch { transactions: vec![tx.clone()] };
+    let index = next_log_index(log_index);
+    let batch = AdmissionBatch { transactions: vec![tx.clone()] };
     let mut admitted = pool.write().admit(index, &batch, account_of, &rules);
-    admitted.verdicts.remove(0).map(|_| tx).map_err(SubmitError::from)
+    admitted.verdicts.remove(0).map(|_| tx).map_err(TxSubmitError::from)
 }
 
-fn next(log_index: &RwLock<u64>) -> u64 {
+fn next_log_index(log_index: &RwLock<u64>) -> u64 {
     let mut index = log_index.write();
     *index += 1;
     *index
 }
 
-impl Node {
+impl TestNode {
     /// Stops the node, and starts it again on its directory with empty caches and an empty pool.
     pub(crate) async fn restart(self, options: StoreOptions) -> Self {
         self.store.persist().expect("persists");
         let Self { datadir, .. } = { self };
         loop {
-            match Store::open_with(datadir.path(), options) {
+            match Store::open_with_options(datadir.path(), options) {
                 // The old server's tasks hold the store until they have ended.
-                Err(StorageError::Locked { .. }) => tokio::task::yield_now().await,
-                store => return serve(store.expect("opens"), datadir, |_| {}).await,
+                Err(StorageError::DataDirLocked { .. }) => tokio::task::yield_now().await,
+                store => return serve_store(store.expect("opens"), datadir, |_| {}).await,
             }
         }
     }
 
     /// Offers a transaction to the pool, without checking its signature.
-    pub(crate) fn admit(&self, tx: Transaction) -> Result<Transaction, SubmitError> {
+    pub(crate) fn admit(&self, tx: Transaction) -> Result<Transaction, TxSubmitError> {
         admit_decoded(tx, &self.store, &self.pool, &self.log_index)
     }
 
     /// Appends a block with these transactions, a second after the last one.
-    pub(crate) fn append(&self, transactions: &[Transaction]) -> Arc<SealedBlock> {
-        let block = self.append_silently(transactions);
-        let _may_have_no_receiver = self.heads.send(HeadChange::Added(block.clone()));
+    pub(crate) fn append_block(&self, transactions: &[Transaction]) -> Arc<SealedBlock> {
+        let block = self.append_without_notifying(transactions);
+        let _may_have_no_receiver = self.head_changes.send(HeadChange::BlockAdded(block.clone()));
         block
     }
 
-    fn append_silently(&self, transactions: &[Transaction]) -> Arc<SealedBlock> {
+    fn append_without_notifying(&self, transactions: &[Transaction]) -> Arc<SealedBlock> {
         let head = self.store.head();
         let genesis = self.store.genesis();
         let attributes = BlockAttributes {
@@ -437,18 +442,23 @@ impl Node {
             gas_limit: genesis.block_gas_limit(),
             ..Default::default()
         };
-        let view = self.store.view(head.number).expect("the head has a state");
+        let view = self.store.state_view(head.number).expect("the head has a state");
         let built =
             build_block(&genesis.spec, &view, &head, &attributes, transactions).expect("a block");
-        assert_eq!(built.included.len(), transactions.len(), "all fit: {:?}", built.dropped);
+        assert_eq!(
+            built.included_indices.len(),
+            transactions.len(),
+            "all fit: {:?}",
+            built.dropped
+        );
         // No test checks the state root, so any value will do.
         let committed = built.seal(keccak256(head.number.to_be_bytes()));
         let block = committed.block.clone();
-        next(&self.log_index);
-        self.store.apply(AppliedStep {
-            applied: AppliedPosition::default(),
+        next_log_index(&self.log_index);
+        self.store.apply(StateMachineStep {
+            applied_position: AppliedPosition::default(),
             block: Some(committed),
-            pool: Vec::new(),
+            pool_changes: Vec::new(),
             settings: None,
             development: None,
         });
@@ -478,24 +488,26 @@ impl Node {
     }
 
     /// Appends `count` empty blocks with a single notification, as installing a snapshot does.
-    pub(crate) fn jump(&self, count: u64) {
+    pub(crate) fn append_as_snapshot(&self, count: u64) {
         let from = self.store.head().number;
-        (0..count).for_each(|_| drop(self.append_silently(&[])));
-        let _may_have_no_receiver = self.heads.send(HeadChange::Jumped { from, to: from + count });
+        (0..count).for_each(|_| drop(self.append_without_notifying(&[])));
+        let _may_have_no_receiver =
+            self.head_changes.send(HeadChange::StateTransferred { from, to: from + count });
     }
 
     /// Notifies subscribers that a block was unwound.
-    pub(crate) fn remove(&self, block: Arc<SealedBlock>) {
-        let _may_have_no_receiver = self.heads.send(HeadChange::Removed([block].into()));
+    pub(crate) fn notify_block_removed(&self, block: Arc<SealedBlock>) {
+        let _may_have_no_receiver =
+            self.head_changes.send(HeadChange::BlocksUnwound([block].into()));
     }
 
     /// Unwinds the head block and notifies subscribers, as in a reorg by a consensus client.
     pub(crate) fn unwind_block(&self) {
         let head = self.store.head().number;
         let block = self.store.block(head).expect("a readable store").expect("a block");
-        let step = AppliedStep::blank(self.store.applied());
+        let step = StateMachineStep::position_only(self.store.applied_position());
         self.store.unwind(head - 1, step).expect("it can go back");
-        self.remove(block);
+        self.notify_block_removed(block);
     }
 
     /// Appends a block that deploys this runtime code, and returns the contract's address.
@@ -504,19 +516,19 @@ impl Node {
         // push1 size, dup1, push1 9, push0, codecopy, push0, return: nine bytes before the code.
         let mut init = vec![0x60, code.len() as u8, 0x80, 0x60, 9, 0x5f, 0x39, 0x5f, 0xf3];
         init.extend(code);
-        let tx = sign(TxEip1559 {
+        let tx = sign_as_alice(TxEip1559 {
             nonce,
             gas_limit: 500_000,
             to: TxKind::Create,
             input: init.into(),
-            ..transfer_of(0)
+            ..unsigned_transfer(0)
         });
-        self.append(&[tx]);
+        self.append_block(&[tx]);
         alice().address().create(nonce)
     }
 }
 
-fn transfer_of(wei: u64) -> TxEip1559 {
+fn unsigned_transfer(wei: u64) -> TxEip1559 {
     TxEip1559 {
         chain_id: 1337,
         nonce: 0,
@@ -532,42 +544,52 @@ fn transfer_of(wei: u64) -> TxEip1559 {
 
 /// Returns a value transfer from Alice to Bob.
 pub(crate) fn transfer(nonce: u64, wei: u64) -> Transaction {
-    sign(TxEip1559 { nonce, ..transfer_of(wei) })
+    sign_as_alice(TxEip1559 { nonce, ..unsigned_transfer(wei) })
 }
 
 /// Returns a value transfer from Alice with enough gas to run the recipient's code.
-pub(crate) fn payment(nonce: u64, to: Address, wei: u64) -> Transaction {
-    sign(TxEip1559 { nonce, gas_limit: 200_000, to: TxKind::Call(to), ..transfer_of(wei) })
+pub(crate) fn contract_payment(nonce: u64, to: Address, wei: u64) -> Transaction {
+    sign_as_alice(TxEip1559 {
+        nonce,
+        gas_limit: 200_000,
+        to: TxKind::Call(to),
+        ..unsigned_transfer(wei)
+    })
 }
 
 /// Returns a value transfer from Alice whose fee cap of one wei is below the base fee.
-pub(crate) fn cheap_transfer(nonce: u64) -> Transaction {
-    sign(TxEip1559 { nonce, max_fee_per_gas: 1, ..transfer_of(1) })
+pub(crate) fn underpriced_transfer(nonce: u64) -> Transaction {
+    sign_as_alice(TxEip1559 { nonce, max_fee_per_gas: 1, ..unsigned_transfer(1) })
 }
 
 /// Returns a transaction from Alice that calls `to` with `input`.
-pub(crate) fn call(nonce: u64, to: Address, input: &[u8]) -> Transaction {
-    sign(TxEip1559 {
+pub(crate) fn contract_call(nonce: u64, to: Address, input: &[u8]) -> Transaction {
+    sign_as_alice(TxEip1559 {
         nonce,
         gas_limit: 200_000,
         to: TxKind::Call(to),
         input: Bytes::copy_from_slice(input),
-        ..transfer_of(0)
+        ..unsigned_transfer(0)
     })
 }
 
 /// Returns a transaction from Alice that calls `to` with a gas limit of six million.
-pub(crate) fn costly_call(nonce: u64, to: Address) -> Transaction {
-    sign(TxEip1559 { nonce, gas_limit: 6_000_000, to: TxKind::Call(to), ..transfer_of(0) })
+pub(crate) fn high_gas_call(nonce: u64, to: Address) -> Transaction {
+    sign_as_alice(TxEip1559 {
+        nonce,
+        gas_limit: 6_000_000,
+        to: TxKind::Call(to),
+        ..unsigned_transfer(0)
+    })
 }
 
-fn sign(tx: TxEip1559) -> Transaction {
+fn sign_as_alice(tx: TxEip1559) -> Transaction {
     let signature = alice().sign_hash_sync(&tx.signature_hash()).expect("signs");
     let envelope = TxEnvelope::Eip1559(tx.into_signed(signature));
     Arc::new(Recovered::new_unchecked(envelope, alice().address()))
 }
 
 /// Returns a transaction's hex encoding, as `eth_sendRawTransaction` takes it.
-pub(crate) fn raw(tx: &Transaction) -> String {
+pub(crate) fn encode_raw(tx: &Transaction) -> String {
     hex::encode_prefixed(tx.encoded_2718())
 }

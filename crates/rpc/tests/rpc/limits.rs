@@ -2,12 +2,12 @@
 //! the size limits of responses about one block.
 
 use crate::{
-    fixture::{Node, SLOW, costly_call, node, node_with},
-    guards::{ask, connect, open_socket},
+    fixture::{SLOW_TX_HASH, TestNode, high_gas_call, start_node, start_node_with_config},
+    guards::{connect_tcp, open_websocket, request_chain_id},
 };
 use blockraft_primitives::limits::{
-    RPC_LOGS_COUNT_MAX, RPC_REQUEST_BYTES_MAX, RPC_RESPONSE_BYTES_MAX,
-    RPC_SOCKET_MESSAGE_COUNT_MAX, RPC_SOCKET_READ_COUNT_MAX, RPC_SUBSCRIPTION_COUNT_MAX,
+    RPC_LOGS_COUNT_MAX, RPC_REQUEST_BYTES_MAX, RPC_RESPONSE_BYTES_MAX, RPC_SUBSCRIPTION_COUNT_MAX,
+    RPC_WEBSOCKET_MESSAGE_COUNT_MAX, RPC_WEBSOCKET_READ_COUNT_MAX,
 };
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -18,36 +18,40 @@ use tokio::{
 };
 
 /// The timeout that the tests configure in place of defaults of seconds or minutes.
-const SHORT: Duration = Duration::from_millis(200);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The maximum time that a test waits. It is far below the default timeouts, and far above
-/// [`SHORT`].
-const DEADLINE: Duration = Duration::from_secs(20);
-const POST: &str = "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n";
+/// [`SHORT_TIMEOUT`].
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+const POST_REQUEST_HEAD: &str =
+    "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n";
 
-fn call(id: usize, method: &str, params: &Value) -> Value {
+fn rpc_request(id: usize, method: &str, params: &Value) -> Value {
     json!({"jsonrpc": "2.0", "id": id, "method": method, "params": params})
 }
 
-fn slow_call(id: usize) -> Value {
-    call(id, "blockraft_txTimelines", &json!([SLOW]))
+fn slow_request(id: usize) -> Value {
+    rpc_request(id, "blockraft_txTimelines", &json!([SLOW_TX_HASH]))
 }
 
-async fn wait_for_slow_calls(node: &Node, count: usize) {
-    let mut calls = node.slow_calls.subscribe();
-    timeout(DEADLINE, calls.wait_for(|now| *now >= count))
+async fn wait_for_slow_calls(node: &TestNode, count: usize) {
+    let mut calls = node.slow_call_count.subscribe();
+    timeout(TEST_TIMEOUT, calls.wait_for(|now| *now >= count))
         .await
         .expect("they start")
         .expect("open");
 }
 
 /// Returns the header of a WebSocket text frame. Its mask of zeros leaves the payload unchanged.
-fn frame_header(length: usize) -> Vec<u8> {
+fn text_frame_header(length: usize) -> Vec<u8> {
     [&[0x81, 0xff][..], &(length as u64).to_be_bytes(), &[0; 4]].concat()
 }
 
-async fn send(socket: &mut TcpStream, message: &Value) {
+async fn send_message(socket: &mut TcpStream, message: &Value) {
     let text = message.to_string();
-    socket.write_all(&[frame_header(text.len()), text.into_bytes()].concat()).await.expect("send");
+    socket
+        .write_all(&[text_frame_header(text.len()), text.into_bytes()].concat())
+        .await
+        .expect("send");
 }
 
 async fn receive_payload(socket: &mut TcpStream) -> Vec<u8> {
@@ -61,161 +65,165 @@ async fn receive_payload(socket: &mut TcpStream) -> Vec<u8> {
     payload
 }
 
-async fn receive(socket: &mut TcpStream) -> Value {
-    serde_json::from_slice(&timeout(DEADLINE, receive_payload(socket)).await.expect("in time"))
+async fn receive_message(socket: &mut TcpStream) -> Value {
+    serde_json::from_slice(&timeout(TEST_TIMEOUT, receive_payload(socket)).await.expect("in time"))
         .expect("JSON")
 }
 
 #[tokio::test]
 async fn an_idle_connection_is_closed() {
-    let node = node_with(|config| config.timeouts.idle = SHORT).await;
+    let node = start_node_with_config(|config| config.timeouts.idle = SHORT_TIMEOUT).await;
     let started_at = Instant::now();
-    let mut stream = connect(&node).await;
-    assert!(ask(&mut stream).await.starts_with("HTTP/1.1 200"));
-    assert_eq!(timeout(DEADLINE, stream.read(&mut [0])).await.expect("closed").ok(), Some(0));
-    assert!(started_at.elapsed() >= SHORT);
+    let mut stream = connect_tcp(&node).await;
+    assert!(request_chain_id(&mut stream).await.starts_with("HTTP/1.1 200"));
+    assert_eq!(timeout(TEST_TIMEOUT, stream.read(&mut [0])).await.expect("closed").ok(), Some(0));
+    assert!(started_at.elapsed() >= SHORT_TIMEOUT);
 }
 
 #[tokio::test]
 async fn stalled_request_body_times_out() {
-    let node = node_with(|config| config.timeouts.request_body = SHORT).await;
-    let request = format!("{POST}Content-Length: 9\r\n\r\n{{");
-    let response = timeout(DEADLINE, node.client.exchange(&request)).await.expect("refused");
+    let node = start_node_with_config(|config| config.timeouts.request_body = SHORT_TIMEOUT).await;
+    let request = format!("{POST_REQUEST_HEAD}Content-Length: 9\r\n\r\n{{");
+    let response = timeout(TEST_TIMEOUT, node.client.send_raw(&request)).await.expect("refused");
     let error = json!({"code": -32002, "message": "the request did not arrive in time"});
     assert_eq!((response.status, &response.json()["error"]), (408, &error));
 }
 
 #[tokio::test]
 async fn a_client_that_does_not_read_is_disconnected() {
-    let node = node_with(|config| config.timeouts.stall = SHORT).await;
+    let node = start_node_with_config(|config| config.timeouts.write_stall = SHORT_TIMEOUT).await;
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.set_recv_buffer_size(4096).expect("a small buffer");
-    let mut stream = socket.connect(node.running.local_addr()).await.expect("connect");
-    let body = call(1, "rpc.discover", &json!([])).to_string();
-    let request = format!("{POST}Content-Length: {}\r\n\r\n{body}", body.len());
+    let mut stream = socket.connect(node.server.local_addr()).await.expect("connect");
+    let body = rpc_request(1, "rpc.discover", &json!([])).to_string();
+    let request = format!("{POST_REQUEST_HEAD}Content-Length: {}\r\n\r\n{body}", body.len());
     // Responses fill the sockets' buffers; writing fails once the server has closed.
     let pipeline = async {
         while stream.write_all(request.as_bytes()).await.is_ok() {
             sleep(Duration::from_millis(2)).await;
         }
     };
-    timeout(DEADLINE, pipeline).await.expect("disconnected");
+    timeout(TEST_TIMEOUT, pipeline).await.expect("disconnected");
 }
 
 #[tokio::test]
 async fn timed_out_batch_returns_its_completed_results() {
-    let node = node_with(|config| config.timeouts.batch = SHORT).await;
-    let chain_id = |id| call(id, "eth_chainId", &json!([]));
-    let batch = json!([chain_id(1), slow_call(2), chain_id(3)]).to_string();
+    let node = start_node_with_config(|config| config.timeouts.batch = SHORT_TIMEOUT).await;
+    let chain_id = |id| rpc_request(id, "eth_chainId", &json!([]));
+    let batch = json!([chain_id(1), slow_request(2), chain_id(3)]).to_string();
     let timed_out = |id| json!({"jsonrpc": "2.0", "id": id, "error": {"code": -32002, "message": "request timed out"}});
     let expected =
         json!([{"jsonrpc": "2.0", "id": 1, "result": "0x539"}, timed_out(2), timed_out(3)]);
-    assert_eq!(timeout(DEADLINE, node.client.post(&batch)).await.expect("ended").json(), expected);
+    assert_eq!(
+        timeout(TEST_TIMEOUT, node.client.post(&batch)).await.expect("ended").json(),
+        expected
+    );
 }
 
 #[tokio::test]
 async fn websocket_with_too_many_in_flight_requests_is_paused() {
-    let node = node().await;
-    let mut socket = open_socket(&node).await;
-    for id in 1..RPC_SOCKET_MESSAGE_COUNT_MAX {
-        send(&mut socket, &slow_call(id)).await;
+    let node = start_node().await;
+    let mut socket = open_websocket(&node).await;
+    for id in 1..RPC_WEBSOCKET_MESSAGE_COUNT_MAX {
+        send_message(&mut socket, &slow_request(id)).await;
     }
-    let chain_id = call(0, "eth_chainId", &json!([]));
-    send(&mut socket, &chain_id).await;
-    assert_eq!(receive(&mut socket).await["id"], 0, "one place was left");
-    send(&mut socket, &slow_call(1)).await;
-    wait_for_slow_calls(&node, RPC_SOCKET_MESSAGE_COUNT_MAX).await;
-    send(&mut socket, &chain_id).await;
-    assert!(timeout(SHORT, socket.peek(&mut [0])).await.is_err(), "no place is left");
-    node.slow_calls.send_replace(0);
-    for _ in 0..=RPC_SOCKET_MESSAGE_COUNT_MAX {
-        assert!(receive(&mut socket).await.get("result").is_some());
+    let chain_id = rpc_request(0, "eth_chainId", &json!([]));
+    send_message(&mut socket, &chain_id).await;
+    assert_eq!(receive_message(&mut socket).await["id"], 0, "one place was left");
+    send_message(&mut socket, &slow_request(1)).await;
+    wait_for_slow_calls(&node, RPC_WEBSOCKET_MESSAGE_COUNT_MAX).await;
+    send_message(&mut socket, &chain_id).await;
+    assert!(timeout(SHORT_TIMEOUT, socket.peek(&mut [0])).await.is_err(), "no place is left");
+    node.slow_call_count.send_replace(0);
+    for _ in 0..=RPC_WEBSOCKET_MESSAGE_COUNT_MAX {
+        assert!(receive_message(&mut socket).await.get("result").is_some());
     }
 }
 
 #[tokio::test]
 async fn websocket_concurrency_limit_applies_only_to_reads() {
-    let node = node().await;
-    let mut socket = open_socket(&node).await;
-    let read = call(1, "eth_getBlockByNumber", &json!(["0x0"]));
+    let node = start_node().await;
+    let mut socket = open_websocket(&node).await;
+    let read = rpc_request(1, "eth_getBlockByNumber", &json!(["0x0"]));
     // A message holds its read permit until its response is queued.
-    for _ in 0..RPC_SOCKET_READ_COUNT_MAX {
-        send(&mut socket, &json!([read, slow_call(2)])).await;
+    for _ in 0..RPC_WEBSOCKET_READ_COUNT_MAX {
+        send_message(&mut socket, &json!([read, slow_request(2)])).await;
     }
-    wait_for_slow_calls(&node, RPC_SOCKET_READ_COUNT_MAX).await;
-    send(&mut socket, &read).await;
-    send(&mut socket, &call(3, "eth_chainId", &json!([]))).await;
-    assert_eq!(receive(&mut socket).await["id"], 3);
-    assert!(timeout(SHORT, socket.peek(&mut [0])).await.is_err(), "the read waits");
-    node.slow_calls.send_replace(0);
+    wait_for_slow_calls(&node, RPC_WEBSOCKET_READ_COUNT_MAX).await;
+    send_message(&mut socket, &read).await;
+    send_message(&mut socket, &rpc_request(3, "eth_chainId", &json!([]))).await;
+    assert_eq!(receive_message(&mut socket).await["id"], 3);
+    assert!(timeout(SHORT_TIMEOUT, socket.peek(&mut [0])).await.is_err(), "the read waits");
+    node.slow_call_count.send_replace(0);
     let mut single_count = 0;
-    for _ in 0..=RPC_SOCKET_READ_COUNT_MAX {
-        single_count += usize::from(receive(&mut socket).await["result"]["number"] == "0x0");
+    for _ in 0..=RPC_WEBSOCKET_READ_COUNT_MAX {
+        single_count +=
+            usize::from(receive_message(&mut socket).await["result"]["number"] == "0x0");
     }
     assert_eq!(single_count, 1);
 }
 
 #[tokio::test]
 async fn a_connection_has_a_limited_number_of_subscriptions() {
-    let node = node().await;
-    let mut socket = open_socket(&node).await;
-    let subscribe = call(1, "eth_subscribe", &json!(["newHeads"]));
+    let node = start_node().await;
+    let mut socket = open_websocket(&node).await;
+    let subscribe = rpc_request(1, "eth_subscribe", &json!(["newHeads"]));
     let mut last = Value::Null;
     for _ in 0..RPC_SUBSCRIPTION_COUNT_MAX {
-        send(&mut socket, &subscribe).await;
-        last = receive(&mut socket).await["result"].take();
+        send_message(&mut socket, &subscribe).await;
+        last = receive_message(&mut socket).await["result"].take();
     }
-    send(&mut socket, &subscribe).await;
+    send_message(&mut socket, &subscribe).await;
     let error = json!({"code": -32006, "message": "too many subscriptions on the connection: at most 1024"});
-    assert_eq!(receive(&mut socket).await["error"], error);
-    send(&mut socket, &call(2, "eth_unsubscribe", &json!([last]))).await;
-    assert_eq!(receive(&mut socket).await["result"], true);
-    send(&mut socket, &subscribe).await;
-    assert!(receive(&mut socket).await["result"].is_string());
+    assert_eq!(receive_message(&mut socket).await["error"], error);
+    send_message(&mut socket, &rpc_request(2, "eth_unsubscribe", &json!([last]))).await;
+    assert_eq!(receive_message(&mut socket).await["result"], true);
+    send_message(&mut socket, &subscribe).await;
+    assert!(receive_message(&mut socket).await["result"].is_string());
 }
 
 #[tokio::test]
 async fn a_message_that_is_too_long_closes_its_websocket_with_the_reason() {
-    let node = node().await;
-    let mut socket = open_socket(&node).await;
-    send(&mut socket, &slow_call(1)).await;
-    socket.write_all(&frame_header(RPC_REQUEST_BYTES_MAX as usize + 1)).await.expect("send");
+    let node = start_node().await;
+    let mut socket = open_websocket(&node).await;
+    send_message(&mut socket, &slow_request(1)).await;
+    socket.write_all(&text_frame_header(RPC_REQUEST_BYTES_MAX as usize + 1)).await.expect("send");
     let error = json!({"code": -32007, "message": "request is too big: more than 5242880 bytes"});
-    assert_eq!(receive(&mut socket).await["error"], error);
+    assert_eq!(receive_message(&mut socket).await["error"], error);
     // The socket closes with code 1009, although a call is still running.
     assert_eq!(receive_payload(&mut socket).await, b"\x03\xf1a message of more than 5242880 bytes");
 }
 
 /// Bytecode that emits as many empty logs as its gas allows:
 /// `do { log0(0, 0) } while (gas > 1024)`.
-const EMITTER: &str = "0x5b5f5fa06104005a115f5700";
+const LOG_EMITTER_CODE: &str = "0x5b5f5fa06104005a115f5700";
 
 #[tokio::test]
 async fn single_block_log_query_is_exempt_from_the_result_limit() {
-    let node = node().await;
-    let emitter = node.deploy(0, EMITTER);
-    let calls: Vec<_> = (1..=6).map(|nonce| costly_call(nonce, emitter)).collect();
-    let block = node.append(&calls);
-    node.append(&[]);
+    let node = start_node().await;
+    let emitter = node.deploy(0, LOG_EMITTER_CODE);
+    let calls: Vec<_> = (1..=6).map(|nonce| high_gas_call(nonce, emitter)).collect();
+    let block = node.append_block(&calls);
+    node.append_block(&[]);
     let count: usize = block.receipts.iter().map(|receipt| receipt.logs.len()).sum();
     assert!(count > RPC_LOGS_COUNT_MAX);
 
     let hint =
         |range| (-32602, format!("query exceeds max results 20000, retry with the range {range}"));
     assert_eq!(
-        node.client.refusal("eth_getLogs", json!([{"fromBlock": "0x0"}])).await,
+        node.client.error_code_and_message("eth_getLogs", json!([{"fromBlock": "0x0"}])).await,
         hint("0-1")
     );
     assert_eq!(
-        node.client.refusal("eth_getLogs", json!([{"fromBlock": "0x2"}])).await,
+        node.client.error_code_and_message("eth_getLogs", json!([{"fromBlock": "0x2"}])).await,
         hint("2-2")
     );
-    let logs = call(1, "eth_getLogs", &json!([{"fromBlock": "0x2", "toBlock": "0x2"}]));
-    let receipts = call(2, "eth_getBlockReceipts", &json!(["0x2"]));
+    let logs = rpc_request(1, "eth_getLogs", &json!([{"fromBlock": "0x2", "toBlock": "0x2"}]));
+    let receipts = rpc_request(2, "eth_getBlockReceipts", &json!(["0x2"]));
     // In a batch the first call has its own limit, and the rest that of the batch.
     let refused = r#"{"code":-32003,"message":"response too large: more than 26214400 bytes"}}]"#;
     for (request, end) in
-        [(receipts, "]}"), (json!([logs, call(2, "eth_chainId", &json!([]))]), refused)]
+        [(receipts, "]}"), (json!([logs, rpc_request(2, "eth_chainId", &json!([]))]), refused)]
     {
         let body = node.client.post(&request.to_string()).await.body;
         assert!(body.len() > RPC_RESPONSE_BYTES_MAX as usize && body.ends_with(end));

@@ -1,27 +1,30 @@
 //! Tests paginated state queries, and queries of the state before a transaction inside a block.
 
-use crate::fixture::{call, node};
+use crate::fixture::{contract_call, start_node};
 use alloy_primitives::{B256, keccak256};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
 /// Bytecode that writes a slot: `sstore(calldataload(0), calldataload(32))`.
-const SET: &str = "0x6020355f355500";
+const SET_SLOT_CODE: &str = "0x6020355f355500";
 
 fn word(byte: u8) -> B256 {
     B256::with_last_byte(byte)
 }
 
-fn set(slot: u8, value: u8) -> Vec<u8> {
+fn set_slot_input(slot: u8, value: u8) -> Vec<u8> {
     [word(slot), word(value)].concat()
 }
 
 #[tokio::test]
 async fn storage_range_returns_the_state_before_a_transaction() {
-    let node = node().await;
-    let store = node.deploy(0, SET);
-    node.append(&[call(1, store, &set(1, 7))]);
-    let block = node.append(&[call(2, store, &set(2, 8)), call(3, store, &set(1, 0))]);
+    let node = start_node().await;
+    let store = node.deploy(0, SET_SLOT_CODE);
+    node.append_block(&[contract_call(1, store, &set_slot_input(1, 7))]);
+    let block = node.append_block(&[
+        contract_call(2, store, &set_slot_input(2, 8)),
+        contract_call(3, store, &set_slot_input(1, 0)),
+    ]);
     // Slots are ordered by their hashes, so slot 2 comes first.
     let one = keccak256(word(1));
     let two = keccak256(word(2));
@@ -36,22 +39,22 @@ async fn storage_range_returns_the_state_before_a_transaction() {
         (2, two, page(2, 8, None)),
     ] {
         let params = json!([block.hash(), index, store, from, 1]);
-        assert_eq!(node.client.result("debug_storageRangeAt", params).await, expected, "{index}");
+        assert_eq!(node.client.call("debug_storageRangeAt", params).await, expected, "{index}");
     }
 }
 
 #[tokio::test]
 async fn account_range_pages_cover_the_whole_state() {
-    let node = node().await;
-    let store = node.deploy(0, SET);
-    node.append(&[call(1, store, &set(1, 7))]);
-    node.append(&[call(2, store, &set(1, 8))]);
-    let range = async |params: Value| node.client.result("debug_accountRange", params).await;
+    let node = start_node().await;
+    let store = node.deploy(0, SET_SLOT_CODE);
+    node.append_block(&[contract_call(1, store, &set_slot_input(1, 7))]);
+    node.append_block(&[contract_call(2, store, &set_slot_input(1, 8))]);
+    let range = async |params: Value| node.client.call("debug_accountRange", params).await;
     let all = range(json!(["0x2"])).await;
     let contract = &all["accounts"][store.to_string()];
     assert_eq!(
         json!([contract["nonce"], contract["code"], contract["storage"], all["next"]]),
-        json!([1, SET, {word(1).to_string(): "07"}, null])
+        json!([1, SET_SLOT_CODE, {word(1).to_string(): "07"}, null])
     );
 
     let first = range(json!(["0x2", "0x", 3])).await;
@@ -72,18 +75,24 @@ async fn account_range_pages_cover_the_whole_state() {
 
 #[tokio::test]
 async fn trace_call_runs_on_the_state_before_the_given_transaction_index() {
-    let node = node().await;
-    let store = node.deploy(0, SET);
-    node.append(&[call(1, store, &set(0, 7)), call(2, store, &set(0, 8))]);
+    let node = start_node().await;
+    let store = node.deploy(0, SET_SLOT_CODE);
+    node.append_block(&[
+        contract_call(1, store, &set_slot_input(0, 7)),
+        contract_call(2, store, &set_slot_input(0, 8)),
+    ]);
     let params = |index: &str| {
         let options = json!({"tracer": "prestateTracer", "txIndex": index});
         json!([{"to": store}, "latest", options])
     };
     for (index, value) in [("0x0", 0), ("0x1", 7), ("0x2", 8)] {
-        let before = node.client.result("debug_traceCall", params(index)).await;
+        let before = node.client.call("debug_traceCall", params(index)).await;
         let expected = json!({word(0).to_string(): word(value)});
         assert_eq!(before[format!("{store:#x}")]["storage"], expected, "{index}");
     }
     let text = "transaction index 3 out of range: the block has 2".to_owned();
-    assert_eq!(node.client.refusal("debug_traceCall", params("0x3")).await, (-32000, text));
+    assert_eq!(
+        node.client.error_code_and_message("debug_traceCall", params("0x3")).await,
+        (-32000, text)
+    );
 }

@@ -1,6 +1,6 @@
 //! Tests `eth_subscribe` and its notifications over WebSocket.
 
-use crate::fixture::{Node, STORE, call, node, raw, transfer};
+use crate::fixture::{STORE_CODE, TestNode, contract_call, encode_raw, start_node, transfer};
 use blockraft_api::SyncRange;
 use blockraft_primitives::limits::RPC_MISSED_BLOCK_COUNT_MAX;
 use jsonrpsee::{
@@ -10,8 +10,8 @@ use jsonrpsee::{
 };
 use serde_json::{Value, json};
 
-pub(crate) async fn connect(node: &Node) -> WsClient {
-    let url = format!("ws://{}", node.running.local_addr());
+pub(crate) async fn connect_websocket_client(node: &TestNode) -> WsClient {
+    let url = format!("ws://{}", node.server.local_addr());
     WsClientBuilder::default().build(url).await.expect("connects")
 }
 
@@ -19,21 +19,21 @@ pub(crate) async fn subscribe(client: &WsClient, params: Vec<Value>) -> Subscrip
     client.subscribe("eth_subscribe", params, "eth_unsubscribe").await.expect("subscribes")
 }
 
-pub(crate) async fn next(subscription: &mut Subscription<Value>) -> Value {
+pub(crate) async fn next_notification(subscription: &mut Subscription<Value>) -> Value {
     subscription.next().await.expect("a notification").expect("of JSON")
 }
 
 #[tokio::test]
 async fn new_heads_subscription_delivers_headers() {
-    let node = node().await;
-    let client = connect(&node).await;
+    let node = start_node().await;
+    let client = connect_websocket_client(&node).await;
     let mut heads = subscribe(&client, vec![json!("newHeads")]).await;
-    assert_eq!(node.pending.receiver_count(), 0, "no transactions are kept for it");
-    node.append(&[]);
-    node.append(&[transfer(0, 1)]);
+    assert_eq!(node.pending_transactions.receiver_count(), 0, "no transactions are kept for it");
+    node.append_block(&[]);
+    node.append_block(&[transfer(0, 1)]);
     for number in ["0x1", "0x2"] {
-        let expected = node.client.result("eth_getHeaderByNumber", json!([number])).await;
-        assert_eq!(next(&mut heads).await, expected);
+        let expected = node.client.call("eth_getHeaderByNumber", json!([number])).await;
+        assert_eq!(next_notification(&mut heads).await, expected);
     }
     // Ordinary calls go over the same connection.
     let chain: Value = client.request("eth_chainId", rpc_params![]).await.expect("answers");
@@ -42,58 +42,59 @@ async fn new_heads_subscription_delivers_headers() {
 
 #[tokio::test]
 async fn log_subscription_delivers_only_matching_logs() {
-    let node = node().await;
-    let store = node.deploy(0, STORE);
-    let client = connect(&node).await;
+    let node = start_node().await;
+    let store = node.deploy(0, STORE_CODE);
+    let client = connect_websocket_client(&node).await;
     let mut matching = subscribe(&client, vec![json!("logs"), json!({"address": store})]).await;
     let mut all = subscribe(&client, vec![json!("logs")]).await;
-    node.append(&[transfer(1, 1), call(2, store, &[5; 32])]);
-    let expected = node.client.result("eth_getLogs", json!([{}])).await;
-    assert_eq!(next(&mut matching).await, expected[0]);
-    assert_eq!(next(&mut all).await, expected[0]);
+    node.append_block(&[transfer(1, 1), contract_call(2, store, &[5; 32])]);
+    let expected = node.client.call("eth_getLogs", json!([{}])).await;
+    assert_eq!(next_notification(&mut matching).await, expected[0]);
+    assert_eq!(next_notification(&mut all).await, expected[0]);
 }
 
 #[tokio::test]
 async fn reorged_logs_are_redelivered_as_removed() {
-    let node = node().await;
-    let store = node.deploy(0, STORE);
-    let client = connect(&node).await;
+    let node = start_node().await;
+    let store = node.deploy(0, STORE_CODE);
+    let client = connect_websocket_client(&node).await;
     let mut logs = subscribe(&client, vec![json!("logs")]).await;
     let mut heads = subscribe(&client, vec![json!("newHeads")]).await;
-    let block = node.append(&[call(1, store, &[5; 32]), call(2, store, &[6; 32])]);
-    node.remove(block);
-    node.append(&[]);
-    let first = next(&mut logs).await;
-    let second = next(&mut logs).await;
+    let block =
+        node.append_block(&[contract_call(1, store, &[5; 32]), contract_call(2, store, &[6; 32])]);
+    node.notify_block_removed(block);
+    node.append_block(&[]);
+    let first = next_notification(&mut logs).await;
+    let second = next_notification(&mut logs).await;
     for mut log in [second, first] {
         assert_eq!(log["removed"], false);
         log["removed"] = true.into();
-        assert_eq!(next(&mut logs).await, log);
+        assert_eq!(next_notification(&mut logs).await, log);
     }
     // The unwound block is not announced as a new head.
-    assert_eq!(next(&mut heads).await["number"], "0x2");
-    assert_eq!(next(&mut heads).await["number"], "0x3");
+    assert_eq!(next_notification(&mut heads).await["number"], "0x2");
+    assert_eq!(next_notification(&mut heads).await["number"], "0x3");
 }
 
 #[tokio::test]
 async fn blocks_from_a_snapshot_install_are_notified_individually() {
-    let node = node().await;
-    let client = connect(&node).await;
+    let node = start_node().await;
+    let client = connect_websocket_client(&node).await;
     let mut heads = subscribe(&client, vec![json!("newHeads")]).await;
-    node.append(&[]);
-    node.jump(5);
-    node.append(&[]);
+    node.append_block(&[]);
+    node.append_as_snapshot(5);
+    node.append_block(&[]);
     for number in 1..=7 {
-        assert_eq!(next(&mut heads).await["number"], format!("{number:#x}"));
+        assert_eq!(next_notification(&mut heads).await["number"], format!("{number:#x}"));
     }
 }
 
 #[tokio::test]
 async fn subscription_closes_when_too_many_blocks_arrive_at_once() {
-    let node = node().await;
-    let client = connect(&node).await;
+    let node = start_node().await;
+    let client = connect_websocket_client(&node).await;
     let mut heads = subscribe(&client, vec![json!("newHeads")]).await;
-    node.jump(RPC_MISSED_BLOCK_COUNT_MAX + 1);
+    node.append_as_snapshot(RPC_MISSED_BLOCK_COUNT_MAX + 1);
     assert!(
         heads.next().await.is_none_or(|notification| notification.is_err()),
         "the client learns that it misses blocks"
@@ -102,38 +103,38 @@ async fn subscription_closes_when_too_many_blocks_arrive_at_once() {
 
 #[tokio::test]
 async fn syncing_subscription_reports_start_and_end_of_sync() {
-    let node = node().await;
-    let client = connect(&node).await;
+    let node = start_node().await;
+    let client = connect_websocket_client(&node).await;
     let mut sync = subscribe(&client, vec![json!("syncing")]).await;
     let syncing = SyncRange { starting_block: 0, highest_block: 244 };
-    node.cluster.send_modify(|status| status.syncing = Some(syncing));
+    node.cluster_status.send_modify(|status| status.syncing = Some(syncing));
     let status = json!({ "startingBlock": "0x0", "currentBlock": "0x0", "highestBlock": "0xf4" });
-    assert_eq!(next(&mut sync).await, json!({ "syncing": true, "status": status }));
-    assert_eq!(node.client.result("eth_syncing", json!([])).await, status);
-    node.cluster.send_modify(|status| status.syncing = None);
-    assert_eq!(next(&mut sync).await, false);
-    assert_eq!(node.client.result("eth_syncing", json!([])).await, false);
+    assert_eq!(next_notification(&mut sync).await, json!({ "syncing": true, "status": status }));
+    assert_eq!(node.client.call("eth_syncing", json!([])).await, status);
+    node.cluster_status.send_modify(|status| status.syncing = None);
+    assert_eq!(next_notification(&mut sync).await, false);
+    assert_eq!(node.client.call("eth_syncing", json!([])).await, false);
 }
 
 #[tokio::test]
 async fn pending_subscription_delivers_hashes_or_full_transactions() {
-    let node = node().await;
-    let client = connect(&node).await;
+    let node = start_node().await;
+    let client = connect_websocket_client(&node).await;
     let kind = json!("newPendingTransactions");
     let mut hashes = subscribe(&client, vec![kind.clone()]).await;
     let mut whole = subscribe(&client, vec![kind, json!(true)]).await;
     let tx = transfer(0, 1);
     let hash: Value =
-        client.request("eth_sendRawTransaction", rpc_params![raw(&tx)]).await.expect("sent");
-    assert_eq!(next(&mut hashes).await, hash);
-    let expected = node.client.result("eth_getTransactionByHash", json!([hash])).await;
-    assert_eq!(next(&mut whole).await, expected);
+        client.request("eth_sendRawTransaction", rpc_params![encode_raw(&tx)]).await.expect("sent");
+    assert_eq!(next_notification(&mut hashes).await, hash);
+    let expected = node.client.call("eth_getTransactionByHash", json!([hash])).await;
+    assert_eq!(next_notification(&mut whole).await, expected);
 }
 
 #[tokio::test]
 async fn subscription_ids_are_hex_and_unknown_kinds_are_rejected() {
-    let node = node().await;
-    let client = connect(&node).await;
+    let node = start_node().await;
+    let client = connect_websocket_client(&node).await;
     let heads = subscribe(&client, vec![json!("newHeads")]).await;
     let jsonrpsee::core::client::SubscriptionKind::Subscription(id) = heads.kind() else {
         panic!("a subscription")
@@ -155,7 +156,7 @@ async fn subscription_ids_are_hex_and_unknown_kinds_are_rejected() {
 
 #[tokio::test]
 async fn subscriptions_are_rejected_over_http() {
-    let node = node().await;
-    let refusal = node.client.refusal("eth_subscribe", json!(["newHeads"])).await;
+    let node = start_node().await;
+    let refusal = node.client.error_code_and_message("eth_subscribe", json!(["newHeads"])).await;
     assert_eq!(refusal, (-32601, "notifications not supported".to_owned()));
 }

@@ -1,20 +1,23 @@
 //! Tests that `flatCallTracer`, `erc7562Tracer` and `muxTracer` return the same results as geth's.
 
-use crate::fixture::{NOBODY, Node, STORE, call, node, node_with};
+use crate::fixture::{
+    ABSENT_ACCOUNT, STORE_CODE, TestNode, contract_call, start_node, start_node_with_config,
+};
 use alloy_primitives::{Address, B256, hex};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Returns the trace of a call to `code`, which is placed at [`NOBODY`] with a balance of one wei.
-async fn trace_code(node: &Node, code: &str, tracer: &str, config: Value) -> Value {
-    let overrides = json!({NOBODY.to_string(): {"code": code, "balance": "0x1"}});
+/// Returns the trace of a call to `code`, which is placed at [`ABSENT_ACCOUNT`] with a balance of
+/// one wei.
+async fn trace_code(node: &TestNode, code: &str, tracer: &str, config: Value) -> Value {
+    let overrides = json!({ABSENT_ACCOUNT.to_string(): {"code": code, "balance": "0x1"}});
     let options = json!({"tracer": tracer, "tracerConfig": config, "stateOverrides": overrides});
-    node.client.result("debug_traceCall", json!([{"to": NOBODY}, "latest", options])).await
+    node.client.call("debug_traceCall", json!([{"to": ABSENT_ACCOUNT}, "latest", options])).await
 }
 
 #[tokio::test]
 async fn flat_traces_omit_precompile_calls_and_use_geth_errors() {
-    let node = node().await;
+    let node = start_node().await;
     // The code calls the identity precompile with CALL (one wei), STATICCALL and DELEGATECALL, and
     // then reverts.
     let code = concat!("0x5f5f5f5f600160045af1", "5f5f5f5f60045afa", "5f5f5f5f60045af4", "5f5ffd");
@@ -38,9 +41,9 @@ async fn flat_traces_omit_precompile_calls_and_use_geth_errors() {
 
 #[tokio::test]
 async fn erc7562_frames_have_the_code_size_of_each_target_at_its_call() {
-    let node = node().await;
+    let node = start_node().await;
     let call_of = |to: Address| format!("5f5f5f5f5f73{}5af150", hex::encode(to));
-    let created = NOBODY.create(0);
+    let created = ABSENT_ACCOUNT.create(0);
     let relay = node.deploy(0, &format!("0x{}", call_of(created)));
     // Creates a contract of three bytes, between two calls of the relay.
     let create = "6360035ff35f526004601c5ff050";
@@ -55,13 +58,13 @@ async fn erc7562_frames_have_the_code_size_of_each_target_at_its_call() {
 
 #[tokio::test]
 async fn mux_tracer_matches_individual_tracers() {
-    let node = node().await;
-    let store = node.deploy(0, STORE);
-    let txs = [call(1, store, &[0x11; 32]), call(2, store, &[0x22; 32])];
-    node.append(&txs);
+    let node = start_node().await;
+    let store = node.deploy(0, STORE_CODE);
+    let txs = [contract_call(1, store, &[0x11; 32]), contract_call(2, store, &[0x22; 32])];
+    node.append_block(&txs);
     let trace = async |tracer: &str, config: &Value| {
         let options = json!({"tracer": tracer, "tracerConfig": config});
-        node.client.result("debug_traceTransaction", json!([txs[1].tx_hash(), options])).await
+        node.client.call("debug_traceTransaction", json!([txs[1].tx_hash(), options])).await
     };
     let tracers = json!({
         "callTracer": {"withLog": true}, "erc7562Tracer": {"withLog": true},
@@ -79,7 +82,7 @@ async fn mux_tracer_matches_individual_tracers() {
 
 #[tokio::test]
 async fn erc7562_frames_follow_geths_rules() {
-    let node = node().await;
+    let node = start_node().await;
     let [zero, one] = [0, 1].map(|byte| B256::with_last_byte(byte).to_string());
     let target = Address::with_last_byte(0xdd);
     // Runs `outer`, and then `inner` in a call with 2,000 gas.
@@ -116,32 +119,36 @@ async fn erc7562_frames_follow_geths_rules() {
 
 #[tokio::test]
 async fn erc7562_tracer_rejects_inputs_exceeding_its_memory_limit() {
-    let node = node().await;
+    let node = start_node().await;
     // An endless loop of calls with a megabyte of input.
-    let overrides = json!({NOBODY.to_string(): {"code": "0x5b5f5f621000005f60dd5afa505f56"}});
+    let overrides =
+        json!({ABSENT_ACCOUNT.to_string(): {"code": "0x5b5f5f621000005f60dd5afa505f56"}});
     let options = json!({"tracer": "erc7562Tracer", "stateOverrides": overrides});
-    let response =
-        node.client.call("debug_traceCall", json!([{"to": NOBODY}, "latest", options])).await;
+    let response = node
+        .client
+        .call_raw("debug_traceCall", json!([{"to": ABSENT_ACCOUNT}, "latest", options]))
+        .await;
     assert_eq!(response["error"]["message"], "the trace records more than 64 MiB");
 }
 
 #[tokio::test]
 async fn trace_stops_at_the_requested_or_configured_maximum_timeout() {
     // The endless loops of these calls would take minutes.
-    let overrides = json!({NOBODY.to_string(): {"code": "0x5b5f56"}});
-    let bundles = json!([{"transactions": vec![json!({"to": NOBODY}); 200]}]);
+    let overrides = json!({ABSENT_ACCOUNT.to_string(): {"code": "0x5b5f56"}});
+    let bundles = json!([{"transactions": vec![json!({"to": ABSENT_ACCOUNT}); 200]}]);
     for (maximum_ms, timeout, expected) in [
         (60_000, "0s", "execution timeout"),
         (50, "1h", "execution timeout: this node allows 50ms for a request (--rpc.trace-timeout)"),
         (60_000, "5", r#"time: invalid duration "5": write a timeout as "10s" or "1m30s""#),
     ] {
-        let node =
-            node_with(|config| config.trace_timeout = Some(Duration::from_millis(maximum_ms)))
-                .await;
+        let node = start_node_with_config(|config| {
+            config.trace_timeout = Some(Duration::from_millis(maximum_ms))
+        })
+        .await;
         let options =
             json!({"tracer": "erc7562Tracer", "stateOverrides": overrides, "timeout": timeout});
         let response =
-            node.client.call("debug_traceCallMany", json!([bundles, null, options])).await;
+            node.client.call_raw("debug_traceCallMany", json!([bundles, null, options])).await;
         assert_eq!(response["error"]["message"], expected);
     }
 }

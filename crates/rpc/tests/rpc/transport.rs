@@ -1,6 +1,6 @@
 //! Tests the HTTP and JSON-RPC transport: malformed input, limits, access checks and health probes.
 
-use crate::fixture::{Node, node, node_with, raw, transfer};
+use crate::fixture::{TestNode, encode_raw, start_node, start_node_with_config, transfer};
 use blockraft_api::SyncRange;
 use blockraft_rpc::{RpcConfig, RpcServerError};
 use flate2::read::GzDecoder;
@@ -13,12 +13,12 @@ use tokio::{
     time::Instant,
 };
 
-const JSON: &str = "Content-Type: application/json\r\n";
-const CHAIN_ID: &str = r#"{"jsonrpc":"2.0","id":7,"method":"eth_chainId"}"#;
+const JSON_CONTENT_TYPE_HEADER: &str = "Content-Type: application/json\r\n";
+const CHAIN_ID_REQUEST: &str = r#"{"jsonrpc":"2.0","id":7,"method":"eth_chainId"}"#;
 
 #[tokio::test]
 async fn malformed_requests_return_standard_error_codes() {
-    let node = node().await;
+    let node = start_node().await;
     let rows = [
         (r#"{"jsonrpc":"2.0","id":1,"#, json!({"id": null, "code": -32700})),
         ("{{{", json!({"id": null, "code": -32700})),
@@ -33,19 +33,19 @@ async fn malformed_requests_return_standard_error_codes() {
         let got = json!({"id": response["id"], "code": response["error"]["code"]});
         assert_eq!(got, expected, "{body}: {response}");
     }
-    let put = node.client.send("PUT", "/", "Host: localhost\r\n", CHAIN_ID).await;
+    let put = node.client.send("PUT", "/", "Host: localhost\r\n", CHAIN_ID_REQUEST).await;
     assert_eq!((put.status, put.header("allow")), (405, Some("GET, HEAD, OPTIONS, POST")));
     // Load balancers probe with a plain GET.
     assert_eq!(node.client.get("/").await.status, 200);
-    let form = node.client.send("POST", "/", "Host: localhost\r\n", CHAIN_ID).await;
+    let form = node.client.send("POST", "/", "Host: localhost\r\n", CHAIN_ID_REQUEST).await;
     assert_eq!(form.status, 415);
     // The server still works after refusing requests.
-    assert_eq!(node.client.result("eth_chainId", json!([])).await, "0x539");
+    assert_eq!(node.client.call("eth_chainId", json!([])).await, "0x539");
 }
 
 #[tokio::test]
 async fn unknown_method_and_invalid_argument_errors_match_geth() {
-    let node = node().await;
+    let node = start_node().await;
     let rows = [
         (
             "eth_resend",
@@ -69,15 +69,15 @@ async fn unknown_method_and_invalid_argument_errors_match_geth() {
         ),
     ];
     for (method, params, expected) in rows {
-        assert_eq!(node.client.error(method, params).await, expected, "{method}");
+        assert_eq!(node.client.call_error(method, params).await, expected, "{method}");
     }
-    let (code, text) = node.client.refusal("eth_getBalance", json!(["0x12"])).await;
+    let (code, text) = node.client.error_code_and_message("eth_getBalance", json!(["0x12"])).await;
     assert!(code == -32602 && text.starts_with("invalid argument 0: "), "{text}");
 }
 
 #[tokio::test]
 async fn params_may_be_absent_and_ids_are_echoed() {
-    let node = node().await;
+    let node = start_node().await;
     for id in [json!(7), json!("seven"), Value::Null] {
         let body = json!({"jsonrpc": "2.0", "id": id, "method": "eth_chainId"}).to_string();
         let expected = json!({"jsonrpc": "2.0", "id": id, "result": "0x539"});
@@ -87,7 +87,7 @@ async fn params_may_be_absent_and_ids_are_echoed() {
 
 #[tokio::test]
 async fn batch_can_mix_results_errors_and_notifications() {
-    let node = node().await;
+    let node = start_node().await;
     let body = json!([
         {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId"},
         {"jsonrpc": "2.0", "id": "b", "method": "nope"},
@@ -106,7 +106,7 @@ async fn batch_can_mix_results_errors_and_notifications() {
 
 #[tokio::test]
 async fn a_batch_that_is_too_long_gets_one_error() {
-    let node = node().await;
+    let node = start_node().await;
     let call = |id: u64| json!({"jsonrpc": "2.0", "id": id, "method": "eth_chainId"});
     let largest_batch: Vec<Value> = (7..1007).map(call).collect();
     let response = node.client.post(&Value::from(largest_batch).to_string()).await.json();
@@ -123,7 +123,7 @@ async fn a_batch_that_is_too_long_gets_one_error() {
 
 #[tokio::test]
 async fn notifications_are_not_answered() {
-    let node = node().await;
+    let node = start_node().await;
     let notification = r#"{"jsonrpc":"2.0","method":"eth_chainId"}"#;
     for body in [notification.to_owned(), format!("[{notification},{notification}]")] {
         let response = node.client.post(&body).await;
@@ -133,17 +133,18 @@ async fn notifications_are_not_answered() {
 
 #[tokio::test]
 async fn a_body_that_is_too_long_is_refused_before_it_is_read() {
-    let node = node().await;
+    let node = start_node().await;
     let request = format!(
-        "POST / HTTP/1.1\r\nHost: localhost\r\n{JSON}Content-Length: 5242881\r\nConnection: close\r\n\r\n"
+        "POST / HTTP/1.1\r\nHost: localhost\r\n{JSON_CONTENT_TYPE_HEADER}Content-Length: 5242881\r\nConnection: close\r\n\r\n"
     );
-    assert_eq!(node.client.exchange(&request).await.status, 413);
+    assert_eq!(node.client.send_raw(&request).await.status, 413);
 }
 
 #[tokio::test]
 async fn unknown_host_headers_are_rejected_on_http_and_websocket() {
     let upgrade = "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-    let node = node_with(|config| config.hosts.push("node.example".to_owned())).await;
+    let node =
+        start_node_with_config(|config| config.allowed_hosts.push("node.example".to_owned())).await;
     let rows = [
         ("localhost", 200),
         ("LOCALHOST:8545", 200),
@@ -157,7 +158,10 @@ async fn unknown_host_headers_are_rejected_on_http_and_websocket() {
     ];
     for (host, status) in rows {
         let host = format!("Host: {host}\r\n");
-        let response = node.client.send("POST", "/", &format!("{host}{JSON}"), CHAIN_ID).await;
+        let response = node
+            .client
+            .send("POST", "/", &format!("{host}{JSON_CONTENT_TYPE_HEADER}"), CHAIN_ID_REQUEST)
+            .await;
         assert_eq!(response.status, status, "{host}");
     }
     let evil = format!("Host: evil.example\r\n{upgrade}");
@@ -166,18 +170,20 @@ async fn unknown_host_headers_are_rejected_on_http_and_websocket() {
     let foreign = format!("Host: localhost\r\nOrigin: https://evil.example\r\n{upgrade}");
     assert_eq!(node.client.send("GET", "/", &foreign, "").await.status, 403);
 
-    let open = node_with(|config| config.hosts.push("*".to_owned())).await;
-    let headers = format!("Host: evil.example\r\n{JSON}");
-    assert_eq!(open.client.send("POST", "/", &headers, CHAIN_ID).await.status, 200);
+    let open = start_node_with_config(|config| config.allowed_hosts.push("*".to_owned())).await;
+    let headers = format!("Host: evil.example\r\n{JSON_CONTENT_TYPE_HEADER}");
+    assert_eq!(open.client.send("POST", "/", &headers, CHAIN_ID_REQUEST).await.status, 200);
 }
 
 #[tokio::test]
 async fn cross_origin_requests_are_allowed_only_when_configured() {
     let preflight = "Host: localhost\r\nOrigin: https://app.example\r\nAccess-Control-Request-Method: POST\r\nAccess-Control-Request-Headers: content-type\r\n";
     let allowed = "access-control-allow-origin";
-    let closed = node().await;
+    let closed = start_node().await;
     assert_eq!(closed.client.send("OPTIONS", "/", preflight, "").await.header(allowed), None);
-    let open = node_with(|config| config.cors_origins.push("https://app.example".to_owned())).await;
+    let open =
+        start_node_with_config(|config| config.cors_origins.push("https://app.example".to_owned()))
+            .await;
     let response = open.client.send("OPTIONS", "/", preflight, "").await;
     assert_eq!((response.status, response.header(allowed)), (200, Some("https://app.example")));
     // A page served from localhost, as during development, is always allowed.
@@ -193,9 +199,9 @@ async fn cross_origin_requests_are_allowed_only_when_configured() {
 
 #[tokio::test]
 async fn response_headers_report_block_term_and_role() {
-    let node = node().await;
-    node.append(&[]);
-    let response = node.client.post(CHAIN_ID).await;
+    let node = start_node().await;
+    node.append_block(&[]);
+    let response = node.client.post(CHAIN_ID_REQUEST).await;
     let header_value = |name: &str| response.header(name).map(str::to_owned);
     assert_eq!(header_value("x-blockraft-block").as_deref(), Some("1"));
     assert_eq!(header_value("x-blockraft-term").as_deref(), Some("3"));
@@ -204,7 +210,7 @@ async fn response_headers_report_block_term_and_role() {
 
 #[tokio::test]
 async fn health_probes_report_failure_reasons_and_skip_the_host_check() {
-    let node = node_with(|config| {
+    let node = start_node_with_config(|config| {
         config.metrics = Some(Arc::new(|| "blockraft_up 1\n".to_owned()));
     })
     .await;
@@ -221,7 +227,7 @@ async fn health_probes_report_failure_reasons_and_skip_the_host_check() {
     assert_eq!((ready.status, ready.json()), (200, expected));
     assert_eq!(probe("/metrics").await.body, "blockraft_up 1\n");
 
-    node.cluster.send_modify(|status| {
+    node.cluster_status.send_modify(|status| {
         status.leader = None;
         status.syncing = Some(SyncRange { starting_block: 5, highest_block: 249 });
     });
@@ -232,7 +238,7 @@ async fn health_probes_report_failure_reasons_and_skip_the_host_check() {
     assert_eq!(probe("/livez").await.status, 200);
 
     // A status that was published before the process was paused has expired when it resumes.
-    node.cluster.send_modify(|status| {
+    node.cluster_status.send_modify(|status| {
         status.leader = Some(1);
         status.syncing = None;
         status.valid_until = Some(Instant::now() - Duration::from_millis(1));
@@ -243,7 +249,7 @@ async fn health_probes_report_failure_reasons_and_skip_the_host_check() {
 
 #[tokio::test]
 async fn json_content_type_is_accepted_with_any_parameters() {
-    let node = node().await;
+    let node = start_node().await;
     for (content_type, status) in [
         ("application/json; charset=UTF-8; profile=x", 200),
         ("Application/JSON-RPC", 200),
@@ -251,32 +257,32 @@ async fn json_content_type_is_accepted_with_any_parameters() {
         ("text/json", 415),
     ] {
         let headers = format!("Host: localhost\r\nContent-Type: {content_type}\r\n");
-        let response = node.client.send("POST", "/", &headers, CHAIN_ID).await;
+        let response = node.client.send("POST", "/", &headers, CHAIN_ID_REQUEST).await;
         assert_eq!(response.status, status, "{content_type}");
     }
 }
 
 #[tokio::test]
 async fn request_with_a_min_block_http_header_waits_until_the_node_has_that_block() {
-    let node = node().await;
+    let node = start_node().await;
     let request_with_header = |header: &'static str| {
         let client = node.client;
         async move {
-            let headers = format!("Host: localhost\r\n{JSON}{header}\r\n");
+            let headers = format!("Host: localhost\r\n{JSON_CONTENT_TYPE_HEADER}{header}\r\n");
             let call = r#"{"jsonrpc":"2.0","id":7,"method":"eth_blockNumber"}"#;
             client.send("POST", "/", &headers, call).await
         }
     };
     let mut waiting = JoinSet::new();
     waiting.spawn(request_with_header("x-blockraft-min-block: 2"));
-    node.append(&[]);
+    node.append_block(&[]);
     assert_eq!(request_with_header("X-Blockraft-Min-Block: 0x1").await.json()["result"], "0x1");
     assert_eq!(
         request_with_header("x-blockraft-consistency: linearizable").await.json()["result"],
         "0x1"
     );
     assert!(waiting.try_join_next().is_none());
-    node.append(&[]);
+    node.append_block(&[]);
     assert_eq!(waiting.join_next().await.unwrap().unwrap().json()["result"], "0x2");
     for wrong in ["x-blockraft-min-block: soon", "x-blockraft-consistency: eventual"] {
         assert_eq!(request_with_header(wrong).await.status, 400, "{wrong}");
@@ -285,11 +291,11 @@ async fn request_with_a_min_block_http_header_waits_until_the_node_has_that_bloc
 
 #[tokio::test]
 async fn bind_error_reports_the_port_in_use() {
-    let first = node().await;
-    let taken = first.running.local_addr();
+    let first = start_node().await;
+    let taken = first.server.local_addr();
     let second = tokio::net::TcpListener::bind(taken).await;
     assert!(second.is_err(), "the port is taken");
-    let error = crate::fixture::start_at(&first, RpcConfig::new(taken)).await;
+    let error = crate::fixture::second_server_error(&first, RpcConfig::new(taken)).await;
     assert!(matches!(error, RpcServerError::AddressInUse { addr } if addr == taken), "{error}");
     assert_eq!(
         error.to_string(),
@@ -299,17 +305,17 @@ async fn bind_error_reports_the_port_in_use() {
 
 #[tokio::test]
 async fn a_stopped_server_frees_its_port() {
-    let node = node().await;
-    let addr = node.running.local_addr();
-    node.running.stop();
-    node.running.stop();
-    node.running.stopped().await;
+    let node = start_node().await;
+    let addr = node.server.local_addr();
+    node.server.stop();
+    node.server.stop();
+    node.server.stopped().await;
     tokio::net::TcpListener::bind(addr).await.expect("the port is free");
 }
 
 #[tokio::test]
 async fn any_json_number_is_a_valid_request_id() {
-    let node = node().await;
+    let node = start_node().await;
     for id in ["-5", "0.7312", "12345678901234567890123"] {
         let call = format!(r#"{{"jsonrpc":"2.0","id":{id},"method":"eth_chainId"}}"#);
         let response = format!(r#"{{"jsonrpc":"2.0","id":{id},"result":"0x539"}}"#);
@@ -321,8 +327,8 @@ async fn any_json_number_is_a_valid_request_id() {
 
 #[tokio::test]
 async fn notifications_are_executed_alone_and_in_batches() {
-    let node = node().await;
-    let send = |nonce| json!({"jsonrpc": "2.0", "method": "eth_sendRawTransaction", "params": [raw(&transfer(nonce, 1))]});
+    let node = start_node().await;
+    let send = |nonce| json!({"jsonrpc": "2.0", "method": "eth_sendRawTransaction", "params": [encode_raw(&transfer(nonce, 1))]});
     assert_eq!(node.client.post(&send(0).to_string()).await.body, "");
     let status = json!({"jsonrpc": "2.0", "id": 1, "method": "txpool_status"});
     let response = node.client.post(&json!([send(1), send(2), status]).to_string()).await.json();
@@ -333,11 +339,11 @@ async fn notifications_are_executed_alone_and_in_batches() {
 
 #[tokio::test]
 async fn batched_sends_respect_disabled_namespaces() {
-    let node = node_with(|config| config.namespaces = vec!["net".to_owned()]).await;
-    let send = |nonce| json!({"jsonrpc": "2.0", "id": nonce, "method": "eth_sendRawTransaction", "params": [raw(&transfer(nonce, 1))]});
+    let node = start_node_with_config(|config| config.namespaces = vec!["net".to_owned()]).await;
+    let send = |nonce| json!({"jsonrpc": "2.0", "id": nonce, "method": "eth_sendRawTransaction", "params": [encode_raw(&transfer(nonce, 1))]});
     let response = node.client.post(&Value::from_iter((0..5).map(send)).to_string()).await.json();
     assert_eq!(
-        (&response[4]["error"]["code"], node.pool.read().status()),
+        (&response[4]["error"]["code"], node.pool.read().executable_and_queued_counts()),
         (&json!(-32601), (0, 0))
     );
 }
@@ -347,7 +353,7 @@ async fn post_and_close(address: SocketAddr, header: &str, body: &str) -> (Strin
     let mut stream = TcpStream::connect(address).await.expect("connect");
     let length = body.len();
     let request = format!(
-        "POST / HTTP/1.1\r\nHost: localhost\r\n{JSON}{header}Content-Length: {length}\r\n\r\n{body}"
+        "POST / HTTP/1.1\r\nHost: localhost\r\n{JSON_CONTENT_TYPE_HEADER}{header}Content-Length: {length}\r\n\r\n{body}"
     );
     stream.write_all(request.as_bytes()).await.expect("send");
     stream.shutdown().await.expect("close");
@@ -359,21 +365,21 @@ async fn post_and_close(address: SocketAddr, header: &str, body: &str) -> (Strin
 
 /// Returns the node's own address, and a cluster address in front of it.
 #[expect(clippy::disallowed_methods, reason = "the forwarder ends with the test's runtime")]
-async fn direct_and_forwarded(node: &Node) -> [SocketAddr; 2] {
+async fn direct_and_forwarded_addresses(node: &TestNode) -> [SocketAddr; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
-    let addresses = [node.running.local_addr(), listener.local_addr().expect("an address")];
-    tokio::spawn(blockraft_rpc::forward(listener, vec![addresses[0].to_string()]));
+    let addresses = [node.server.local_addr(), listener.local_addr().expect("an address")];
+    tokio::spawn(blockraft_rpc::run_forwarder(listener, vec![addresses[0].to_string()]));
     addresses
 }
 
 #[tokio::test]
 async fn closed_connection_cancels_contended_reads_but_not_writes() {
-    let node = node_with(|config| config.call_worker_count = 1).await;
+    let node = start_node_with_config(|config| config.call_worker_count = 1).await;
     // Each call loops until its gas is spent. Adjacent calls in a batch compete for the one worker.
     let spin = json!({"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": [{"data": "0x5b600056"}]});
-    for (nonce, address) in (0..).zip(direct_and_forwarded(&node).await) {
+    for (nonce, address) in (0..).zip(direct_and_forwarded_addresses(&node).await) {
         let tx = transfer(nonce, 0);
-        let send = json!({"jsonrpc": "2.0", "id": 2, "method": "eth_sendRawTransaction", "params": [raw(&tx)]});
+        let send = json!({"jsonrpc": "2.0", "id": 2, "method": "eth_sendRawTransaction", "params": [encode_raw(&tx)]});
         let batch = Value::from_iter(std::iter::repeat_n(spin.clone(), 900).chain([send]));
         let (_, body) = post_and_close(address, "", &batch.to_string()).await;
         let responses: Vec<Value> = serde_json::from_slice(&body).unwrap();
@@ -384,9 +390,9 @@ async fn closed_connection_cancels_contended_reads_but_not_writes() {
 
 #[tokio::test]
 async fn half_closed_connection_still_receives_its_response() {
-    let node = node().await;
+    let node = start_node().await;
     let call = r#"{"jsonrpc":"2.0","id":7,"method":"eth_call","params":[{"to":"0x1111111111111111111111111111111111111111"}]}"#;
-    for address in direct_and_forwarded(&node).await {
+    for address in direct_and_forwarded_addresses(&node).await {
         assert_eq!(
             post_and_close(address, "", call).await.1,
             br#"{"jsonrpc":"2.0","id":7,"result":"0x"}"#
@@ -396,11 +402,11 @@ async fn half_closed_connection_still_receives_its_response() {
 
 #[tokio::test]
 async fn long_responses_are_compressed_on_request() {
-    let node = node().await;
-    let medium = format!("[{}]", [CHAIN_ID; 500].join(","));
+    let node = start_node().await;
+    let medium = format!("[{}]", [CHAIN_ID_REQUEST; 500].join(","));
     let long = r#"{"jsonrpc":"2.0","id":7,"method":"rpc.discover"}"#;
     let rows = [
-        (CHAIN_ID, "gzip", false),
+        (CHAIN_ID_REQUEST, "gzip", false),
         (&medium, "gzip", true),
         (long, "br, GZIP;q=0.5", true),
         (long, "gzip;q=0", false),
@@ -408,7 +414,7 @@ async fn long_responses_are_compressed_on_request() {
     ];
     for (request, accepted, is_compressed) in rows {
         let (head, body) = post_and_close(
-            node.running.local_addr(),
+            node.server.local_addr(),
             &format!("Accept-Encoding: {accepted}\r\n"),
             request,
         )
@@ -426,7 +432,7 @@ async fn long_responses_are_compressed_on_request() {
 
 #[tokio::test]
 async fn allowed_origin_can_send_any_request_header() {
-    let node = node().await;
+    let node = start_node().await;
     let names = "content-type,authorization,traceparent,x-blockraft-min-block";
     let preflight = format!(
         "Host: localhost\r\nOrigin: http://localhost:3000\r\nAccess-Control-Request-Method: POST\r\nAccess-Control-Request-Headers: {names}\r\n"
@@ -438,10 +444,10 @@ async fn allowed_origin_can_send_any_request_header() {
 
 #[tokio::test]
 async fn host_check_accepts_the_advertised_member_hostname() {
-    let node = node().await;
-    let headers = format!("Host: Chain-1.chain-members:8545\r\n{JSON}");
-    assert_eq!(node.client.send("POST", "/", &headers, CHAIN_ID).await.status, 403);
-    node.cluster
+    let node = start_node().await;
+    let headers = format!("Host: Chain-1.chain-members:8545\r\n{JSON_CONTENT_TYPE_HEADER}");
+    assert_eq!(node.client.send("POST", "/", &headers, CHAIN_ID_REQUEST).await.status, 403);
+    node.cluster_status
         .send_modify(|status| status.members[0].rpc_addr = "chain-1.chain-members:8545".to_owned());
-    assert_eq!(node.client.send("POST", "/", &headers, CHAIN_ID).await.status, 200);
+    assert_eq!(node.client.send("POST", "/", &headers, CHAIN_ID_REQUEST).await.status, 200);
 }

@@ -4,7 +4,7 @@
 //! input. Otherwise all transactions of one relayer would go to one member. An independent
 //! transaction that is its sender's only one in the block is always anchored at that sender.
 
-use super::{Worker, hints::named_accounts};
+use super::{AvailableWorker, hints::referenced_accounts};
 use crate::partition::{PartitionId, PartitionMap};
 use alloy_primitives::{
     Address,
@@ -15,7 +15,7 @@ use std::cell::RefCell;
 
 /// The partition of one of a group's accounts, whose owner may execute the group.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Anchor {
+pub(super) struct GroupAnchor {
     pub(super) partition: PartitionId,
     /// The position of the partition's owner among the workers.
     pub(super) worker: usize,
@@ -23,34 +23,40 @@ pub(super) struct Anchor {
 
 /// The possible anchors of a block's groups.
 #[derive(Debug)]
-pub(super) struct Anchors<'a> {
+pub(super) struct GroupAnchorResolver<'a> {
     transactions: &'a [Transaction],
-    map: &'a PartitionMap,
-    workers: &'a [Worker],
+    partition_map: &'a PartitionMap,
+    workers: &'a [AvailableWorker],
     repeated_senders: AddressSet,
     /// The anchors of the accounts that have been hashed; `None` if the owner is not a worker.
-    by_account: RefCell<AddressMap<Option<Anchor>>>,
+    by_account: RefCell<AddressMap<Option<GroupAnchor>>>,
 }
 
-impl<'a> Anchors<'a> {
+impl<'a> GroupAnchorResolver<'a> {
     pub(super) fn new(
         transactions: &'a [Transaction],
-        map: &'a PartitionMap,
-        workers: &'a [Worker],
+        partition_map: &'a PartitionMap,
+        workers: &'a [AvailableWorker],
     ) -> Self {
         let repeated_senders = repeated_senders(transactions);
-        Self { transactions, map, workers, repeated_senders, by_account: RefCell::default() }
+        Self {
+            transactions,
+            partition_map,
+            workers,
+            repeated_senders,
+            by_account: RefCell::default(),
+        }
     }
 
     /// Returns at most one anchor per worker for the group with these indices, senders first.
-    pub(super) fn of_group(&self, indices: &[usize]) -> Vec<Anchor> {
+    pub(super) fn anchors_of_group(&self, indices: &[usize]) -> Vec<GroupAnchor> {
         let group = indices.iter().map(|index| &self.transactions[*index]);
         let may_move =
             |tx: &&Transaction| indices.len() > 1 || self.repeated_senders.contains(&tx.signer());
-        let named = group.clone().filter(may_move).flat_map(named_accounts);
+        let named = group.clone().filter(may_move).flat_map(referenced_accounts);
         let accounts = group.map(|tx| tx.signer()).chain(named);
-        let mut anchors: Vec<Anchor> = Vec::new();
-        for anchor in accounts.filter_map(|account| self.of_account(account)) {
+        let mut anchors: Vec<GroupAnchor> = Vec::new();
+        for anchor in accounts.filter_map(|account| self.anchor_of_account(account)) {
             if anchors.iter().all(|known| known.worker != anchor.worker) {
                 anchors.push(anchor);
             }
@@ -61,12 +67,12 @@ impl<'a> Anchors<'a> {
         anchors
     }
 
-    fn of_account(&self, account: Address) -> Option<Anchor> {
+    fn anchor_of_account(&self, account: Address) -> Option<GroupAnchor> {
         *self.by_account.borrow_mut().entry(account).or_insert_with(|| {
-            let partition = PartitionId::of(account);
-            let owner = self.map.owner(partition);
+            let partition = PartitionId::of_address(account);
+            let owner = self.partition_map.owner(partition);
             let worker = self.workers.iter().position(|worker| worker.node == owner)?;
-            Some(Anchor { partition, worker })
+            Some(GroupAnchor { partition, worker })
         })
     }
 }

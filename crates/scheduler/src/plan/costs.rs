@@ -1,38 +1,38 @@
 //! Predicts a transaction's run time, and the risk that its outcome is stale, from earlier
 //! transactions of its kind.
 
-use super::{CALL_NS_MIN, RunTime};
+use super::{ExecutionTime, HEAVY_CALL_NS_MIN};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::Address;
-use blockraft_primitives::{Transaction, limits::PREDICTED_KIND_COUNT_MAX};
+use blockraft_primitives::{Transaction, limits::COST_PREDICTION_COUNT_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Assumed time for 1000 gas before any call was measured, in nanoseconds.
-const NS_PER_KILOGAS: u64 = 250;
+const DEFAULT_NS_PER_KILOGAS: u64 = 250;
 /// Gas used by a value transfer to an account without code.
-pub(super) const TRANSFER_GAS: u64 = 21_000;
+pub(super) const VALUE_TRANSFER_GAS: u64 = 21_000;
 /// Maximum gas that an unknown call is predicted to use.
-const UNKNOWN_GAS_MAX: u64 = 150_000;
+const UNKNOWN_CALL_GAS_MAX: u64 = 150_000;
 /// Approximate number of transactions from which a local block's work is estimated.
-const SAMPLED_COUNT: usize = 64;
-/// Minimum mean number of calls per kind in a block with [few kinds](has_few_kinds).
+const WORK_SAMPLE_TX_COUNT: usize = 64;
+/// Minimum mean number of calls per kind in a block with [few kinds](has_few_call_kinds).
 const CALLS_PER_KIND_MIN: usize = 8;
-/// Each recorded local block removes 1 / `STALE_MEMORY` of its kinds' stale rates.
-const STALE_MEMORY: u64 = 64;
+/// Each recorded local block removes 1 / `STALE_RATE_DECAY_DIVISOR` of its kinds' stale rates.
+const STALE_RATE_DECAY_DIVISOR: u64 = 64;
 /// Approximate number of transactions that are sampled from a measured share to update the costs of
 /// their kinds.
-const CALIBRATED_COUNT: usize = 256;
-/// In the long run, a new measurement has the weight 1 / `SMOOTHING`.
-const SMOOTHING: u64 = 8;
+const CALIBRATION_SAMPLE_TX_COUNT: usize = 256;
+/// In the long run, a new measurement has the weight 1 / `SMOOTHING_DIVISOR`.
+const SMOOTHING_DIVISOR: u64 = 8;
 /// Minimum part of the elapsed time that counts as CPU time. A coarse CPU clock reports zero for a
 /// short run.
 const CPU_PERMILLE_MIN: u64 = 50;
 /// Maximum predicted cost of a transaction, in nanoseconds.
-const COST_NS_MAX: u64 = 20_000_000_000;
+const TX_COST_NS_MAX: u64 = 20_000_000_000;
 
 /// The predicted cost of a transaction.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Cost {
+pub(super) struct PredictedTxCost {
     /// The run time on this node.
     pub(super) run_ns: u64,
     /// The expected time for re-execution if the block is distributed.
@@ -46,7 +46,7 @@ pub(super) struct Cost {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum CallKind {
     /// A value transfer without input.
-    Transfer,
+    ValueTransfer,
     /// A contract creation.
     Create,
     /// A call, identified by its callee and the first four bytes of the input, padded with zeros.
@@ -55,10 +55,10 @@ enum CallKind {
 
 impl CallKind {
     /// Returns the kind of a transaction.
-    fn of(tx: &Transaction) -> Self {
+    fn of_transaction(tx: &Transaction) -> Self {
         match tx.to() {
             None => Self::Create,
-            Some(_) if tx.input().is_empty() => Self::Transfer,
+            Some(_) if tx.input().is_empty() => Self::ValueTransfer,
             Some(to) => {
                 let mut selector = [0; 4];
                 let len = tx.input().len().min(4);
@@ -70,8 +70,11 @@ impl CallKind {
 }
 
 /// Returns whether a block's calls repeat a small number of kinds.
-pub(super) fn has_few_kinds(transactions: &[Transaction]) -> bool {
-    let calls = transactions.iter().map(CallKind::of).filter(|kind| *kind != CallKind::Transfer);
+pub(super) fn has_few_call_kinds(transactions: &[Transaction]) -> bool {
+    let calls = transactions
+        .iter()
+        .map(CallKind::of_transaction)
+        .filter(|kind| *kind != CallKind::ValueTransfer);
     let kind_count_max = calls.clone().count() / CALLS_PER_KIND_MIN;
     let mut kinds = BTreeSet::new();
     calls.filter(|kind| kinds.insert(*kind)).nth(kind_count_max).is_none()
@@ -81,7 +84,7 @@ pub(super) fn has_few_kinds(transactions: &[Transaction]) -> bool {
 #[derive(Clone, Copy, Debug, Default)]
 struct RunningMean {
     value: u64,
-    /// Number of measurements so far, capped at [`SMOOTHING`].
+    /// Number of measurements so far, capped at [`SMOOTHING_DIVISOR`].
     count: u64,
 }
 
@@ -90,10 +93,10 @@ impl RunningMean {
     /// none can raise the mean by more than a limited factor: a machine that paused must not change
     /// the whole plan.
     fn add(&mut self, sample: u128) {
-        self.count = (self.count + 1).min(SMOOTHING);
+        self.count = (self.count + 1).min(SMOOTHING_DIVISOR);
         let ceiling = match self.count {
-            1 => COST_NS_MAX,
-            _ => self.value.saturating_mul(4).min(COST_NS_MAX),
+            1 => TX_COST_NS_MAX,
+            _ => self.value.saturating_mul(4).min(TX_COST_NS_MAX),
         };
         let sample = u64::try_from(sample).unwrap_or(u64::MAX).clamp(1, ceiling.max(1));
         self.value = (self.value * (self.count - 1) + sample).div_ceil(self.count);
@@ -102,22 +105,22 @@ impl RunningMean {
 
 /// Time per gas of all measured calls, weighted by their gas.
 #[derive(Clone, Copy, Debug, Default)]
-struct GasRate {
+struct TimePerGas {
     ns: u128,
     gas: u128,
 }
 
-impl GasRate {
+impl TimePerGas {
     /// Adds a measurement; older ones decay.
     fn add(&mut self, ns: u128, gas: u128) {
-        let fade = |sum: u128| sum - sum.div_ceil(u128::from(SMOOTHING));
+        let fade = |sum: u128| sum - sum.div_ceil(u128::from(SMOOTHING_DIVISOR));
         *self = Self { ns: fade(self.ns) + ns, gas: fade(self.gas) + gas };
     }
 
     fn ns_for(&self, gas: u64) -> u64 {
         let ns = (self.ns * u128::from(gas)).checked_div(self.gas);
-        let ns = ns.unwrap_or_else(|| u128::from(gas / 1000 * NS_PER_KILOGAS));
-        u64::try_from(ns).unwrap_or(u64::MAX).clamp(1, COST_NS_MAX)
+        let ns = ns.unwrap_or_else(|| u128::from(gas / 1000 * DEFAULT_NS_PER_KILOGAS));
+        u64::try_from(ns).unwrap_or(u64::MAX).clamp(1, TX_COST_NS_MAX)
     }
 }
 
@@ -137,32 +140,35 @@ struct CallProfile {
 
 /// Predicts transaction costs from the measurements of recently seen kinds of calls.
 #[derive(Clone, Debug, Default)]
-pub(super) struct CostModel {
+pub(super) struct TxCostModel {
     profiles: BTreeMap<CallKind, CallProfile>,
     /// The time per gas, which predicts kinds that only other members have executed.
-    rate: GasRate,
+    time_per_gas: TimePerGas,
     clock: u64,
 }
 
-impl CostModel {
+impl TxCostModel {
     /// Returns the predicted cost of a transaction.
-    pub(super) fn predict(&self, tx: &Transaction) -> Cost {
-        let kind = CallKind::of(tx);
+    pub(super) fn predict(&self, tx: &Transaction) -> PredictedTxCost {
+        let kind = CallKind::of_transaction(tx);
         let profile = self.profiles.get(&kind);
-        let gas = profile.map_or_else(|| tx.gas_limit().min(UNKNOWN_GAS_MAX), |known| known.gas);
+        let gas =
+            profile.map_or_else(|| tx.gas_limit().min(UNKNOWN_CALL_GAS_MAX), |known| known.gas);
         let measured = profile.filter(|known| known.cost_ns.count > 0);
-        let run_ns = measured.map_or_else(|| self.rate.ns_for(gas), |known| known.cost_ns.value);
+        let run_ns =
+            measured.map_or_else(|| self.time_per_gas.ns_for(gas), |known| known.cost_ns.value);
         let stale_ns = profile.map_or(0, |known| run_ns * known.stale_permille / 1000);
         // Throttling slows planning and validation as much as the call, so it does not make a call
         // heavy.
         let cpu_ns = measured.map_or(run_ns, |known| known.cpu_ns.value);
-        let is_heavy = cpu_ns >= CALL_NS_MIN && (kind != CallKind::Transfer || gas > TRANSFER_GAS);
-        Cost { run_ns, stale_ns, is_heavy, gas }
+        let is_heavy = cpu_ns >= HEAVY_CALL_NS_MIN
+            && (kind != CallKind::ValueTransfer || gas > VALUE_TRANSFER_GAS);
+        PredictedTxCost { run_ns, stale_ns, is_heavy, gas }
     }
 
     /// Estimates the total cost of a block's heavy calls from a sample.
     pub(super) fn heavy_work_ns(&self, transactions: &[Transaction]) -> u64 {
-        let step = (transactions.len() / SAMPLED_COUNT) | 1;
+        let step = (transactions.len() / WORK_SAMPLE_TX_COUNT) | 1;
         let costs = transactions.iter().step_by(step).map(|tx| self.predict(tx));
         costs.filter(|cost| cost.is_heavy).map(|cost| cost.run_ns * step as u64).sum()
     }
@@ -170,9 +176,9 @@ impl CostModel {
     /// Records the gas that a transaction used.
     pub(super) fn record_gas(&mut self, tx: &Transaction, gas_used: u64) {
         self.clock += 1;
-        let kind = CallKind::of(tx);
+        let kind = CallKind::of_transaction(tx);
         if !self.profiles.contains_key(&kind) {
-            self.make_room();
+            self.evict_oldest_if_full();
         }
         let profile = self.profiles.entry(kind).or_default();
         profile.used_at = self.clock;
@@ -187,7 +193,7 @@ impl CostModel {
     ) {
         let mut counts: BTreeMap<CallKind, (u64, u64)> = BTreeMap::new();
         for (tx, is_valid) in outcomes {
-            let (all, stale) = counts.entry(CallKind::of(tx)).or_default();
+            let (all, stale) = counts.entry(CallKind::of_transaction(tx)).or_default();
             *all += 1;
             *stale += u64::from(!is_valid);
         }
@@ -201,9 +207,9 @@ impl CostModel {
     /// Lowers the stale rates of a local block's kinds, so that distribution is eventually tried
     /// again.
     pub(super) fn decay_stale_rates(&mut self, transactions: &[Transaction]) {
-        for kind in transactions.iter().map(CallKind::of).collect::<BTreeSet<_>>() {
+        for kind in transactions.iter().map(CallKind::of_transaction).collect::<BTreeSet<_>>() {
             if let Some(profile) = self.profiles.get_mut(&kind) {
-                profile.stale_permille -= profile.stale_permille.div_ceil(STALE_MEMORY);
+                profile.stale_permille -= profile.stale_permille.div_ceil(STALE_RATE_DECAY_DIVISOR);
             }
         }
     }
@@ -212,16 +218,16 @@ impl CostModel {
     pub(super) fn calibrate<'a>(
         &mut self,
         transactions: impl Iterator<Item = &'a Transaction> + Clone,
-        time: RunTime,
+        time: ExecutionTime,
     ) {
         let mut all_ns = 0;
         let mut calls_ns = 0;
         let mut calls_gas = 0;
         for tx in transactions.clone() {
-            let kind = CallKind::of(tx);
-            let Cost { run_ns: cost_ns, gas, .. } = self.predict(tx);
+            let kind = CallKind::of_transaction(tx);
+            let PredictedTxCost { run_ns: cost_ns, gas, .. } = self.predict(tx);
             all_ns += u128::from(cost_ns);
-            if kind != CallKind::Transfer {
+            if kind != CallKind::ValueTransfer {
                 calls_ns += u128::from(cost_ns);
                 calls_gas += u128::from(gas);
             }
@@ -229,20 +235,22 @@ impl CostModel {
         if all_ns == 0 {
             return;
         }
-        let actual_ns = u128::from(time.wall_ns.min(COST_NS_MAX));
+        let actual_ns = u128::from(time.wall_ns.min(TX_COST_NS_MAX));
         let cpu_permille = u128::from(time.cpu_permille.clamp(CPU_PERMILLE_MIN, 1000));
         let actual_calls_ns = actual_ns * calls_ns / all_ns;
         // A kind that is rare among many transactions has almost no part in the sum.
-        let step = (transactions.clone().count() / CALIBRATED_COUNT).max(1);
-        let sampled: BTreeMap<CallKind, Cost> =
-            transactions.step_by(step).map(|tx| (CallKind::of(tx), self.predict(tx))).collect();
-        for (kind, Cost { run_ns: predicted_ns, gas, .. }) in sampled {
+        let step = (transactions.clone().count() / CALIBRATION_SAMPLE_TX_COUNT).max(1);
+        let sampled: BTreeMap<CallKind, PredictedTxCost> = transactions
+            .step_by(step)
+            .map(|tx| (CallKind::of_transaction(tx), self.predict(tx)))
+            .collect();
+        for (kind, PredictedTxCost { run_ns: predicted_ns, gas, .. }) in sampled {
             // Only the sum was measured. Half of it is divided among the calls by their
             // predictions, half by their gas: predictions that were made under another load would
             // otherwise never come into the right proportion.
             let by_prediction = u128::from(predicted_ns) * actual_ns / all_ns;
             let by_gas = match kind {
-                CallKind::Transfer => None,
+                CallKind::ValueTransfer => None,
                 _ => (u128::from(gas) * actual_calls_ns).checked_div(calls_gas),
             };
             if let Some(profile) = self.profiles.get_mut(&kind) {
@@ -252,12 +260,12 @@ impl CostModel {
             }
         }
         if calls_gas > 0 {
-            self.rate.add(actual_calls_ns, calls_gas);
+            self.time_per_gas.add(actual_calls_ns, calls_gas);
         }
     }
 
-    fn make_room(&mut self) {
-        if self.profiles.len() < PREDICTED_KIND_COUNT_MAX {
+    fn evict_oldest_if_full(&mut self) {
+        if self.profiles.len() < COST_PREDICTION_COUNT_MAX {
             return;
         }
         // Drops half of them at once, so that it happens rarely.
@@ -274,7 +282,7 @@ mod tests {
     use crate::plan::tests::unthrottled;
     use alloy_consensus::TxEip1559;
     use alloy_primitives::{Bytes, TxKind, address};
-    use blockraft_test_support::{sender, unsigned_transaction};
+    use blockraft_test_support::{test_sender_address, unsigned_transaction};
 
     const TOKEN: Address = address!("5fbdb2315678afecb367f032d93f642f64180aa3");
 
@@ -293,11 +301,11 @@ mod tests {
 
     #[test]
     fn cost_estimates_track_measured_execution_times() {
-        let mut model = CostModel::default();
+        let mut model = TxCostModel::default();
         let tx = call(1, 0xa9);
-        assert_eq!(model.predict(&tx).run_ns, 90 * NS_PER_KILOGAS);
+        assert_eq!(model.predict(&tx).run_ns, 90 * DEFAULT_NS_PER_KILOGAS);
         model.record_gas(&tx, 50_000);
-        assert_eq!(model.predict(&tx).run_ns, 50 * NS_PER_KILOGAS);
+        assert_eq!(model.predict(&tx).run_ns, 50 * DEFAULT_NS_PER_KILOGAS);
         // The first measurement fully replaces the estimate based on gas.
         model.calibrate([&tx, &tx].into_iter(), unthrottled(2_000_000));
         assert_eq!(model.predict(&tx).run_ns, 1_000_000);
@@ -316,7 +324,7 @@ mod tests {
 
     #[test]
     fn cost_of_an_unseen_call_type_is_estimated_from_gas() {
-        let mut model = CostModel::default();
+        let mut model = TxCostModel::default();
         let known = call(1, 0xa9);
         let unknown = call(1, 0x17);
         model.record_gas(&known, 50_000);
@@ -327,10 +335,13 @@ mod tests {
         // Plain transfers account for almost none of the measured time and do not affect estimates
         // for calls.
         model.calibrate([&value].into_iter(), unthrottled(1_000));
-        assert_eq!(model.predict(&unknown).run_ns, 80 * NS_PER_KILOGAS);
-        model.calibrate([&known, &value].into_iter(), unthrottled(4 * 50 * NS_PER_KILOGAS + 4_000));
-        assert_eq!(model.predict(&unknown).run_ns, 4 * 80 * NS_PER_KILOGAS);
-        assert_eq!(model.predict(&known).run_ns, 4 * 50 * NS_PER_KILOGAS);
+        assert_eq!(model.predict(&unknown).run_ns, 80 * DEFAULT_NS_PER_KILOGAS);
+        model.calibrate(
+            [&known, &value].into_iter(),
+            unthrottled(4 * 50 * DEFAULT_NS_PER_KILOGAS + 4_000),
+        );
+        assert_eq!(model.predict(&unknown).run_ns, 4 * 80 * DEFAULT_NS_PER_KILOGAS);
+        assert_eq!(model.predict(&known).run_ns, 4 * 50 * DEFAULT_NS_PER_KILOGAS);
         // A local measurement replaces the estimate from gas.
         model.calibrate([&unknown].into_iter(), unthrottled(7_000));
         assert_eq!(model.predict(&unknown).run_ns, 7_000);
@@ -340,7 +351,7 @@ mod tests {
     /// estimate converges to what its gas implies.
     #[test]
     fn equally_expensive_call_types_converge_to_equal_cost_estimates() {
-        let mut model = CostModel::default();
+        let mut model = TxCostModel::default();
         let calls: Vec<Transaction> = (1..4).map(|selector| call(1, selector)).collect();
         calls.iter().for_each(|tx| model.record_gas(tx, 50_000));
         model.calibrate(calls[..1].iter(), unthrottled(900_000));
@@ -353,15 +364,15 @@ mod tests {
 
     #[test]
     fn table_of_execution_time_estimates_is_bounded() {
-        let mut model = CostModel::default();
-        for number in 0..PREDICTED_KIND_COUNT_MAX as u64 + 10 {
-            let to = TxKind::Call(sender(number));
+        let mut model = TxCostModel::default();
+        for number in 0..COST_PREDICTION_COUNT_MAX as u64 + 10 {
+            let to = TxKind::Call(test_sender_address(number));
             let input = Bytes::from(vec![1, 2, 3, 4]);
             model.record_gas(
                 &unsigned_transaction(1, TxEip1559 { to, input, ..Default::default() }),
                 1,
             );
         }
-        assert!(model.profiles.len() <= PREDICTED_KIND_COUNT_MAX);
+        assert!(model.profiles.len() <= COST_PREDICTION_COUNT_MAX);
     }
 }

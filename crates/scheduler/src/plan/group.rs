@@ -1,6 +1,6 @@
 //! Groups transactions that are predicted to conflict.
 
-use super::lists::Lists;
+use super::lists::FlatLists;
 use alloy_primitives::{
     Address,
     map::{AddressMap, HashMap},
@@ -10,9 +10,9 @@ use std::cmp::Reverse;
 
 /// The predicted conflicts of a block: two transactions conflict if they have a key in common.
 #[derive(Debug)]
-pub(super) struct Conflicts {
+pub(super) struct PredictedConflicts {
     /// The keys of each transaction, numbered from zero.
-    keys: Lists,
+    keys: FlatLists,
     /// The total cost of the transactions that have each key.
     key_costs_ns: Vec<u64>,
     costs_ns: Vec<u64>,
@@ -24,18 +24,18 @@ pub(super) struct Conflicts {
 
 /// Transactions that are predicted to conflict, and therefore run on one thread.
 #[derive(Debug, Default)]
-pub(super) struct Group {
+pub(super) struct ConflictGroup {
     pub(super) cost_ns: u64,
     /// Indices of the group's transactions in the block, ascending.
     pub(super) indices: Vec<usize>,
 }
 
-impl Conflicts {
+impl PredictedConflicts {
     /// Builds the conflicts from the key fingerprints and the cost of each transaction.
-    pub(super) fn new(fingerprints: &Lists, costs_ns: Vec<u64>) -> Self {
+    pub(super) fn new(fingerprints: &FlatLists, costs_ns: Vec<u64>) -> Self {
         let mut numbers: HashMap<u32, u32> =
             HashMap::with_capacity_and_hasher(costs_ns.len(), Default::default());
-        let mut keys = Lists::default();
+        let mut keys = FlatLists::default();
         let mut key_costs_ns = Vec::new();
         for (tx_fingerprints, cost_ns) in fingerprints.iter().zip(&costs_ns) {
             keys.push(tx_fingerprints.iter().map(|fingerprint| {
@@ -52,7 +52,11 @@ impl Conflicts {
 
     /// Adds the constraints of legacy outcomes. A member can run a transaction only after the
     /// earlier ones of its sender, and only the committer knows the fee recipient's balance.
-    pub(super) fn bind_senders(&mut self, transactions: &[Transaction], fee_recipient: Address) {
+    pub(super) fn add_legacy_constraints(
+        &mut self,
+        transactions: &[Transaction],
+        fee_recipient: Address,
+    ) {
         let mut last_sent = AddressMap::default();
         for (index, tx) in transactions.iter().enumerate() {
             if tx.signer() == fee_recipient {
@@ -67,7 +71,7 @@ impl Conflicts {
     ///
     /// A key joins groups only up to a cost of `bound_ns`, unless it alone exceeds the bound. The
     /// most used keys join first, so that groups are cut at their rare conflicts.
-    pub(super) fn groups(&self, bound_ns: u64) -> Vec<Group> {
+    pub(super) fn groups(&self, bound_ns: u64) -> Vec<ConflictGroup> {
         let len = self.costs_ns.len();
         let mut sets =
             DisjointSets { parents: (0..len).collect(), costs_ns: self.costs_ns.clone() };
@@ -93,7 +97,7 @@ impl Conflicts {
         for index in (0..len).filter(|index| self.unplanned.binary_search(index).is_err()) {
             let root = sets.root(index);
             let position = *positions[root].get_or_insert_with(|| {
-                groups.push(Group { cost_ns: sets.costs_ns[root], indices: Vec::new() });
+                groups.push(ConflictGroup { cost_ns: sets.costs_ns[root], indices: Vec::new() });
                 groups.len() - 1
             });
             groups[position].indices.push(index);

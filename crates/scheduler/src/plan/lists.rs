@@ -2,13 +2,13 @@
 
 /// One list of values per transaction.
 #[derive(Debug, Default)]
-pub(super) struct Lists {
+pub(super) struct FlatLists {
     values: Vec<u32>,
     /// The end of each list in `values`.
     ends: Vec<usize>,
 }
 
-impl Lists {
+impl FlatLists {
     /// Appends a list.
     pub(super) fn push(&mut self, list: impl IntoIterator<Item = u32>) {
         self.values.extend(list);

@@ -3,7 +3,7 @@ mod workloads;
 use super::*;
 use alloy_consensus::{TxEip1559, transaction::Recovered};
 use alloy_primitives::{B256, TxKind, keccak256};
-use blockraft_test_support::{sender, unsigned_transaction};
+use blockraft_test_support::{test_sender_address, unsigned_transaction};
 use std::sync::Arc;
 
 pub(super) const CONTRACT: Address = Address::repeat_byte(0xc0);
@@ -45,44 +45,48 @@ fn payment(from: u64, to: Address) -> Transaction {
 }
 
 fn payments(count: u64) -> Vec<Transaction> {
-    (0..count).map(|from| payment(from, sender(from))).collect()
+    (0..count).map(|from| payment(from, test_sender_address(from))).collect()
 }
 
-fn workers(count: u64, overhead_ns: u64) -> Vec<Worker> {
-    let others = (2..=count).map(|node| Worker { overhead_ns, ..Worker::equal(node) });
-    std::iter::once(Worker::equal(1)).chain(others).collect()
+fn workers(count: u64, overhead_ns: u64) -> Vec<AvailableWorker> {
+    let others = (2..=count)
+        .map(|node| AvailableWorker { overhead_ns, ..AvailableWorker::at_local_speed(node) });
+    std::iter::once(AvailableWorker::at_local_speed(1)).chain(others).collect()
 }
 
-pub(super) const fn unthrottled(wall_ns: u64) -> RunTime {
-    RunTime { wall_ns, cpu_permille: 1000 }
+pub(super) const fn unthrottled(wall_ns: u64) -> ExecutionTime {
+    ExecutionTime { wall_ns, cpu_permille: 1000 }
 }
 
 /// Returns a planner that has measured one transaction.
-fn measured(tx: Transaction, gas: u64, time: RunTime) -> Planner {
-    let mut planner = Planner::default();
+fn planner_after_measuring(tx: Transaction, gas: u64, time: ExecutionTime) -> ExecutionPlanner {
+    let mut planner = ExecutionPlanner::default();
     let gas_used = vec![(0, gas)];
     let local_runs = vec![(vec![0], time)];
-    planner.learn(&[tx], &BlockFeedback { gas_used, own: local_runs, ..BlockFeedback::default() });
+    planner.learn_from_block(
+        &[tx],
+        &ExecutionFeedback { gas_used, local_runs, ..ExecutionFeedback::default() },
+    );
     planner
 }
 
-fn heavy_planner() -> Planner {
-    measured(call(0, &[]), HEAVY_GAS, unthrottled(100_000))
+fn heavy_planner() -> ExecutionPlanner {
+    planner_after_measuring(call(0, &[]), HEAVY_GAS, unthrottled(100_000))
 }
 
-fn map_of(workers: &[Worker]) -> PartitionMap {
+fn map_of(workers: &[AvailableWorker]) -> PartitionMap {
     PartitionMap::split_evenly(&Vec::from_iter(workers.iter().map(|worker| worker.node)))
 }
 
 fn plan(
-    planner: &Planner,
+    planner: &ExecutionPlanner,
     transactions: &[Transaction],
-    workers: &[Worker],
-    mode: PlanMode,
+    workers: &[AvailableWorker],
+    mode: PlacementMode,
     threads: usize,
-) -> Result<Plan, LocalReason> {
-    let options = PlanOptions {
-        map: &map_of(workers),
+) -> Result<DistributionPlan, LocalExecutionReason> {
+    let options = PlannerOptions {
+        partition_map: &map_of(workers),
         workers,
         threads,
         mode,
@@ -91,33 +95,35 @@ fn plan(
     planner.plan(transactions, holder(FEE_RECIPIENT), options)
 }
 
-fn count_on(plan: &Plan, node: NodeId) -> usize {
+fn count_on(plan: &DistributionPlan, node: NodeId) -> usize {
     plan.shares.iter().filter(|share| share.node == node).map(|share| share.indices.len()).sum()
 }
 
 #[test]
 fn independent_calls_are_split_in_proportion_to_worker_speed() {
     let mut workers = workers(3, 500_000);
-    let even = plan(&heavy_planner(), &calls(300), &workers, PlanMode::IfFaster, 1).unwrap();
+    let even = plan(&heavy_planner(), &calls(300), &workers, PlacementMode::IfFaster, 1).unwrap();
     assert!((1..=3).all(|node| (80..=120).contains(&count_on(&even, node))));
-    assert!(even.groups.iter().flatten().filter(|group| group.anchor.is_some()).count() > 250);
+    assert!(
+        even.groups.iter().flatten().filter(|group| group.anchor_partition.is_some()).count() > 250
+    );
     workers[2].slowness_permille = 8_000;
-    let uneven = plan(&heavy_planner(), &calls(300), &workers, PlanMode::IfFaster, 1).unwrap();
+    let uneven = plan(&heavy_planner(), &calls(300), &workers, PlacementMode::IfFaster, 1).unwrap();
     assert!((10..25).contains(&count_on(&uneven, 3)));
 }
 
 #[test]
 fn block_runs_on_the_leader_when_distribution_would_not_be_faster() {
-    let light_planner = measured(call(0, &[]), 35_000, unthrottled(8_000));
+    let light_planner = planner_after_measuring(call(0, &[]), 35_000, unthrottled(8_000));
     let rows = [
-        (heavy_planner(), calls(300), workers(1, 0), 1, LocalReason::Alone),
-        (heavy_planner(), calls(5), workers(3, 0), 1, LocalReason::Light),
-        (heavy_planner(), calls(300), workers(3, 60_000_000), 1, LocalReason::NoGain),
-        (heavy_planner(), calls(300), workers(3, 500_000), 32, LocalReason::NoGain),
-        (light_planner, calls(2_000), workers(3, 0), 1, LocalReason::NoGain),
+        (heavy_planner(), calls(300), workers(1, 0), 1, LocalExecutionReason::NoPeerAvailable),
+        (heavy_planner(), calls(5), workers(3, 0), 1, LocalExecutionReason::TooLittleWork),
+        (heavy_planner(), calls(300), workers(3, 60_000_000), 1, LocalExecutionReason::NoSpeedup),
+        (heavy_planner(), calls(300), workers(3, 500_000), 32, LocalExecutionReason::NoSpeedup),
+        (light_planner, calls(2_000), workers(3, 0), 1, LocalExecutionReason::NoSpeedup),
     ];
     for (planner, block, workers, threads, reason) in rows {
-        assert_eq!(plan(&planner, &block, &workers, PlanMode::IfFaster, threads), Err(reason));
+        assert_eq!(plan(&planner, &block, &workers, PlacementMode::IfFaster, threads), Err(reason));
     }
 }
 
@@ -125,11 +131,11 @@ fn block_runs_on_the_leader_when_distribution_would_not_be_faster() {
 fn plain_transfers_run_on_the_leader_even_if_it_is_slow() {
     let block = payments(2_000);
     let plan_after = |gas, run_ns| {
-        let planner = measured(block[0].clone(), gas, unthrottled(run_ns));
-        plan(&planner, &block, &workers(3, 500_000), PlanMode::IfFaster, 1)
+        let planner = planner_after_measuring(block[0].clone(), gas, unthrottled(run_ns));
+        plan(&planner, &block, &workers(3, 500_000), PlacementMode::IfFaster, 1)
     };
     for run_ns in [1_500, 15_000, 150_000] {
-        assert_eq!(plan_after(21_000, run_ns), Err(LocalReason::NoGain), "{run_ns} ns");
+        assert_eq!(plan_after(21_000, run_ns), Err(LocalExecutionReason::NoSpeedup), "{run_ns} ns");
     }
     assert!(plan_after(HEAVY_GAS, 150_000).is_ok(), "these receivers run code");
 }
@@ -139,10 +145,10 @@ fn cpu_throttling_does_not_change_work_distribution_decisions() {
     let block = calls(500);
     for (cpu_ns, is_heavy) in [(8_000, false), (100_000, true)] {
         for cpu_permille in [1000, 250, 50] {
-            let time = RunTime { wall_ns: cpu_ns * 1000 / cpu_permille, cpu_permille };
-            let mut planner = measured(call(0, &[]), 35_000, time);
-            let shared = plan(&planner, &block, &workers(3, 500_000), PlanMode::IfFaster, 1);
-            let local = planner.plan_local(&block, Distribution::Auto, 1);
+            let time = ExecutionTime { wall_ns: cpu_ns * 1000 / cpu_permille, cpu_permille };
+            let mut planner = planner_after_measuring(call(0, &[]), 35_000, time);
+            let shared = plan(&planner, &block, &workers(3, 500_000), PlacementMode::IfFaster, 1);
+            let local = planner.plan_local(&block, DistributionPolicy::Auto, 1);
             assert_eq!([shared.is_ok(), local.record_writes], [is_heavy; 2], "{time:?}");
         }
     }
@@ -151,17 +157,19 @@ fn cpu_throttling_does_not_change_work_distribution_decisions() {
 #[test]
 fn balanced_scheduling_splits_transactions_evenly_regardless_of_network_latency() {
     let workers = workers(3, 60_000_000);
-    let plan = plan(&Planner::default(), &payments(6), &workers, PlanMode::Balanced, 1).unwrap();
+    let plan =
+        plan(&ExecutionPlanner::default(), &payments(6), &workers, PlacementMode::Balanced, 1)
+            .unwrap();
     assert_eq!([1, 2, 3].map(|node| count_on(&plan, node)), [2, 2, 2]);
 }
 
 #[test]
 fn scheduler_gives_a_worker_one_task_per_thread_plus_spares_if_work_can_be_rebalanced() {
     let rows = [
-        (PlanMode::Binding, 30, 4, 1),
-        (PlanMode::Binding, 3_000, 4, 4),
-        (PlanMode::Balanced, 300, 2, 2),
-        (PlanMode::Balanced, 3_000, 1, 8),
+        (PlacementMode::ByPartition, 30, 4, 1),
+        (PlacementMode::ByPartition, 3_000, 4, 4),
+        (PlacementMode::Balanced, 300, 2, 2),
+        (PlacementMode::Balanced, 3_000, 1, 8),
     ];
     for (mode, count, threads, expected) in rows {
         let plan = plan(&heavy_planner(), &calls(count), &workers(3, 0), mode, threads).unwrap();
@@ -171,16 +179,26 @@ fn scheduler_gives_a_worker_one_task_per_thread_plus_spares_if_work_can_be_rebal
 
 /// Returns the size of each transaction's group, or zero if it has none.
 fn group_sizes(block: &[Transaction], version: ClusterVersion) -> Vec<u32> {
-    group_sizes_by(&Planner::default(), block, version)
+    group_sizes_by(&ExecutionPlanner::default(), block, version)
 }
 
-fn group_sizes_by(planner: &Planner, block: &[Transaction], version: ClusterVersion) -> Vec<u32> {
+fn group_sizes_by(
+    planner: &ExecutionPlanner,
+    block: &[Transaction],
+    version: ClusterVersion,
+) -> Vec<u32> {
     // With this many other transactions, no group is cut.
-    let others = (100..200).map(|from| payment(from, sender(from)));
+    let others = (100..200).map(|from| payment(from, test_sender_address(from)));
     let all = Vec::from_iter(block.iter().cloned().chain(others));
     let workers = &workers(2, 0);
-    let map = &map_of(workers);
-    let options = PlanOptions { map, workers, threads: 1, mode: PlanMode::Binding, version };
+    let partition_map = &map_of(workers);
+    let options = PlannerOptions {
+        partition_map,
+        workers,
+        threads: 1,
+        mode: PlacementMode::ByPartition,
+        version,
+    };
     let plan = planner.plan(&all, holder(FEE_RECIPIENT), options).unwrap();
     plan.groups[..block.len()].iter().map(|group| group.map_or(0, |it| it.size)).collect()
 }
@@ -230,19 +248,22 @@ fn nested_addresses_are_assumed_to_conflict_only_after_their_kind_was_observed()
         call(from, &words)
     };
     let block = [batch(1, 50), batch(2, 50), batch(3, 51), batch(4, 51)];
-    let mut planner = Planner::default();
+    let mut planner = ExecutionPlanner::default();
     assert_eq!(group_sizes_by(&planner, &block, ClusterVersion::V5), [1; 4]);
     // Calls that name 51 turn out to be independent; 50 has not been seen.
     let observed = [5, 6, 7].map(|from| batch(from, 51));
     let writes = (0..3).map(|index| (index, CONTRACT, Some(U256::from(index)))).collect();
-    planner.learn(&observed, &BlockFeedback { writes, ..BlockFeedback::default() });
+    planner
+        .learn_from_block(&observed, &ExecutionFeedback { writes, ..ExecutionFeedback::default() });
     assert_eq!(group_sizes_by(&planner, &block, ClusterVersion::V5), [2, 2, 1, 1]);
 }
 
 #[test]
 fn payments_of_one_sender_are_anchored_at_their_recipients() {
     let block = Vec::from_iter((100..400).map(|to| payment(1, holder(to))));
-    let plan = plan(&Planner::default(), &block, &workers(3, 0), PlanMode::Binding, 1).unwrap();
+    let plan =
+        plan(&ExecutionPlanner::default(), &block, &workers(3, 0), PlacementMode::ByPartition, 1)
+            .unwrap();
     assert!((1..=3).all(|node| (70..=130).contains(&count_on(&plan, node))));
 }
 
@@ -250,12 +271,19 @@ fn payments_of_one_sender_are_anchored_at_their_recipients() {
 fn conflict_prediction_is_skipped_for_local_blocks_of_cheap_or_unrelated_calls() {
     let diverse = (0..200).map(|from| call_of(from as u8, from % 20, &[])).collect();
     let rows = [
-        (Planner::default(), payments(2_000), (Distribution::Auto, 2)),
-        (measured(call(0, &[]), 35_000, unthrottled(8_000)), calls(2_000), (Distribution::Auto, 2)),
-        (heavy_planner(), diverse, (Distribution::Off, 2)),
-        (heavy_planner(), calls(300), (Distribution::Off, 1)),
+        (ExecutionPlanner::default(), payments(2_000), (DistributionPolicy::Auto, 2)),
+        (
+            planner_after_measuring(call(0, &[]), 35_000, unthrottled(8_000)),
+            calls(2_000),
+            (DistributionPolicy::Auto, 2),
+        ),
+        (heavy_planner(), diverse, (DistributionPolicy::Off, 2)),
+        (heavy_planner(), calls(300), (DistributionPolicy::Off, 1)),
     ];
     for (mut planner, block, (distribution, threads)) in rows {
-        assert_eq!(planner.plan_local(&block, distribution, threads), LocalPlan::default());
+        assert_eq!(
+            planner.plan_local(&block, distribution, threads),
+            LocalExecutionPlan::default()
+        );
     }
 }

@@ -16,17 +16,19 @@ use alloy_primitives::{
 };
 use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AccountEdit, AdmissionId, AdmitBatch, BlockEntry,
-    ChainSpec, ClusterOptions, DevelopmentCommand, DevelopmentEntry, DropReason,
-    DroppedTransaction, Finality, ForkchoiceEntry, InstantBlockEntry, LogEntry, NamedPayload,
-    NewHeadEntry, PartitionSet, PayloadBuild, PayloadEntry, PayloadRequest, PoolRecord, Receipt,
-    SlotChange, StateDiff, Transaction, encode_diff, is_named_payload,
+    Account, AccountChange, AccountDiff, AccountEdit, AdmissionBatch, AdmissionId, BlockEntry,
+    ChainSpec, ClusterOptions, DevelopmentCommand, DevelopmentEntry, DroppedTransaction,
+    FinalityHashes, ForkchoiceEntry, InstantBlockEntry, LogEntry, NewHeadEntry, PartitionSet,
+    PayloadBuildAttributes, PayloadBuildRequest, PayloadEntry, PoolTransactionRecord, Receipt,
+    SlotChange, StateDiff, SubmittedPayload, Transaction, TransactionDropReason, encode_state_diff,
+    is_submitted_payload_entry,
 };
 use blockraft_scheduler::{
-    Fence, JobId, NodeStatus, PayloadWork, PoolWork, Request, Response, SubtrieWork, Unit,
-    UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply, UnitWork, WireError, signed_hash,
+    ExecutionJobId, PayloadExecutionTask, PeerMessageError, PeerNodeStatus, PeerRequest,
+    PeerResponse, PoolExecutionTask, RefusedWorkUnit, SubtrieHashTask, WorkUnit, WorkUnitFence,
+    WorkUnitId, WorkUnitRefusal, WorkUnitResult, WorkUnitTask, sender_recovery_input,
 };
-use blockraft_txpool::{AdmissionRules, PoolError, Refusal};
+use blockraft_txpool::{AdmissionRules, PoolError, TxBatchRefusal};
 use std::{fs, path::PathBuf, sync::Arc};
 
 const ALICE: Address = address!("f39fd6e51aad88f6f4ce6ab8827279cfffb92266");
@@ -35,7 +37,7 @@ const WORD: B256 = b256!("00112233445566778899aabbccddeeff00112233445566778899aa
 
 #[track_caller]
 #[expect(clippy::disallowed_methods, reason = "UPDATE_EXPECT rewrites the golden files")]
-fn golden(name: &str, bytes: &[u8]) {
+fn assert_golden(name: &str, bytes: &[u8]) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("../../testdata/wire")
         .join(format!("{name}.hex"));
@@ -163,14 +165,17 @@ fn block() -> BlockEntry {
     BlockEntry {
         header,
         transactions: vec![AdmissionId(0), AdmissionId(300)],
-        dropped: vec![DroppedTransaction { id: AdmissionId(2), reason: DropReason::Poison }],
+        dropped: vec![DroppedTransaction {
+            id: AdmissionId(2),
+            reason: TransactionDropReason::Poison,
+        }],
         receipts: vec![
             receipt(Eip658Value::Eip658(true), 21_000, vec![log]),
             receipt(Eip658Value::Eip658(false), 121_000, Vec::new()),
         ],
         diff: StateDiff { accounts, codes: vec![Bytes::from_static(&hex!("6001"))] }.into(),
         pool_index: 77,
-        subtrie_roots: Bytes::from_static(&hex!("c0")),
+        legacy_subtrie_roots: Bytes::from_static(&hex!("c0")),
         access_list: None,
     }
 }
@@ -243,18 +248,24 @@ fn amsterdam_payload() -> PayloadEntry {
 const ACCESS_LIST: Bytes = Bytes::from_static(&hex!("c20102"));
 
 fn forkchoice() -> ForkchoiceEntry {
-    let [from, hash, safe] = [0x11, 0x22, 0x33].map(B256::repeat_byte);
-    ForkchoiceEntry { from, number: 300, hash, safe, finalized: B256::ZERO }
+    let [expected_head, head_hash, safe] = [0x11, 0x22, 0x33].map(B256::repeat_byte);
+    ForkchoiceEntry { expected_head, head_number: 300, head_hash, safe, finalized: B256::ZERO }
 }
 
-fn named_payload(access_list: Option<Bytes>) -> NamedPayload {
-    let block = Bytes::from_static(&hex!("c3010203"));
-    NamedPayload { hash: WORD, parent: B256::repeat_byte(0x11), number: 300, block, access_list }
+fn named_payload(access_list: Option<Bytes>) -> SubmittedPayload {
+    let block_rlp = Bytes::from_static(&hex!("c3010203"));
+    SubmittedPayload {
+        hash: WORD,
+        parent_hash: B256::repeat_byte(0x11),
+        number: 300,
+        block_rlp,
+        access_list,
+    }
 }
 
 fn new_head() -> NewHeadEntry {
-    let [from, ancestor, safe] = [0x11, 0x22, 0x33].map(B256::repeat_byte);
-    let request = PayloadRequest {
+    let [expected_head, ancestor_hash, safe] = [0x11, 0x22, 0x33].map(B256::repeat_byte);
+    let attributes = PayloadBuildAttributes {
         timestamp: 1_700_000_000,
         prev_randao: WORD,
         fee_recipient: ALICE,
@@ -264,28 +275,28 @@ fn new_head() -> NewHeadEntry {
         target_gas_limit: None,
     };
     NewHeadEntry {
-        from,
-        number: 300,
-        ancestor,
+        expected_head,
+        ancestor_number: 300,
+        ancestor_hash,
         payloads: vec![Arc::new(payload()), Arc::new(amsterdam_payload())],
-        finality: Finality { safe, finalized: B256::ZERO },
-        build: Some(PayloadBuild { parent: WORD, request }),
+        finality: FinalityHashes { safe, finalized: B256::ZERO },
+        build_request: Some(PayloadBuildRequest { parent: WORD, attributes }),
     }
 }
 
 /// An absent field is encoded differently from an empty one.
 #[test]
 fn build_request_round_trips_with_hardfork_specific_fields() {
-    let build = new_head().build.unwrap();
-    let amsterdam = PayloadRequest {
+    let build_request = new_head().build_request.unwrap();
+    let amsterdam = PayloadBuildAttributes {
         withdrawals: None,
         slot_number: Some(0),
         target_gas_limit: Some(1),
-        ..build.request
+        ..build_request.attributes
     };
-    for request in [build.request, amsterdam] {
-        let build = Some(PayloadBuild { parent: WORD, request });
-        let entry = NewHeadEntry { payloads: Vec::new(), build, ..new_head() };
+    for attributes in [build_request.attributes, amsterdam] {
+        let build_request = Some(PayloadBuildRequest { parent: WORD, attributes });
+        let entry = NewHeadEntry { payloads: Vec::new(), build_request, ..new_head() };
         let entry = LogEntry::NewHead(Box::new(entry));
         assert_eq!(LogEntry::decode(&entry.encode()), Ok(entry));
     }
@@ -293,9 +304,9 @@ fn build_request_round_trips_with_hardfork_specific_fields() {
 
 #[test]
 fn raft_entry_with_an_engine_payload_is_identified_from_its_prefix() {
-    let named = LogEntry::NamedPayload(Box::new(named_payload(None)));
-    assert!(is_named_payload(&named.encode()[..2]));
-    assert!(!is_named_payload(&LogEntry::Forkchoice(forkchoice()).encode()));
+    let named = LogEntry::SubmittedPayload(Box::new(named_payload(None)));
+    assert!(is_submitted_payload_entry(&named.encode()[..2]));
+    assert!(!is_submitted_payload_entry(&LogEntry::Forkchoice(forkchoice()).encode()));
 }
 
 fn development() -> DevelopmentEntry {
@@ -321,15 +332,15 @@ fn withdrawals_of_a_payload_may_be_absent() {
 }
 
 fn instant_block(block: BlockEntry) -> LogEntry {
-    let batch = AdmitBatch { transactions: transactions() };
+    let batch = AdmissionBatch { transactions: transactions() };
     LogEntry::InstantBlock(Box::new(InstantBlockEntry { batch, block }))
 }
 
 #[test]
 fn log_entry_encoding_is_stable() {
     for (name, entry) in [
-        ("entry_admit", LogEntry::Admit(AdmitBatch { transactions: transactions() })),
-        ("entry_admit_empty", LogEntry::Admit(AdmitBatch::default())),
+        ("entry_admit", LogEntry::Admit(AdmissionBatch { transactions: transactions() })),
+        ("entry_admit_empty", LogEntry::Admit(AdmissionBatch::default())),
         ("entry_block", LogEntry::Block(Box::new(block()))),
         ("entry_instant_block", instant_block(block())),
         ("entry_instant_block_amsterdam", instant_block(amsterdam_block())),
@@ -337,41 +348,47 @@ fn log_entry_encoding_is_stable() {
         ("entry_forkchoice", LogEntry::Forkchoice(forkchoice())),
         ("entry_block_amsterdam", LogEntry::Block(Box::new(amsterdam_block()))),
         ("entry_payload_amsterdam", LogEntry::Payload(Box::new(amsterdam_payload()))),
-        ("entry_named_payload", LogEntry::NamedPayload(Box::new(named_payload(None)))),
+        ("entry_named_payload", LogEntry::SubmittedPayload(Box::new(named_payload(None)))),
         (
             "entry_named_payload_amsterdam",
-            LogEntry::NamedPayload(Box::new(named_payload(Some(ACCESS_LIST)))),
+            LogEntry::SubmittedPayload(Box::new(named_payload(Some(ACCESS_LIST)))),
         ),
         ("entry_new_head", LogEntry::NewHead(Box::new(new_head()))),
         ("entry_development", LogEntry::Development(Box::new(development()))),
     ] {
         let bytes = entry.encode();
-        golden(name, &bytes);
+        assert_golden(name, &bytes);
         assert_eq!(LogEntry::decode(&bytes), Ok(entry), "{name}");
     }
 }
 
 #[test]
 fn pool_record_encoding_is_stable() {
-    for (name, replaced_at, place) in [
+    for (name, replaced_at_index, inherited_position) in [
         ("pool_record", None, None),
         ("pool_record_replaced", Some(9), None),
         ("pool_record_with_place", None, Some(AdmissionId(0))),
     ] {
         let transaction = transactions().remove(0);
-        let record =
-            PoolRecord { id: AdmissionId(3), admitted_at: 8, replaced_at, transaction, place };
+        let record = PoolTransactionRecord {
+            id: AdmissionId(3),
+            admitted_at_index: 8,
+            replaced_at_index,
+            transaction,
+            inherited_position,
+        };
         let bytes = record.encode();
-        golden(name, &bytes);
-        assert_eq!(PoolRecord::decode(&bytes), Ok(record), "{name}");
+        assert_golden(name, &bytes);
+        assert_eq!(PoolTransactionRecord::decode(&bytes), Ok(record), "{name}");
     }
 }
 
-fn unit() -> Unit {
-    let fence = Fence { cluster: WORD, term: 4, leader: 1, height: 501, parent: WORD, epoch: 2 };
-    Unit {
-        id: UnitId { fence, job: JobId(77), share: 3, attempt: 2 },
-        work: UnitWork::Pool(PoolWork {
+fn unit() -> WorkUnit {
+    let fence =
+        WorkUnitFence { cluster: WORD, term: 4, leader: 1, height: 501, parent: WORD, epoch: 2 };
+    WorkUnit {
+        id: WorkUnitId { fence, job: ExecutionJobId(77), share: 3, attempt: 2 },
+        task: WorkUnitTask::Pool(PoolExecutionTask {
             timestamp: 1_700_000_000,
             fee_recipient: CONTRACT,
             gas_limit: 30_000_000,
@@ -381,67 +398,74 @@ fn unit() -> Unit {
     }
 }
 
-fn payload_unit() -> Unit {
+fn payload_unit() -> WorkUnit {
     let header = Arc::new(block().header);
-    Unit { work: UnitWork::Payload(PayloadWork { header, transactions: transactions() }), ..unit() }
+    WorkUnit {
+        task: WorkUnitTask::Payload(PayloadExecutionTask { header, transactions: transactions() }),
+        ..unit()
+    }
 }
 
-fn unit_refusals() -> Vec<UnitRefusal> {
+fn unit_refusals() -> Vec<WorkUnitRefusal> {
     vec![
-        UnitRefusal::Cluster { expected: WORD },
-        UnitRefusal::Term { known: 5 },
-        UnitRefusal::Leader { known: 2 },
-        UnitRefusal::Epoch { known: 3 },
-        UnitRefusal::Lagging { height: 499, applied: 900 },
-        UnitRefusal::Passed { height: 501 },
-        UnitRefusal::Parent { got: WORD },
-        UnitRefusal::Transaction { id: AdmissionId(5) },
-        UnitRefusal::Busy,
-        UnitRefusal::Failed,
+        WorkUnitRefusal::Cluster { expected: WORD },
+        WorkUnitRefusal::Term { known: 5 },
+        WorkUnitRefusal::Leader { known: 2 },
+        WorkUnitRefusal::Epoch { known: 3 },
+        WorkUnitRefusal::Lagging { height: 499, applied: 900 },
+        WorkUnitRefusal::Passed { height: 501 },
+        WorkUnitRefusal::Parent { got: WORD },
+        WorkUnitRefusal::Transaction { id: AdmissionId(5) },
+        WorkUnitRefusal::Busy,
+        WorkUnitRefusal::Failed,
     ]
 }
 
-fn subtrie_unit() -> Unit {
+fn subtrie_unit() -> WorkUnit {
     let diff = block().diff;
     let partitions = PartitionSet::from_iter([0, 7, 255]);
-    let work = UnitWork::Subtries(SubtrieWork { partitions, changes: encode_diff(&diff) });
-    Unit { work, ..unit() }
+    let task =
+        WorkUnitTask::Subtries(SubtrieHashTask { partitions, changes: encode_state_diff(&diff) });
+    WorkUnit { task, ..unit() }
 }
 
 #[test]
 fn encoding_of_execution_task_rejections_is_stable() {
     let mut all = Vec::new();
     for refusal in unit_refusals() {
-        let refused = UnitRefusalReply { echo: unit().id, executor: 3, refusal };
-        let bytes = Response::NotExecuted(refused.clone()).encode();
-        assert_eq!(Response::decode(&bytes), Ok(Response::NotExecuted(refused)));
+        let refused = RefusedWorkUnit { echo: unit().id, executor: 3, refusal };
+        let bytes = PeerResponse::WorkUnitRefused(refused.clone()).encode();
+        assert_eq!(PeerResponse::decode(&bytes), Ok(PeerResponse::WorkUnitRefused(refused)));
         all.extend_from_slice(&bytes);
     }
-    golden("response_not_executed", &all);
+    assert_golden("response_not_executed", &all);
 }
 
 fn signed_hashes() -> Vec<SignedHash> {
     let spec = ChainSpec::new(&ChainConfig::default()).unwrap();
-    let rules = AdmissionRules::at(&spec, &Header::default(), &ClusterOptions::default());
-    transactions().iter().map(|tx| signed_hash(tx.inner(), &rules).unwrap()).collect()
+    let rules = AdmissionRules::after_head(&spec, &Header::default(), &ClusterOptions::default());
+    transactions().iter().map(|tx| sender_recovery_input(tx.inner(), &rules).unwrap()).collect()
 }
 
 #[test]
 fn peer_request_encoding_is_stable() {
     for (name, request) in [
-        ("request_submit", Request::Submit(AdmitBatch { transactions: transactions() })),
-        ("request_status", Request::Status),
-        ("request_propose", Request::Propose(LogEntry::Forkchoice(forkchoice()).encode())),
-        ("request_execute", Request::Work(unit())),
-        ("request_execute_given", Request::Work(payload_unit())),
-        ("request_hash", Request::Work(subtrie_unit())),
-        ("request_recover", Request::Recover(signed_hashes())),
-        ("request_barrier", Request::Barrier),
-        ("request_fetch_payload", Request::FetchPayload(WORD)),
+        (
+            "request_submit",
+            PeerRequest::SubmitTransactions(AdmissionBatch { transactions: transactions() }),
+        ),
+        ("request_status", PeerRequest::Status),
+        ("request_propose", PeerRequest::ProposeEntry(LogEntry::Forkchoice(forkchoice()).encode())),
+        ("request_execute", PeerRequest::ExecuteWorkUnit(unit())),
+        ("request_execute_given", PeerRequest::ExecuteWorkUnit(payload_unit())),
+        ("request_hash", PeerRequest::ExecuteWorkUnit(subtrie_unit())),
+        ("request_recover", PeerRequest::RecoverSenders(signed_hashes())),
+        ("request_barrier", PeerRequest::ReadIndex),
+        ("request_fetch_payload", PeerRequest::FetchPayload(WORD)),
     ] {
         let bytes = request.encode();
-        golden(name, &bytes);
-        assert_eq!(Request::decode(&bytes), Ok(request), "{name}");
+        assert_golden(name, &bytes);
+        assert_eq!(PeerRequest::decode(&bytes), Ok(request), "{name}");
     }
 }
 
@@ -451,7 +475,7 @@ fn peer_response_encoding_is_stable() {
     verdicts.extend(pool_errors().into_iter().map(Err));
     let more = more_pool_errors().into_iter().map(Err).collect();
     let below = vec![Err(PoolError::BelowBaseFee { fee_cap: 6, base_fee: 7 })];
-    let status = NodeStatus {
+    let status = PeerNodeStatus {
         node: 2,
         term: 4,
         leader: Some(1),
@@ -460,25 +484,28 @@ fn peer_response_encoding_is_stable() {
         head_hash: WORD,
     };
     for (name, response) in [
-        ("response_verdicts", Response::Verdicts(verdicts)),
-        ("response_verdicts_of_fees", Response::Verdicts(more)),
-        ("response_verdicts_of_base_fee", Response::Verdicts(below)),
-        ("response_not_leader", Response::Refused(Refusal::NotLeader { leader: Some(3) })),
-        ("response_no_leader", Response::Refused(Refusal::NotLeader { leader: None })),
-        ("response_queue_full", Response::Refused(Refusal::QueueFull)),
-        ("response_state_read", Response::Refused(Refusal::StateRead)),
-        ("response_batch_too_large", Response::Refused(Refusal::BatchTooLarge)),
-        ("response_outcome_unknown", Response::Refused(Refusal::OutcomeUnknown)),
-        ("response_status", Response::Status(status)),
-        ("response_proposed", Response::Proposed { accepted: true }),
-        ("response_recovered", Response::Recovered(vec![Some(ALICE), None])),
-        ("response_reached", Response::Reached { index: 1000 }),
-        ("response_no_payload", Response::Payload(None)),
-        ("response_payload", Response::Payload(Some(named_payload(Some(ACCESS_LIST))))),
+        ("response_verdicts", PeerResponse::AdmissionVerdicts(verdicts)),
+        ("response_verdicts_of_fees", PeerResponse::AdmissionVerdicts(more)),
+        ("response_verdicts_of_base_fee", PeerResponse::AdmissionVerdicts(below)),
+        (
+            "response_not_leader",
+            PeerResponse::Refused(TxBatchRefusal::NotLeader { leader: Some(3) }),
+        ),
+        ("response_no_leader", PeerResponse::Refused(TxBatchRefusal::NotLeader { leader: None })),
+        ("response_queue_full", PeerResponse::Refused(TxBatchRefusal::QueueFull)),
+        ("response_state_read", PeerResponse::Refused(TxBatchRefusal::StateRead)),
+        ("response_batch_too_large", PeerResponse::Refused(TxBatchRefusal::BatchTooLarge)),
+        ("response_outcome_unknown", PeerResponse::Refused(TxBatchRefusal::OutcomeUnknown)),
+        ("response_status", PeerResponse::Status(status)),
+        ("response_proposed", PeerResponse::Proposed { accepted: true }),
+        ("response_recovered", PeerResponse::RecoveredSenders(vec![Some(ALICE), None])),
+        ("response_reached", PeerResponse::ReadIndex { index: 1000 }),
+        ("response_no_payload", PeerResponse::Payload(None)),
+        ("response_payload", PeerResponse::Payload(Some(named_payload(Some(ACCESS_LIST))))),
         (
             "response_executed",
-            Response::Executed(UnitAnswer {
-                echo: unit().id,
+            PeerResponse::WorkUnitExecuted(WorkUnitResult {
+                unit_id: unit().id,
                 executor: 3,
                 run_us: 1_234,
                 result: Bytes::from_static(&[2, 0xc0]),
@@ -486,8 +513,8 @@ fn peer_response_encoding_is_stable() {
         ),
         (
             "response_hashed",
-            Response::Hashed(UnitAnswer {
-                echo: unit().id,
+            PeerResponse::SubtriesHashed(WorkUnitResult {
+                unit_id: unit().id,
                 executor: 3,
                 run_us: 1_234,
                 result: Bytes::from_static(&hex!("c0")),
@@ -495,20 +522,20 @@ fn peer_response_encoding_is_stable() {
         ),
     ] {
         let bytes = response.encode();
-        golden(name, &bytes);
-        assert_eq!(Response::decode(&bytes), Ok(response), "{name}");
+        assert_golden(name, &bytes);
+        assert_eq!(PeerResponse::decode(&bytes), Ok(response), "{name}");
     }
 }
 
 #[test]
 fn unrecognised_bytes_are_rejected_as_messages() {
-    let request = |bytes: &[u8]| Request::decode(bytes).unwrap_err();
-    let response = |bytes: &[u8]| Response::decode(bytes).unwrap_err();
-    assert_eq!(request(&[]), WireError::TooShort);
-    assert_eq!(request(&[2]), WireError::TooShort);
-    assert_eq!(request(b"GET / HTTP/1.1"), WireError::Version { got: b'G' });
-    assert_eq!(request(&[2, 3]), WireError::Kind { got: 3 });
-    assert_eq!(request(&[2, 2, 0]), WireError::LeftOver { left: 1 });
+    let request = |bytes: &[u8]| PeerRequest::decode(bytes).unwrap_err();
+    let response = |bytes: &[u8]| PeerResponse::decode(bytes).unwrap_err();
+    assert_eq!(request(&[]), PeerMessageError::TooShort);
+    assert_eq!(request(&[2]), PeerMessageError::TooShort);
+    assert_eq!(request(b"GET / HTTP/1.1"), PeerMessageError::UnsupportedVersion { got: b'G' });
+    assert_eq!(request(&[2, 3]), PeerMessageError::UnexpectedKind { got: 3 });
+    assert_eq!(request(&[2, 2, 0]), PeerMessageError::TrailingBytes { count: 1 });
     assert_eq!(
         request(&[2, 1, 0, 0]).to_string(),
         "malformed batch: malformed log entry: bytes left over"
@@ -518,27 +545,28 @@ fn unrecognised_bytes_are_rejected_as_messages() {
         request(&[2, 16, 0xff]).to_string(),
         "malformed batch: log entry version 255 is not supported, the newest is 4"
     );
-    let admit = AdmitBatch { transactions: transactions() }.encode_entry();
-    assert_eq!(request(&[&[2, 16][..], &admit].concat()), WireError::Entry);
-    assert_eq!(response(&[2, 1]), WireError::Kind { got: 1 });
-    assert_eq!(response(&[2, 4, 1, 9]), WireError::LeftOver { left: 1 });
-    assert!(matches!(response(&[2, 4, 99]), WireError::Payload(_)));
+    let admit = AdmissionBatch { transactions: transactions() }.encode_entry();
+    assert_eq!(request(&[&[2, 16][..], &admit].concat()), PeerMessageError::ForbiddenEntry);
+    assert_eq!(response(&[2, 1]), PeerMessageError::UnexpectedKind { got: 1 });
+    assert_eq!(response(&[2, 4, 1, 9]), PeerMessageError::TrailingBytes { count: 1 });
+    assert!(matches!(response(&[2, 4, 99]), PeerMessageError::MalformedPayload(_)));
     // A length of 2^63 verdicts is refused without allocating memory for them.
     let endless = [&[2, 3][..], &[0xff; 9], &[0x01]].concat();
-    assert!(matches!(response(&endless), WireError::Payload(_)));
+    assert!(matches!(response(&endless), PeerMessageError::MalformedPayload(_)));
 }
 
 /// No proper prefix of a message decodes.
 #[test]
 fn truncated_messages_are_refused() {
-    let bytes = Request::Submit(AdmitBatch { transactions: transactions() }).encode();
+    let bytes =
+        PeerRequest::SubmitTransactions(AdmissionBatch { transactions: transactions() }).encode();
     for len in 0..bytes.len() {
-        assert!(Request::decode(&bytes[..len]).is_err(), "{len}");
+        assert!(PeerRequest::decode(&bytes[..len]).is_err(), "{len}");
     }
     let verdicts = pool_errors().into_iter().map(Err).collect();
-    let bytes = Response::Verdicts(verdicts).encode();
+    let bytes = PeerResponse::AdmissionVerdicts(verdicts).encode();
     for len in 0..bytes.len() {
-        assert!(Response::decode(&bytes[..len]).is_err(), "{len}");
+        assert!(PeerResponse::decode(&bytes[..len]).is_err(), "{len}");
     }
     let bytes = LogEntry::Block(Box::new(block())).encode();
     for len in 0..bytes.len() {

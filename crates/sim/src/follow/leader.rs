@@ -1,73 +1,85 @@
-//! The leader of a following cluster for one term. It runs the product's [`Follower`] and
-//! [`Producer`].
+//! The leader of a following cluster for one term. It runs the product's [`UpstreamFollower`] and
+//! [`BlockProducer`].
 
-use super::upstream::{Upstream, append, unwind};
+use super::upstream::{SimulatedUpstreamChain, append_to_ledger, unwind_ledger};
 use crate::{
-    chain::{Chain, Failure},
-    rng::Rng,
+    chain::{FatalNodeError, SimulatedChain},
+    rng::SeededRng,
 };
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
 use blockraft_execution::execute_block;
-use blockraft_primitives::{LogEntry, NewHeadEntry, PayloadEntry, Tick};
+use blockraft_primitives::{LogEntry, MonotonicMillis, NewHeadEntry, PayloadEntry};
 use blockraft_replica::{
-    Action, ChainView, ClockReading, FinalityTags, FollowCommand, FollowOutcome, Follower,
-    ImportOrder, Input, LocalChain, LocalOptions, Origin, Producer, final_height, next_finality,
+    BlockImportRequest, BlockProducer, BlockProducerAction, BlockProducerInput, BlockProposer,
+    ChainView, ClockReading, FollowerChainView, LocalBlockOptions, UpstreamFinalityTags,
+    UpstreamFollower, UpstreamSyncCommand, UpstreamSyncOutcome, last_final_height,
+    next_finality_hashes,
 };
 use std::{collections::VecDeque, sync::Arc};
 
 #[derive(Debug)]
-pub(super) struct Leader {
-    follower: Follower,
+pub(super) struct FollowingClusterLeader {
+    follower: UpstreamFollower,
     /// The command whose entry is proposed, and the outcome to report once it is applied.
-    pending: Option<(FollowCommand, FollowOutcome)>,
-    producer: Producer<()>,
-    inputs: VecDeque<Input<()>>,
+    pending_command: Option<(UpstreamSyncCommand, UpstreamSyncOutcome)>,
+    producer: BlockProducer<()>,
+    producer_inputs: VecDeque<BlockProducerInput<()>>,
     /// The number of invalid blocks that this leader has found.
-    pub(super) refused: u64,
+    pub(super) invalid_block_count: u64,
 }
 
-impl Leader {
-    pub(super) fn new(chain: &Chain, now: ClockReading, term: u64, url_count: usize) -> Self {
+impl FollowingClusterLeader {
+    pub(super) fn new(
+        chain: &SimulatedChain,
+        now: ClockReading,
+        term: u64,
+        url_count: usize,
+    ) -> Self {
         let inputs = [
-            Input::Applied,
-            Input::Serving,
-            Input::Role { term: Some(term), leader: Some(1) },
-            Input::CaughtUp { term, is_fit: true },
+            BlockProducerInput::EntriesApplied,
+            BlockProducerInput::ServingClients,
+            BlockProducerInput::RoleChanged { term: Some(term), leader: Some(1) },
+            BlockProducerInput::CaughtUp { term, is_fit: true },
         ];
         Self {
-            follower: Follower::new(url_count),
-            pending: None,
-            producer: Producer::new(chain, now, 1, LocalOptions::default(), true),
-            inputs: inputs.into(),
-            refused: 0,
+            follower: UpstreamFollower::new(url_count),
+            pending_command: None,
+            producer: BlockProducer::new(chain, now, 1, LocalBlockOptions::default(), true),
+            producer_inputs: inputs.into(),
+            invalid_block_count: 0,
         }
     }
 
     /// Returns whether every responding URL has a fault.
     pub(super) fn is_halted(&self) -> bool {
-        self.follower.halt().is_some()
+        self.follower.halting_fault().is_some()
     }
 
     /// Runs the producer, and returns the entries that it proposes.
-    pub(super) fn produce(
+    pub(super) fn run_producer(
         &mut self,
-        chain: &Chain,
+        chain: &SimulatedChain,
         now: ClockReading,
-    ) -> Result<Vec<LogEntry>, Failure> {
+    ) -> Result<Vec<LogEntry>, FatalNodeError> {
         let mut entries = Vec::new();
-        self.inputs.extend([Input::Applied, Input::Timer]);
-        while let Some(input) = self.inputs.pop_front() {
+        self.producer_inputs
+            .extend([BlockProducerInput::EntriesApplied, BlockProducerInput::TimerFired]);
+        while let Some(input) = self.producer_inputs.pop_front() {
             for action in self.producer.step(chain, now, input) {
                 match action {
-                    Action::Build(..) if chain.settings().is_following() => {
+                    BlockProducerAction::BuildBlock(..)
+                        if chain.settings().is_following_upstream() =>
+                    {
                         return Err("a following leader builds a block".into());
                     }
-                    Action::Build(build, request) => {
-                        self.inputs
-                            .push_back(Input::Built(build, Some(chain.build(&request, None)?)));
+                    BlockProducerAction::BuildBlock(build, request) => {
+                        self.producer_inputs.push_back(BlockProducerInput::BuildFinished(
+                            build,
+                            Some(chain.build_block(&request, None)?),
+                        ));
                     }
-                    Action::Propose { entry, .. } => entries.push(entry),
+                    BlockProducerAction::ProposeEntry { entry, .. } => entries.push(entry),
                     _ => {}
                 }
             }
@@ -75,64 +87,73 @@ impl Leader {
         Ok(entries)
     }
 
-    /// Executes one command of the [`Follower`], and returns the resulting log entry, if any. The
-    /// previous entry must have been applied.
-    pub(super) fn follow(
+    /// Executes one command of the [`UpstreamFollower`], and returns the resulting log entry, if
+    /// any. The previous entry must have been applied.
+    pub(super) fn step_follower(
         &mut self,
-        chain: &Chain,
-        upstream: &Upstream,
-        now: Tick,
-        rng: &mut Rng,
+        chain: &SimulatedChain,
+        upstream: &SimulatedUpstreamChain,
+        now: MonotonicMillis,
+        rng: &mut SeededRng,
     ) -> Option<LogEntry> {
-        if let Some((command, outcome)) = self.pending.take() {
+        if let Some((command, outcome)) = self.pending_command.take() {
             self.follower.on_outcome(now, chain, command, outcome);
         }
         // A URL's head may have changed since it was last polled.
-        for url in (0..upstream.urls.len()).filter(|_| rng.chance(600)) {
+        for url in (0..upstream.urls.len()).filter(|_| rng.chance_permille(600)) {
             self.follower.on_head(url, upstream.head(url));
         }
-        let Some(command) = self.follower.next(now, chain) else {
-            let tags = upstream.tags(self.follower.best_source()?);
-            let entry = new_head(chain, LocalChain::head(chain), Vec::new(), tags);
+        let Some(command) = self.follower.next_command(now, chain) else {
+            let tags = upstream.finality_tags(self.follower.best_source()?);
+            let entry =
+                build_new_head_entry(chain, FollowerChainView::head(chain), Vec::new(), tags);
             return (entry.finality != chain.finality).then(|| LogEntry::NewHead(entry.into()));
         };
         let (outcome, entry) = match command {
-            FollowCommand::Hash { source, number } => (
-                upstream.id(source, number).map_or(FAILED, |id| FollowOutcome::Hash(id.hash)),
+            UpstreamSyncCommand::FetchBlockHash { source, number } => (
+                upstream
+                    .block_num_hash(source, number)
+                    .map_or(FETCH_FAILED, |id| UpstreamSyncOutcome::BlockHash(id.hash)),
                 None,
             ),
-            FollowCommand::Import(request) => import(chain, upstream, request, rng),
+            UpstreamSyncCommand::ImportBlocks(request) => {
+                import_upstream_blocks(chain, upstream, request, rng)
+            }
         };
-        self.refused += u64::from(matches!(outcome, FollowOutcome::Invalid { .. }));
-        self.pending = Some((command, outcome));
+        self.invalid_block_count +=
+            u64::from(matches!(outcome, UpstreamSyncOutcome::InvalidBlock { .. }));
+        self.pending_command = Some((command, outcome));
         entry.map(|entry| LogEntry::NewHead(entry.into()))
     }
 }
 
-const FAILED: FollowOutcome = FollowOutcome::Failed { retry_after_ms: 0 };
+const FETCH_FAILED: UpstreamSyncOutcome = UpstreamSyncOutcome::Failed { retry_after_ms: 0 };
 
 /// Fetches the requested blocks from the upstream and executes them, as the real node does.
-fn import(
-    chain: &Chain,
-    upstream: &Upstream,
-    request: ImportOrder,
-    rng: &mut Rng,
-) -> (FollowOutcome, Option<NewHeadEntry>) {
-    let ImportOrder { source, parent, required, last } = request;
+fn import_upstream_blocks(
+    chain: &SimulatedChain,
+    upstream: &SimulatedUpstreamChain,
+    request: BlockImportRequest,
+    rng: &mut SeededRng,
+) -> (UpstreamSyncOutcome, Option<NewHeadEntry>) {
+    let BlockImportRequest { source, parent, required_height, last_height } = request;
     let mut ledger = chain.ledger.clone();
     if parent.number < ledger.head().number {
-        unwind(&mut ledger, parent.number);
+        unwind_ledger(&mut ledger, parent.number);
     }
     let mut payloads = Vec::new();
     let mut invalid = None;
-    for number in parent.number + 1..=last {
-        let Some(block) = upstream.block(source, number).filter(|_| !rng.chance(30)) else { break };
+    for number in parent.number + 1..=last_height {
+        let Some(block) = upstream.block(source, number).filter(|_| !rng.chance_permille(30))
+        else {
+            break;
+        };
         let header = block.header.inner().clone();
         if header.parent_hash != ledger.head().hash() {
-            return (FollowOutcome::Unlinked, None);
+            return (UpstreamSyncOutcome::ParentMismatch, None);
         }
         let settings = chain.settings();
-        let mut trie = ledger.trie();
+        let mut trie = ledger.build_trie();
         let executed =
             execute_block(settings.spec(), &*ledger.state, &header, &block.transactions, &[], &[]);
         let executed = executed.ok().filter(|executed| {
@@ -141,7 +162,8 @@ fn import(
         });
         let Some(executed) = executed else {
             let block = BlockNumHash { number, hash: block.hash() };
-            invalid = Some(FollowOutcome::Invalid { block, rule: "state root".to_owned() });
+            invalid =
+                Some(UpstreamSyncOutcome::InvalidBlock { block, rule: "state root".to_owned() });
             break;
         };
         payloads.push(Arc::new(PayloadEntry {
@@ -153,21 +175,21 @@ fn import(
             access_list: None,
             ommers: Vec::new(),
         }));
-        append(&mut ledger, block, executed.diff);
+        append_to_ledger(&mut ledger, block, executed.diff);
     }
     let tip = ledger.head();
-    if tip.number < required || chain.hash_at(tip.number) == Some(tip.hash()) {
-        return (invalid.unwrap_or(FAILED), None);
+    if tip.number < required_height || chain.hash_at(tip.number) == Some(tip.hash()) {
+        return (invalid.unwrap_or(FETCH_FAILED), None);
     }
-    let entry = new_head(chain, parent, payloads, upstream.tags(source));
-    (invalid.unwrap_or(FollowOutcome::Imported), Some(entry))
+    let entry = build_new_head_entry(chain, parent, payloads, upstream.finality_tags(source));
+    (invalid.unwrap_or(UpstreamSyncOutcome::Imported), Some(entry))
 }
 
-fn new_head(
-    chain: &Chain,
+fn build_new_head_entry(
+    chain: &SimulatedChain,
     parent: BlockNumHash,
     payloads: Vec<Arc<PayloadEntry>>,
-    tags: FinalityTags,
+    tags: UpstreamFinalityTags,
 ) -> NewHeadEntry {
     let hash_at = |number: u64| match number.checked_sub(parent.number + 1) {
         Some(index) => Some(payloads.get(index as usize)?.header.hash_slow()),
@@ -175,26 +197,26 @@ fn new_head(
     };
     let tip = parent.number + payloads.len() as u64;
     let is_tip_newer = !payloads.is_empty();
-    let finalized = chain.hash_at(chain.finalized()).unwrap_or_default();
-    let known = [chain.finality.safe, finalized].map(|hash| locate(chain, hash));
-    let finality = next_finality(tags, tip, is_tip_newer, known, hash_at);
-    let from = chain.ledger.head().hash();
+    let finalized = chain.hash_at(chain.finalized_height()).unwrap_or_default();
+    let known = [chain.finality.safe, finalized].map(|hash| find_block_by_hash(chain, hash));
+    let finality = next_finality_hashes(tags, tip, is_tip_newer, known, hash_at);
+    let expected_head = chain.ledger.head().hash();
     NewHeadEntry {
-        from,
-        number: parent.number,
-        ancestor: parent.hash,
+        expected_head,
+        ancestor_number: parent.number,
+        ancestor_hash: parent.hash,
         payloads,
         finality,
-        build: None,
+        build_request: None,
     }
 }
 
-fn locate(chain: &Chain, hash: B256) -> Option<BlockNumHash> {
+fn find_block_by_hash(chain: &SimulatedChain, hash: B256) -> Option<BlockNumHash> {
     let block = chain.ledger.blocks.iter().rfind(|block| block.hash() == hash)?;
     Some(BlockNumHash { number: block.number(), hash })
 }
 
-impl LocalChain for Chain {
+impl FollowerChainView for SimulatedChain {
     fn head(&self) -> BlockNumHash {
         BlockNumHash { number: self.ledger.head().number, hash: self.ledger.head().hash() }
     }
@@ -203,14 +225,17 @@ impl LocalChain for Chain {
         Some(self.header(number).ok()??.hash())
     }
 
-    fn finalized(&self) -> u64 {
-        let recorded = locate(self, self.finality.finalized).map(|block| block.number);
-        final_height(self.ledger.head().number, recorded, |number| {
-            self.header(number).ok().flatten().is_some_and(|header| Origin::is_marked(&header))
+    fn finalized_height(&self) -> u64 {
+        let recorded = find_block_by_hash(self, self.finality.finalized).map(|block| block.number);
+        last_final_height(self.ledger.head().number, recorded, |number| {
+            self.header(number)
+                .ok()
+                .flatten()
+                .is_some_and(|header| BlockProposer::is_cluster_block(&header))
         })
     }
 
-    fn oldest(&self) -> u64 {
+    fn oldest_state_height(&self) -> u64 {
         0
     }
 }

@@ -1,22 +1,25 @@
 //! After every entry, neither the pool nor the entry's block has a transaction that the agreed
 //! allowlists deny.
 
-use super::{Fact, Invariant};
+use super::{SimulationInvariant, SimulationObservation};
 use alloy_consensus::Transaction as _;
 use blockraft_primitives::{Allowlist, Allowlists, Transaction};
 
 #[derive(Debug)]
 pub(super) struct AllowlistsHold;
 
-impl Invariant for AllowlistsHold {
+impl SimulationInvariant for AllowlistsHold {
     fn name(&self) -> &'static str {
         "allowlists_hold"
     }
 
-    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
-        let Fact::Settings { index, settings, block, pool } = observation else { return Ok(()) };
+    fn check(&mut self, observation: &SimulationObservation<'_>) -> Result<(), String> {
+        let SimulationObservation::EntryApplied { index, settings, block, pool } = observation
+        else {
+            return Ok(());
+        };
         let lists = &settings.record().allowlists;
-        if lists.is_open() {
+        if lists.allows_all_accounts() {
             return Ok(());
         }
         let included = block.iter().flat_map(|block| &block.transactions).map(|tx| ("a block", tx));

@@ -1,7 +1,7 @@
 //! No process compacts its log past a position that a member is pulling, so that one state transfer
 //! is enough.
 
-use super::{Fact, Invariant};
+use super::{SimulationInvariant, SimulationObservation};
 use blockraft_primitives::NodeId;
 use std::collections::BTreeMap;
 
@@ -11,17 +11,17 @@ pub(super) struct LogIsHeld {
     holds: BTreeMap<(NodeId, u64), BTreeMap<NodeId, (u64, u64)>>,
 }
 
-impl Invariant for LogIsHeld {
+impl SimulationInvariant for LogIsHeld {
     fn name(&self) -> &'static str {
         "log_is_held"
     }
 
-    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, observation: &SimulationObservation<'_>) -> Result<(), String> {
         match *observation {
-            Fact::Held { process, member, index, until: expires_at } => {
+            SimulationObservation::LogHoldGranted { process, member, index, expires_at } => {
                 self.holds.entry(process).or_default().insert(member, (index, expires_at));
             }
-            Fact::Cut { process, index, now } => {
+            SimulationObservation::LogCompacted { process, index, now } => {
                 for (member, &(held, expires_at)) in self.holds.get(&process).into_iter().flatten()
                 {
                     if held < index && expires_at > now {

@@ -1,6 +1,6 @@
 //! In the chain, each sender's nonces count up from zero without a gap or a repetition.
 
-use super::{Fact, Invariant};
+use super::{SimulationInvariant, SimulationObservation};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, B256};
 use std::collections::BTreeMap;
@@ -8,20 +8,20 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(super) struct NoncesContiguous {
     /// The height of each block and every sender's next nonce after it, by block hash.
-    after: BTreeMap<B256, (u64, BTreeMap<Address, u64>)>,
+    nonces_after_block: BTreeMap<B256, (u64, BTreeMap<Address, u64>)>,
 }
 
-impl Invariant for NoncesContiguous {
+impl SimulationInvariant for NoncesContiguous {
     fn name(&self) -> &'static str {
         "nonces_contiguous"
     }
 
-    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
-        let Fact::BlockApplied { block, .. } = observation else { return Ok(()) };
-        if self.after.contains_key(&block.hash()) {
+    fn check(&mut self, observation: &SimulationObservation<'_>) -> Result<(), String> {
+        let SimulationObservation::BlockApplied { block, .. } = observation else { return Ok(()) };
+        if self.nonces_after_block.contains_key(&block.hash()) {
             return Ok(());
         }
-        let parent = self.after.get(&block.header.parent_hash);
+        let parent = self.nonces_after_block.get(&block.header.parent_hash);
         let (height, mut nonces) = parent.cloned().unwrap_or_default();
         if block.number() != height + 1 {
             return Err(format!("block {} after {height}", block.number()));
@@ -36,7 +36,7 @@ impl Invariant for NoncesContiguous {
             }
             *next += 1;
         }
-        self.after.insert(block.hash(), (block.number(), nonces));
+        self.nonces_after_block.insert(block.hash(), (block.number(), nonces));
         Ok(())
     }
 }

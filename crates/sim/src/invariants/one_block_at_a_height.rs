@@ -7,7 +7,7 @@
 //! barrier, or its first block), and none before its parent. Descendants of a block that the
 //! members have rejected are correctly skipped.
 
-use super::{Fact, Invariant};
+use super::{SimulationInvariant, SimulationObservation};
 use alloy_primitives::B256;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,13 +17,18 @@ pub(super) struct OneBlockAtAHeight {
     blocks: BTreeMap<(u64, u64), B256>,
     /// Parents of blocks that were skipped because the parent was not applied yet, with the log
     /// index of the last development command.
-    missing: BTreeSet<(u64, B256)>,
+    missing_parents: BTreeSet<(u64, B256)>,
     /// Outdated or rejected blocks, and their proposed descendants.
-    outdated: BTreeSet<B256>,
+    discarded_blocks: BTreeSet<B256>,
 }
 
 impl OneBlockAtAHeight {
-    fn compare(&mut self, command_index: u64, number: u64, hash: B256) -> Result<(), String> {
+    fn check_same_hash(
+        &mut self,
+        command_index: u64,
+        number: u64,
+        hash: B256,
+    ) -> Result<(), String> {
         let first = *self.blocks.entry((command_index, number)).or_insert(hash);
         if first == hash {
             return Ok(());
@@ -32,47 +37,50 @@ impl OneBlockAtAHeight {
     }
 }
 
-impl Invariant for OneBlockAtAHeight {
+impl SimulationInvariant for OneBlockAtAHeight {
     fn name(&self) -> &'static str {
         "one_block_at_a_height"
     }
 
-    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, observation: &SimulationObservation<'_>) -> Result<(), String> {
         match *observation {
-            Fact::BlockApplied { block, epoch: command_index, .. }
-                if self.missing.contains(&(command_index, block.hash())) =>
+            SimulationObservation::BlockApplied { block, command_index, .. }
+                if self.missing_parents.contains(&(command_index, block.hash())) =>
             {
                 let number = block.number();
                 let hash = block.hash();
                 Err(format!("a block was proposed before block {number} ({hash}), its parent"))
             }
-            Fact::BlockApplied { block, epoch: command_index, .. } => {
-                self.compare(command_index, block.number(), block.hash())
+            SimulationObservation::BlockApplied { block, command_index, .. } => {
+                self.check_same_hash(command_index, block.number(), block.hash())
             }
-            Fact::At { epoch: command_index, head: (number, hash), .. } => {
-                self.compare(command_index, number, hash)
-            }
-            Fact::BlockOutdated { hash } | Fact::BlockRefused { hash, .. } => {
-                self.outdated.insert(hash);
+            SimulationObservation::LogIndexReached {
+                command_index, head: (number, hash), ..
+            } => self.check_same_hash(command_index, number, hash),
+            SimulationObservation::BlockOutdated { hash }
+            | SimulationObservation::BlockRejected { hash, .. } => {
+                self.discarded_blocks.insert(hash);
                 Ok(())
             }
-            Fact::BlockLeftOut { hash, parent, .. } if self.outdated.contains(&parent) => {
-                self.outdated.insert(hash);
+            SimulationObservation::BlockNotOnHead { hash, parent, .. }
+                if self.discarded_blocks.contains(&parent) =>
+            {
+                self.discarded_blocks.insert(hash);
                 Ok(())
             }
             // A block that was built before an election and proposed after it is skipped by
             // design.
-            Fact::BlockLeftOut {
-                epoch: command_index,
+            SimulationObservation::BlockNotOnHead {
+                command_index,
                 number,
                 hash,
                 parent,
-                is_of_its_term: true,
+                is_logged_in_build_term: true,
             } => {
                 if number.checked_sub(1).and_then(|n| self.blocks.get(&(command_index, n)))
                     != Some(&parent)
                 {
-                    self.missing.insert((command_index, parent));
+                    self.missing_parents.insert((command_index, parent));
                     return Ok(());
                 }
                 Err(format!("a second block {number} ({hash}) was proposed in one term"))

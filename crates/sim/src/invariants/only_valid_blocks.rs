@@ -1,7 +1,7 @@
 //! A corrupted block never joins the chain, and a block that a correct leader proposes in its own
 //! term is never rejected as invalid.
 
-use super::{Fact, Invariant};
+use super::{SimulationInvariant, SimulationObservation};
 use alloy_primitives::B256;
 use std::collections::BTreeSet;
 
@@ -10,23 +10,27 @@ pub(super) struct OnlyValidBlocks {
     corrupted: BTreeSet<B256>,
 }
 
-impl Invariant for OnlyValidBlocks {
+impl SimulationInvariant for OnlyValidBlocks {
     fn name(&self) -> &'static str {
         "only_valid_blocks"
     }
 
-    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, observation: &SimulationObservation<'_>) -> Result<(), String> {
         match observation {
-            Fact::BlockCorrupted { hash } => {
+            SimulationObservation::BlockCorrupted { hash } => {
                 self.corrupted.insert(*hash);
                 Ok(())
             }
-            Fact::BlockApplied { block, .. } if self.corrupted.contains(&block.hash()) => {
+            SimulationObservation::BlockApplied { block, .. }
+                if self.corrupted.contains(&block.hash()) =>
+            {
                 Err(format!("block {} is corrupted and was applied", block.number()))
             }
-            Fact::BlockRefused { hash, rejection, is_of_its_term: true }
-                if !self.corrupted.contains(hash) =>
-            {
+            SimulationObservation::BlockRejected {
+                hash,
+                rejection,
+                is_logged_in_build_term: true,
+            } if !self.corrupted.contains(hash) => {
                 Err(format!("{hash} was built correctly: {rejection}"))
             }
             _ => Ok(()),

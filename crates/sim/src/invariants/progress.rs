@@ -2,12 +2,12 @@
 //! response, and every nonce that was submitted is used. A leader that misses a revert keeps
 //! building on an unwound block; the next election would hide that, so it is checked at once.
 
-use super::{Fact, Invariant};
+use super::{SimulationInvariant, SimulationObservation};
 use blockraft_replica::ChainView;
 use std::collections::BTreeMap;
 
 /// Number of builds that may fail at one head: those that were started before the head changed.
-const FAILED_BUILDS_MAX: u32 = 2;
+const FAILED_BUILD_COUNT_MAX: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
@@ -15,41 +15,46 @@ pub(super) struct Progress {
     failed_builds: BTreeMap<(u64, u64, u64), u32>,
 }
 
-impl Invariant for Progress {
+impl SimulationInvariant for Progress {
     fn name(&self) -> &'static str {
         "progress"
     }
 
-    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
-        if let Fact::BuildFailed { term, epoch: command_index @ 1.., height } = *observation {
+    fn check(&mut self, observation: &SimulationObservation<'_>) -> Result<(), String> {
+        if let SimulationObservation::BuildFailed {
+            term,
+            command_index: command_index @ 1..,
+            height,
+        } = *observation
+        {
             let count = self.failed_builds.entry((term, command_index, height)).or_default();
             *count += 1;
-            if *count > FAILED_BUILDS_MAX {
+            if *count > FAILED_BUILD_COUNT_MAX {
                 return Err(format!(
                     "no block is built on {height} after the revert at {command_index}"
                 ));
             }
         }
-        let Fact::End(final_state) = observation else { return Ok(()) };
-        if final_state.unanswered > 0 {
-            return Err(format!("{} transactions are not settled", final_state.unanswered));
+        let SimulationObservation::RunEnded(final_state) = observation else { return Ok(()) };
+        if final_state.pending_tx_count > 0 {
+            return Err(format!("{} transactions are not settled", final_state.pending_tx_count));
         }
-        for (node, chain) in final_state.nodes.iter().enumerate() {
+        for (node, chain) in final_state.chains.iter().enumerate() {
             let head = chain.head();
-            let first = final_state.nodes[0].head();
+            let first = final_state.chains[0].head();
             if head != first {
                 return Err(format!(
                     "node {node} is at {}, node 0 at {}",
                     head.number, first.number
                 ));
             }
-            if chain.ledger.appended_count <= final_state.blocks_after_faults {
+            if chain.ledger.appended_block_count <= final_state.block_count_at_faults_end {
                 return Err(format!(
                     "no block after the first {}",
-                    final_state.blocks_after_faults
+                    final_state.block_count_at_faults_end
                 ));
             }
-            for (sender, planned_nonces) in &final_state.planned_nonces {
+            for (sender, planned_nonces) in &final_state.expected_nonces {
                 let nonce =
                     chain.ledger.state.accounts.get(sender).map_or(0, |account| account.nonce);
                 if nonce != *planned_nonces {
@@ -58,8 +63,11 @@ impl Invariant for Progress {
                     ));
                 }
             }
-            if chain.pool().status() != (0, 0) {
-                return Err(format!("node {node}: the pool still has {:?}", chain.pool().status()));
+            if chain.pool().executable_and_queued_counts() != (0, 0) {
+                return Err(format!(
+                    "node {node}: the pool still has {:?}",
+                    chain.pool().executable_and_queued_counts()
+                ));
             }
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! No transaction is refused by a leader that had already been replaced, and whose pool and state
 //! may therefore be stale.
 
-use super::{Fact, Invariant};
+use super::{SimulationInvariant, SimulationObservation};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
@@ -10,17 +10,17 @@ pub(super) struct RefusalsAreCurrent {
     elected_at: BTreeMap<u64, u64>,
 }
 
-impl Invariant for RefusalsAreCurrent {
+impl SimulationInvariant for RefusalsAreCurrent {
     fn name(&self) -> &'static str {
         "refusals_are_current"
     }
 
-    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, observation: &SimulationObservation<'_>) -> Result<(), String> {
         match observation {
-            Fact::Elected { term, at, .. } => {
+            SimulationObservation::LeaderElected { term, at, .. } => {
                 self.elected_at.entry(*term).or_insert(*at);
             }
-            Fact::RefusalSent { term, decided_at } => {
+            SimulationObservation::RefusalSent { term, decided_at } => {
                 let mut later = self.elected_at.range(term + 1..);
                 if let Some((later, _)) = later.find(|(_, at)| *at < decided_at) {
                     return Err(format!(

@@ -1,7 +1,7 @@
 //! The final chain, executed serially from genesis, gives every receipt and every state root that
 //! its blocks carry, and the state that every node ended with.
 
-use super::{Fact, FinalState, Invariant};
+use super::{FinalClusterState, SimulationInvariant, SimulationObservation};
 use blockraft_execution::execute_block;
 use blockraft_primitives::MemoryState;
 use blockraft_trie::StateTrie;
@@ -9,15 +9,15 @@ use blockraft_trie::StateTrie;
 #[derive(Debug)]
 pub(super) struct SerialEquivalence;
 
-impl Invariant for SerialEquivalence {
+impl SimulationInvariant for SerialEquivalence {
     fn name(&self) -> &'static str {
         "serial_equivalence"
     }
 
-    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
-        let Fact::End(final_state) = observation else { return Ok(()) };
-        let state = replay(final_state)?;
-        for (node, chain) in final_state.nodes.iter().enumerate() {
+    fn check(&mut self, observation: &SimulationObservation<'_>) -> Result<(), String> {
+        let SimulationObservation::RunEnded(final_state) = observation else { return Ok(()) };
+        let state = re_execute_from_genesis(final_state)?;
+        for (node, chain) in final_state.chains.iter().enumerate() {
             if *chain.ledger.state != state {
                 return Err(format!("node {node}: the state is not that of serial execution"));
             }
@@ -26,14 +26,14 @@ impl Invariant for SerialEquivalence {
     }
 }
 
-fn replay(final_state: &FinalState<'_>) -> Result<MemoryState, String> {
+fn re_execute_from_genesis(final_state: &FinalClusterState<'_>) -> Result<MemoryState, String> {
     let mut state = MemoryState::default();
     let mut trie = StateTrie::new();
-    let allocation = final_state.genesis.state();
+    let allocation = final_state.genesis.to_state_diff();
     state.apply(&allocation);
     state.block_hashes.insert(0, final_state.genesis.hash());
     trie.update(&allocation);
-    for block in final_state.nodes.first().into_iter().flat_map(|node| &node.ledger.blocks) {
+    for block in final_state.chains.first().into_iter().flat_map(|node| &node.ledger.blocks) {
         let number = block.number();
         let executed = execute_block(
             &final_state.genesis.spec,
@@ -50,7 +50,7 @@ fn replay(final_state: &FinalState<'_>) -> Result<MemoryState, String> {
         state.apply(&executed.diff);
         state.block_hashes.insert(number, block.hash());
         trie.update(&executed.diff);
-        trie.check_root(block.header.state_root).map_err(|e| format!("block {number}: {e}"))?;
+        trie.verify_root(block.header.state_root).map_err(|e| format!("block {number}: {e}"))?;
     }
     Ok(state)
 }

@@ -1,7 +1,7 @@
 //! Members with different genesis files use the same settings. Settings are a function of the log,
 //! and every leader builds a block with the settings in effect for it.
 
-use super::{Fact, Invariant};
+use super::{SimulationInvariant, SimulationObservation};
 use blockraft_primitives::SettingsRecord;
 use std::collections::BTreeMap;
 
@@ -11,13 +11,15 @@ pub(super) struct SettingsHold {
     records: BTreeMap<u64, SettingsRecord>,
 }
 
-impl Invariant for SettingsHold {
+impl SimulationInvariant for SettingsHold {
     fn name(&self) -> &'static str {
         "settings_hold"
     }
 
-    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
-        let Fact::Settings { index, settings, block, .. } = observation else { return Ok(()) };
+    fn check(&mut self, observation: &SimulationObservation<'_>) -> Result<(), String> {
+        let SimulationObservation::EntryApplied { index, settings, block, .. } = observation else {
+            return Ok(());
+        };
         let record = settings.record();
         let first = self.records.entry(*index).or_insert_with(|| record.clone());
         if first != record {
@@ -26,7 +28,7 @@ impl Invariant for SettingsHold {
         // Before the first entry each leader has only its own genesis file.
         let Some(block) = block.filter(|_| record.genesis.is_some()) else { return Ok(()) };
         let got = block.header.beneficiary;
-        let expected = settings.at(block.number()).fee_recipient;
+        let expected = settings.options_at(block.number()).fee_recipient;
         if got != expected {
             return Err(format!("block {} pays {got}, not {expected}", block.number()));
         }

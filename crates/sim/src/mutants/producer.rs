@@ -1,27 +1,28 @@
 //! Plants bugs by changing the inputs and the actions of a member's block producer.
 
-use super::{Mutant, MutatedView};
-use crate::{chain::Chain, producer::Submitter};
+use super::{ChainSimulationMutant, MutatedChainView};
+use crate::{chain::SimulatedChain, producer::SubmittingGateway};
 use blockraft_primitives::{LogEntry, NodeId, node_number};
 use blockraft_replica::{
-    Action, ClockReading, EntryResult, Input, LocalOptions, Producer, ProposalFailure, ProposalId,
-    Rejection,
+    AppliedEntryResult, BlockProducer, BlockProducerAction, BlockProducerInput, ClockReading,
+    EntryRejection, LocalBlockOptions, ProposalFailure, ProposedEntryId,
 };
 
-/// A member's [`Producer`], whose inputs and actions the chain's mutant may change. Without a
+/// A member's [`BlockProducer`], whose inputs and actions the chain's mutant may change. Without a
 /// mutant they pass unchanged.
 #[derive(Debug)]
-pub(crate) struct MutatedProducer {
-    inner: Producer<Submitter>,
+pub(crate) struct MutatedBlockProducer {
+    inner: BlockProducer<SubmittingGateway>,
     /// The fitness that was reported last, which [`Mutant::NoBarrier`] repeats.
     is_fit: bool,
     /// The proposal that [`Mutant::ChildBeforeParent`] holds back until the next block or tick.
-    delayed_block: Option<Action<Submitter>>,
+    delayed_block: Option<BlockProducerAction<SubmittingGateway>>,
 }
 
-impl MutatedProducer {
-    pub(crate) fn new(chain: &Chain, now: ClockReading, id: NodeId) -> Self {
-        let inner = Producer::new(chain, now, node_number(id), LocalOptions::default(), true);
+impl MutatedBlockProducer {
+    pub(crate) fn new(chain: &SimulatedChain, now: ClockReading, id: NodeId) -> Self {
+        let inner =
+            BlockProducer::new(chain, now, node_number(id), LocalBlockOptions::default(), true);
         Self { inner, is_fit: true, delayed_block: None }
     }
 
@@ -33,34 +34,44 @@ impl MutatedProducer {
     /// See [`Producer::step`].
     pub(crate) fn step(
         &mut self,
-        chain: &Chain,
+        chain: &SimulatedChain,
         now: ClockReading,
-        mut input: Input<Submitter>,
-    ) -> Vec<Action<Submitter>> {
+        mut input: BlockProducerInput<SubmittingGateway>,
+    ) -> Vec<BlockProducerAction<SubmittingGateway>> {
         let Some(mutant) = chain.config.mutant else { return self.inner.step(chain, now, input) };
         self.mutate_input(mutant, &mut input);
-        let mut actions =
-            Vec::from_iter(self.delayed_block.take_if(|_| matches!(input, Input::Tick)));
+        let mut actions = Vec::from_iter(
+            self.delayed_block.take_if(|_| matches!(input, BlockProducerInput::Tick)),
+        );
         let mut premature_inputs = Vec::new();
-        for action in self.inner.step(&MutatedView::for_producer(chain), now, input) {
+        for action in self.inner.step(&MutatedChainView::for_producer(chain), now, input) {
             match (mutant, &action) {
-                (Mutant::NoBarrier, &Action::Barrier { term }) => {
-                    premature_inputs.push(Input::CaughtUp { term, is_fit: self.is_fit });
+                (ChainSimulationMutant::NoBarrier, &BlockProducerAction::AwaitBarrier { term }) => {
+                    premature_inputs
+                        .push(BlockProducerInput::CaughtUp { term, is_fit: self.is_fit });
                 }
                 (
-                    Mutant::AckBeforeCommit,
-                    Action::Propose { id: Some(id), entry: LogEntry::Admit(batch), .. },
+                    ChainSimulationMutant::AckBeforeCommit,
+                    BlockProducerAction::ProposeEntry {
+                        id: Some(id),
+                        entry: LogEntry::Admit(batch),
+                        ..
+                    },
                 ) => {
                     let verdicts = vec![Ok(()); batch.transactions.len()];
-                    premature_inputs.push(Input::Outcome(*id, Ok(EntryResult::Admitted(verdicts))));
+                    premature_inputs.push(BlockProducerInput::ProposalOutcome(
+                        *id,
+                        Ok(AppliedEntryResult::Admitted(verdicts)),
+                    ));
                     actions.push(action);
                 }
-                (Mutant::ChildBeforeParent, Action::Propose { entry: LogEntry::Block(_), .. }) => {
-                    match self.delayed_block.take() {
-                        Some(parent) => actions.extend([action, parent]),
-                        None => self.delayed_block = Some(action),
-                    }
-                }
+                (
+                    ChainSimulationMutant::ChildBeforeParent,
+                    BlockProducerAction::ProposeEntry { entry: LogEntry::Block(_), .. },
+                ) => match self.delayed_block.take() {
+                    Some(parent) => actions.extend([action, parent]),
+                    None => self.delayed_block = Some(action),
+                },
                 _ => actions.push(action),
             }
         }
@@ -70,17 +81,22 @@ impl MutatedProducer {
         actions
     }
 
-    fn mutate_input(&mut self, mutant: Mutant, input: &mut Input<Submitter>) {
+    fn mutate_input(
+        &mut self,
+        mutant: ChainSimulationMutant,
+        input: &mut BlockProducerInput<SubmittingGateway>,
+    ) {
         match input {
-            Input::Fitness { is_fit } | Input::CaughtUp { is_fit, .. } => {
-                *is_fit |= mutant == Mutant::FitnessIgnored;
+            BlockProducerInput::FitnessChecked { is_fit }
+            | BlockProducerInput::CaughtUp { is_fit, .. } => {
+                *is_fit |= mutant == ChainSimulationMutant::FitnessIgnored;
                 self.is_fit = *is_fit;
             }
-            Input::Outcome(
-                ProposalId::Block(_) | ProposalId::InstantBlock { .. },
-                outcome @ Err(ProposalFailure::Unknown),
-            ) if mutant == Mutant::SecondBlock => {
-                *outcome = Ok(EntryResult::Rejected(Rejection::NotOnHead));
+            BlockProducerInput::ProposalOutcome(
+                ProposedEntryId::Block(_) | ProposedEntryId::InstantBlock { .. },
+                outcome @ Err(ProposalFailure::OutcomeUnknown),
+            ) if mutant == ChainSimulationMutant::SecondBlock => {
+                *outcome = Ok(AppliedEntryResult::Rejected(EntryRejection::ParentNotHead));
             }
             _ => {}
         }

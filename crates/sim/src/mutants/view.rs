@@ -1,40 +1,40 @@
 //! Plants bugs by hiding a part of the chain from the `replica` crate.
 
-use super::Mutant;
-use crate::chain::Chain;
+use super::ChainSimulationMutant;
+use crate::chain::SimulatedChain;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_primitives::{
-    AppliedPosition, ClusterGenesis, ClusterVersion, Development, DiffIndex, LogEntry, SealedBlock,
-    Settings, SettingsRecord, StateError,
+    AppliedPosition, ClusterGenesis, ClusterVersion, DevelopmentChainState, LogEntry,
+    ReplicatedSettings, SealedBlock, SettingsRecord, StateDiffIndex, StateReadError,
 };
 use blockraft_replica::ChainView;
-use blockraft_txpool::Pool;
+use blockraft_txpool::TransactionPool;
 use std::{ops::Deref, sync::Arc};
 
 /// A view of a chain whose settings or development state a planted bug has changed for one caller.
 /// Without a mutant it shows the chain unchanged.
 #[derive(Debug)]
-pub(crate) struct MutatedView<'a> {
-    chain: &'a Chain,
-    settings: Arc<Settings>,
-    development: Arc<Development>,
+pub(crate) struct MutatedChainView<'a> {
+    chain: &'a SimulatedChain,
+    settings: Arc<ReplicatedSettings>,
+    development: Arc<DevelopmentChainState>,
 }
 
-impl<'a> MutatedView<'a> {
+impl<'a> MutatedChainView<'a> {
     /// Returns the view that the block producer reads.
-    pub(super) fn for_producer(chain: &'a Chain) -> Self {
+    pub(super) fn for_producer(chain: &'a SimulatedChain) -> Self {
         let mut view = Self::unchanged(chain);
-        if chain.config.mutant == Some(Mutant::RevertsIgnored) {
-            Arc::make_mut(&mut view.development).index = 0;
+        if chain.config.mutant == Some(ChainSimulationMutant::RevertsIgnored) {
+            Arc::make_mut(&mut view.development).log_index = 0;
         }
         view
     }
 
     /// Returns the view from which a block is planned.
-    pub(crate) fn for_planning(chain: &'a Chain) -> Self {
+    pub(crate) fn for_planning(chain: &'a SimulatedChain) -> Self {
         let mut view = Self::unchanged(chain);
-        if chain.config.mutant == Some(Mutant::OwnSettings) {
+        if chain.config.mutant == Some(ChainSimulationMutant::OwnSettings) {
             view.edit_settings(|record| {
                 record.genesis = None;
                 record.changes.clear();
@@ -44,9 +44,9 @@ impl<'a> MutatedView<'a> {
     }
 
     /// Returns the view against which a committed entry is checked.
-    pub(crate) fn for_entry(chain: &'a Chain, entry: &LogEntry) -> Self {
+    pub(crate) fn for_entry(chain: &'a SimulatedChain, entry: &LogEntry) -> Self {
         let mut view = Self::unchanged(chain);
-        if chain.config.mutant == Some(Mutant::HeadersUnchecked)
+        if chain.config.mutant == Some(ChainSimulationMutant::HeadersUnchecked)
             && matches!(entry, LogEntry::Block(_))
         {
             // Logs of the first cluster version are applied without the check.
@@ -55,31 +55,31 @@ impl<'a> MutatedView<'a> {
         view
     }
 
-    fn unchanged(chain: &'a Chain) -> Self {
-        Self { chain, settings: chain.settings(), development: chain.development() }
+    fn unchanged(chain: &'a SimulatedChain) -> Self {
+        Self { chain, settings: chain.settings(), development: chain.development_state() }
     }
 
     fn edit_settings(&mut self, edit: impl FnOnce(&mut SettingsRecord)) {
         let mut record = self.settings.record().clone();
         edit(&mut record);
-        let settings = Settings::new(&self.chain.config.genesis, record);
+        let settings = ReplicatedSettings::new(&self.chain.config.genesis, record);
         self.settings = Arc::new(settings.expect("no simulated operator schedules a hardfork"));
     }
 }
 
-impl ChainView for MutatedView<'_> {
-    type State = <Chain as ChainView>::State;
+impl ChainView for MutatedChainView<'_> {
+    type State = <SimulatedChain as ChainView>::State;
 
-    fn settings(&self) -> Arc<Settings> {
+    fn settings(&self) -> Arc<ReplicatedSettings> {
         self.settings.clone()
     }
 
-    fn development(&self) -> Arc<Development> {
+    fn development_state(&self) -> Arc<DevelopmentChainState> {
         self.development.clone()
     }
 
-    fn applied(&self) -> AppliedPosition {
-        self.chain.applied()
+    fn applied_position(&self) -> AppliedPosition {
+        self.chain.applied_position()
     }
 
     fn genesis(&self) -> Arc<ClusterGenesis> {
@@ -90,27 +90,31 @@ impl ChainView for MutatedView<'_> {
         self.chain.head()
     }
 
-    fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StateError> {
+    fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StateReadError> {
         self.chain.header(number)
     }
 
-    fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StateError> {
+    fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StateReadError> {
         self.chain.block(number)
     }
 
-    fn is_included(&self, hash: &B256) -> bool {
-        self.chain.is_included(hash)
+    fn is_transaction_included(&self, hash: &B256) -> bool {
+        self.chain.is_transaction_included(hash)
     }
 
-    fn state(&self, number: u64, edits: Option<Arc<DiffIndex>>) -> Result<Self::State, StateError> {
-        self.chain.state(number, edits)
+    fn state_at(
+        &self,
+        number: u64,
+        edits: Option<Arc<StateDiffIndex>>,
+    ) -> Result<Self::State, StateReadError> {
+        self.chain.state_at(number, edits)
     }
 
-    fn pool(&self) -> impl Deref<Target = Pool> {
+    fn pool(&self) -> impl Deref<Target = TransactionPool> {
         self.chain.pool()
     }
 
-    fn is_fork(&self) -> bool {
-        self.chain.is_fork()
+    fn is_forked_chain(&self) -> bool {
+        self.chain.is_forked_chain()
     }
 }

@@ -1,61 +1,70 @@
 //! The entries that a leader proposes for its clients.
 
 use super::{
-    Mistake,
-    environment::{EntryKind, Environment},
-    machine::Machine,
+    FaultOutsideRaftModel,
+    environment::{NonBlockEntryKind, RecoveryRunEnvironment},
+    machine::RecoveryRunMachine,
 };
 use crate::{
-    chain::{Corruption, Failure},
+    chain::{BlockCorruption, FatalNodeError},
     workload::next_transaction,
 };
 use blockraft_primitives::{
-    AdmitBatch, DevelopmentCommand, LogEntry, SettingsChange, SettingsContent, SettingsEntry,
-    node_number,
+    AdmissionBatch, DevelopmentCommand, LogEntry, SettingsChange, SettingsEntry,
+    SettingsEntryContent, node_number,
 };
-use blockraft_replica::{ChainView, Origin};
+use blockraft_replica::{BlockProposer, ChainView};
 
-impl Machine {
+impl RecoveryRunMachine {
     /// Proposes a random entry, if this member may lead and has applied its log.
-    pub(super) fn serve(&mut self, env: &mut Environment) -> Result<(), Failure> {
-        if !self.leads(env.now) || self.process.is_held {
+    pub(super) fn propose_client_entry(
+        &mut self,
+        env: &mut RecoveryRunEnvironment,
+    ) -> Result<(), FatalNodeError> {
+        if !self.is_established_leader(env.now) || self.process.are_clients_held {
             return Ok(());
         }
-        let members = self.raft.statuses(env.now);
-        let view = self.raft.view(&members);
-        if self.process.comparison.contested_by(&view).is_some() {
-            self.raft.hand_over(&view.voters().collect());
-        } else if self.chain.index() == self.raft.last_index() {
-            let entry = self.draw_entry(env)?;
+        let members = self.raft.member_statuses(env.now);
+        let view = self.raft.membership_view(&members);
+        if self.process.divergence_detector.diverged_voter_without_majority(&view).is_some() {
+            self.raft.transfer_leadership(&view.voters().collect());
+        } else if self.chain.applied_index() == self.raft.last_index() {
+            let entry = self.random_entry(env)?;
             self.raft.append(entry.encode());
         }
         Ok(())
     }
 
-    fn draw_entry(&mut self, env: &mut Environment) -> Result<LogEntry, Failure> {
+    fn random_entry(
+        &mut self,
+        env: &mut RecoveryRunEnvironment,
+    ) -> Result<LogEntry, FatalNodeError> {
         let id = self.id();
         let chain = &mut self.chain;
-        let origin = Origin { term: self.raft.term(), proposer: node_number(id) };
+        let origin = BlockProposer { term: self.raft.term(), member_number: node_number(id) };
         if chain.ledger.settings.genesis.is_none() {
-            let content = SettingsContent::Genesis(chain.genesis().agreed_options());
+            let content = SettingsEntryContent::Genesis(chain.genesis().replicated_options());
             return Ok(LogEntry::Settings(Box::new(SettingsEntry { after: 0, content })));
         }
         if std::mem::take(&mut env.corrupts_next_block) {
-            env.note(id, format!("proposes a wrong root at {}", chain.index() + 1));
-            let entry = chain.block_entry(origin, None, Some(Corruption::StateRoot))?;
-            env.wrong_block = chain.own_block;
-            env.summary.mistake = Some(Mistake::WrongRoot);
+            env.add_trace_line(
+                id,
+                format!("proposes a wrong root at {}", chain.applied_index() + 1),
+            );
+            let entry = chain.block_entry(origin, None, Some(BlockCorruption::StateRoot))?;
+            env.corrupted_block = chain.locally_built_block;
+            env.summary.mistake = Some(FaultOutsideRaftModel::WrongRoot);
             return Ok(entry);
         }
-        match env.only_kind {
-            Some(EntryKind::Admission) => {
+        match env.forced_entry_kind {
+            Some(NonBlockEntryKind::Admission) => {
                 let transactions = vec![next_transaction(chain, &mut env.rng)?];
-                return Ok(LogEntry::Admit(AdmitBatch { transactions }));
+                return Ok(LogEntry::Admit(AdmissionBatch { transactions }));
             }
-            Some(EntryKind::Settings) => {
-                let empty_block_time_ms = Some(env.rng.within(1..=60_000));
+            Some(NonBlockEntryKind::Settings) => {
+                let empty_block_time_ms = Some(env.rng.next_in_range(1..=60_000));
                 let change = SettingsChange { empty_block_time_ms, ..SettingsChange::default() };
-                let content = SettingsContent::Change(change);
+                let content = SettingsEntryContent::Change(change);
                 let after = chain.ledger.settings.index;
                 return Ok(LogEntry::Settings(Box::new(SettingsEntry { after, content })));
             }
@@ -63,22 +72,23 @@ impl Machine {
         }
         // A chain that a consensus client drives is never given up for another cluster's, and its
         // payloads never have a wrong root.
-        let reorganises = self.restored_at.is_none() && !env.is_tainted(&chain.ledger.points);
-        Ok(match env.rng.below(if env.can_unwind { 20 } else { 6 }) {
+        let reorganises = self.restored_backup_head.is_none()
+            && !env.includes_corrupted_block(&chain.ledger.head_history);
+        Ok(match env.rng.next_below(if env.can_unwind { 20 } else { 6 }) {
             0 if env.uses_pool => {
                 let transactions = vec![next_transaction(chain, &mut env.rng)?];
-                LogEntry::Admit(AdmitBatch { transactions })
+                LogEntry::Admit(AdmissionBatch { transactions })
             }
-            1..=3 if chain.pool().status() == (0, 0) => {
+            1..=3 if chain.pool().executable_and_queued_counts() == (0, 0) => {
                 let batch = vec![next_transaction(chain, &mut env.rng)?];
                 chain.block_entry(origin, Some(batch), None)?
             }
-            6..=8 if reorganises => LogEntry::NewHead(Box::new(chain.reorganisation()?)),
-            9 => chain.load_entry(2),
+            6..=8 if reorganises => LogEntry::NewHead(Box::new(chain.reorg_entry()?)),
+            9 => chain.saved_state_entry(2),
             // A test suite returns to the same block again and again.
             10.. => {
-                let depth = chain.head().number.saturating_sub(env.reverts_to);
-                chain.command_entry(DevelopmentCommand::Rollback { depth })
+                let depth = chain.head().number.saturating_sub(env.revert_target_height);
+                chain.development_command_entry(DevelopmentCommand::Rollback { depth })
             }
             _ => chain.block_entry(origin, None, None)?,
         })

@@ -1,31 +1,35 @@
 //! Verifies the disputed blocks of a chain that a state transfer has pulled. This simulates the
 //! real node's probes of the other members, and its check of an earlier block's state root.
 
-use super::{RecoveryMutant, invariants::Violation, machine::Machine, world::World};
-use crate::store::Ledger;
-use blockraft_membership::disputed_blocks;
+use super::{
+    ClusterRecoveryMutant, invariants::InvariantViolation, machine::RecoveryRunMachine,
+    world::ClusterRecoverySimulation,
+};
+use crate::store::InMemoryLedger;
+use blockraft_membership::find_disputed_blocks;
 use blockraft_primitives::{NodeId, node_number};
 
-impl World {
+impl ClusterRecoverySimulation {
     /// Returns whether the machine at `machine_index` accepts a donor's chain.
-    pub(super) fn verify_pulled(
+    pub(super) fn verify_pulled_chain(
         &mut self,
         machine_index: usize,
         donor: NodeId,
-        pulled: &Ledger,
-    ) -> Result<bool, Violation> {
-        let wrong = pulled.blocks.iter().find(|block| Some(block.hash()) == self.env.wrong_block);
+        pulled: &InMemoryLedger,
+    ) -> Result<bool, InvariantViolation> {
+        let wrong =
+            pulled.blocks.iter().find(|block| Some(block.hash()) == self.env.corrupted_block);
         let Some(wrong) = wrong.map(|block| block.number()) else { return Ok(true) };
         let receiver = &self.machines[machine_index];
         let head = pulled.head().number;
-        let members = receiver.raft.statuses(self.env.now);
-        let view = receiver.raft.view(&members);
+        let members = receiver.raft.member_statuses(self.env.now);
+        let view = receiver.raft.membership_view(&members);
         let responding = self.machines.iter().filter(|it| {
             it.is_running()
-                && view.voters().any(|id| id == it.id() && id != view.id)
-                && self.env.network.connects(node_number(it.id()), machine_index as u64)
+                && view.voters().any(|id| id == it.id() && id != view.local_id)
+                && self.env.network.are_connected(node_number(it.id()), machine_index as u64)
         });
-        let last_common = |machine: &Machine| {
+        let last_common = |machine: &RecoveryRunMachine| {
             let pairs = machine.chain.ledger.blocks.iter().zip(&pulled.blocks);
             pairs.take_while(|(local, other)| local.hash() == other.hash()).count() as u64
         };
@@ -33,12 +37,16 @@ impl World {
             return Ok(true);
         }
         let common = responding.map(|it| (it.id(), last_common(it))).collect();
-        if disputed_blocks(&view, &common, head).contains(&wrong)
-            && self.env.mutant != Some(RecoveryMutant::DisputesIgnored)
+        if find_disputed_blocks(&view, &common, head).contains(&wrong)
+            && self.env.mutant != Some(ClusterRecoveryMutant::DisputesIgnored)
         {
             let receiver = &mut self.machines[machine_index];
-            receiver.process.comparison.refute(donor, wrong, receiver.chain.index());
-            self.env.note(receiver.id(), format!("refuses pulled block {wrong}"));
+            receiver.process.divergence_detector.record_invalid_chain(
+                donor,
+                wrong,
+                receiver.chain.applied_index(),
+            );
+            self.env.add_trace_line(receiver.id(), format!("refuses pulled block {wrong}"));
             self.env.summary.refused_transfers += 1;
             return Ok(false);
         }

@@ -1,39 +1,44 @@
 //! The invariants of a recovery run. They read every machine's whole history, which no member can.
 //! `docs/internals/simulators.md` lists them.
 
-use super::{Mistake, machine::Machine, rounds::Decision, world::World};
+use super::{
+    FaultOutsideRaftModel, machine::RecoveryRunMachine, rounds::ClusterRecoveryDecision,
+    world::ClusterRecoverySimulation,
+};
 use alloy_primitives::B256;
-use blockraft_membership::StateRelation;
+use blockraft_membership::PeerStateRelation;
 use blockraft_primitives::AdmissionId;
 use blockraft_replica::ChainView;
 use std::collections::BTreeMap;
 
 /// The name of an invariant, and how it was violated.
-pub(super) type Violation = (&'static str, String);
+pub(super) type InvariantViolation = (&'static str, String);
 
-impl World {
+impl ClusterRecoverySimulation {
     pub(super) fn check_decision(
         &self,
-        machine: &Machine,
-        decision: &Decision,
-    ) -> Result<(), Violation> {
+        machine: &RecoveryRunMachine,
+        decision: &ClusterRecoveryDecision,
+    ) -> Result<(), InvariantViolation> {
         let ledger = &machine.chain.ledger;
         let (invariant, holds) = match decision {
-            Decision::Found(ids) => {
+            ClusterRecoveryDecision::Found(ids) => {
                 let is_first = self.machines.iter().all(|it| it.raft.last_index() == 0);
                 ("one_cluster", is_first && ids.len() == self.machines.len())
             }
-            Decision::Yield => {
-                let restored = machine.restored_at.unwrap_or_default();
+            ClusterRecoveryDecision::Yield => {
+                let restored = machine.restored_backup_head.unwrap_or_default();
                 let admitted = restored.exact.unwrap_or_default().1;
-                let is_unused = ledger.heights.values().all(|height| *height <= restored.number)
+                let is_unused = ledger.tx_heights.values().all(|height| *height <= restored.number)
                     && ledger.applied.next_admission.0 == admitted;
                 ("used_chain_is_kept", is_unused)
             }
-            Decision::Abandon => {
-                let agrees = |other: &Machine| match self.env.summary.mistake {
-                    Some(Mistake::Rollback) => other.chain.ledger.continues(ledger),
-                    _ => self.is_intact(machine) && self.is_intact(other),
+            ClusterRecoveryDecision::Abandon => {
+                let agrees = |other: &RecoveryRunMachine| match self.env.summary.mistake {
+                    Some(FaultOutsideRaftModel::Rollback) => {
+                        other.chain.ledger.continues_history_of(ledger)
+                    }
+                    _ => self.has_intact_chain(machine) && self.has_intact_chain(other),
                 };
                 ("majority_keeps_its_chain", !self.is_majority(agrees))
             }
@@ -41,12 +46,17 @@ impl World {
         holds.then_some(()).ok_or_else(|| (invariant, format!("{decision:?} by {}", machine.raft)))
     }
 
-    pub(super) fn check_alarms(&self, machine: &Machine) -> Result<(), Violation> {
-        let relations = machine.process.comparison.state_relations();
+    pub(super) fn check_no_false_alarm(
+        &self,
+        machine: &RecoveryRunMachine,
+    ) -> Result<(), InvariantViolation> {
+        let relations = machine.process.divergence_detector.state_relations();
         let is_alarmed = machine.process.quarantine.is_active()
-            || relations.values().any(|it| *it == StateRelation::Differs);
-        let has_cause =
-            matches!(self.env.summary.mistake, Some(Mistake::Rollback | Mistake::WrongRoot));
+            || relations.values().any(|it| *it == PeerStateRelation::Diverged);
+        let has_cause = matches!(
+            self.env.summary.mistake,
+            Some(FaultOutsideRaftModel::Rollback | FaultOutsideRaftModel::WrongRoot)
+        );
         if is_alarmed && !has_cause {
             Err(("no_false_alarm", format!("{} finds {relations:?}", machine.raft)))
         } else {
@@ -56,38 +66,47 @@ impl World {
 
     /// Returns whether a machine belongs to the original cluster, and has never applied the block
     /// with the wrong root.
-    pub(super) fn is_intact(&self, machine: &Machine) -> bool {
-        let will_apply =
-            self.env.wrong_block.is_some() && machine.chain.own_block == self.env.wrong_block;
-        machine.restored_at.is_none()
+    pub(super) fn has_intact_chain(&self, machine: &RecoveryRunMachine) -> bool {
+        let will_apply = self.env.corrupted_block.is_some()
+            && machine.chain.locally_built_block == self.env.corrupted_block;
+        machine.restored_backup_head.is_none()
             && !will_apply
-            && !self.env.is_tainted(&machine.chain.ledger.points)
+            && !self.env.includes_corrupted_block(&machine.chain.ledger.head_history)
     }
 
     /// Returns whether the histories of a majority of the machines are prefixes of one of them.
     pub(super) fn has_agreeing_majority(&self) -> bool {
         self.machines.iter().any(|longest| {
-            self.is_majority(|other| longest.chain.ledger.continues(&other.chain.ledger))
+            self.is_majority(|other| longest.chain.ledger.continues_history_of(&other.chain.ledger))
         })
     }
 
     /// Returns whether all machines vote and have a leader's log position, head, pool and settings,
     /// except one that retains a restored chain.
     pub(super) fn has_converged(&self) -> bool {
-        let retains_restored_chain =
-            |it: &Machine| it.process.is_yielding && it.process.unused_at.is_none();
+        let retains_restored_chain = |it: &RecoveryRunMachine| {
+            it.process.must_join_other_cluster && it.process.activity_while_unused.is_none()
+        };
         let members = || self.machines.iter().filter(|machine| !retains_restored_chain(machine));
-        members().find(|machine| machine.leads(self.env.now)).is_some_and(|leader| {
-            members().all(|machine| {
-                machine.is_running()
-                    && !machine.process.quarantine.needs_review()
-                    && leader.raft.members().voters.iter().all(|ids| ids.contains(&machine.id()))
-                    && machine.chain.ledger.point() == leader.chain.ledger.point()
-                    && machine.chain.ledger.settings == leader.chain.ledger.settings
-                    && pool_of(machine) == pool_of(leader)
-                    && self.have_same_effects(machine, leader)
-            })
-        })
+        members().find(|machine| machine.is_established_leader(self.env.now)).is_some_and(
+            |leader| {
+                members().all(|machine| {
+                    machine.is_running()
+                        && !machine.process.quarantine.needs_review()
+                        && leader
+                            .raft
+                            .members()
+                            .voters
+                            .iter()
+                            .all(|ids| ids.contains(&machine.id()))
+                        && machine.chain.ledger.head_at_log_index()
+                            == leader.chain.ledger.head_at_log_index()
+                        && machine.chain.ledger.settings == leader.chain.ledger.settings
+                        && pool_hashes_by_id(machine) == pool_hashes_by_id(leader)
+                        && self.have_same_non_block_changes(machine, leader)
+                })
+            },
+        )
     }
 
     /// Returns whether two machines have had the same admissions and changes of the settings.
@@ -95,19 +114,24 @@ impl World {
     /// A machine that has applied the block with a wrong root may have admitted other transactions.
     /// Logged unwinds can remove both the block and those transactions, which leaves no state that
     /// differs.
-    fn have_same_effects(&self, machine: &Machine, other: &Machine) -> bool {
+    fn have_same_non_block_changes(
+        &self,
+        machine: &RecoveryRunMachine,
+        other: &RecoveryRunMachine,
+    ) -> bool {
         let local = &machine.chain.ledger;
         let other = &other.chain.ledger;
-        local.effects == other.effects
-            || self.env.is_tainted(&local.points) != self.env.is_tainted(&other.points)
+        local.non_block_changes == other.non_block_changes
+            || self.env.includes_corrupted_block(&local.head_history)
+                != self.env.includes_corrupted_block(&other.head_history)
     }
 
-    pub(super) fn is_majority(&self, predicate: impl Fn(&Machine) -> bool) -> bool {
+    pub(super) fn is_majority(&self, predicate: impl Fn(&RecoveryRunMachine) -> bool) -> bool {
         2 * self.machines.iter().filter(|machine| predicate(machine)).count() > self.machines.len()
     }
 }
 
-fn pool_of(machine: &Machine) -> BTreeMap<AdmissionId, B256> {
+fn pool_hashes_by_id(machine: &RecoveryRunMachine) -> BTreeMap<AdmissionId, B256> {
     let pool = machine.chain.pool();
     pool.records().map(|record| (record.id, *record.transaction.tx_hash())).collect()
 }

@@ -2,61 +2,68 @@
 //! applies entries.
 
 use super::{
-    environment::Environment,
-    messages::Packet,
-    mutants::{PresumedSupporters, mutate_journal},
-    rounds::Round,
+    environment::RecoveryRunEnvironment,
+    messages::RecoveryRunPacket,
+    mutants::{PresumedChainSupporters, mutate_head_history},
+    rounds::MembershipProbeRound,
 };
 use crate::{
-    chain::{Chain, ChainConfig, Failure},
-    raft::{Message, Output, Raft},
-    store::Disk,
+    chain::{FatalNodeError, SimulatedChain, SimulatedChainConfig},
+    raft::{SimulatedRaft, SimulatedRaftMessage, SimulatedRaftOutput},
+    store::SimulatedDisk,
 };
 use blockraft_membership::{
-    Admission, ChainPoint, Comparison, Journal, LeaderId, Quarantine, SoleMember, UsageMark,
+    AppliedHeadHistory, ChainDivergenceDetector, ClientActivityCounters, HeadAtLogIndex,
+    LeaderMessageHandling, LeaderOfTerm, MemberQuarantineState, SplitBrainResolver,
 };
-use blockraft_primitives::{LogEntry, LogPosition, NodeId, raft_id};
+use blockraft_primitives::{LogEntry, LogPosition, NodeId, generate_raft_id};
 use blockraft_replica::ChainView;
 use std::rc::Rc;
 
 /// A machine's state in memory, which a crash loses.
 #[derive(Debug, Default)]
-pub(super) struct Process {
-    pub(super) journal: Journal,
-    pub(super) comparison: Comparison,
-    pub(super) presumed_supporters: PresumedSupporters,
-    pub(super) quarantine: Quarantine,
-    pub(super) sole_member: SoleMember,
-    pub(super) round: Round,
-    pub(super) unused_at: Option<UsageMark>,
+pub(super) struct VolatileMachineState {
+    pub(super) head_history: AppliedHeadHistory,
+    pub(super) divergence_detector: ChainDivergenceDetector,
+    pub(super) presumed_supporters: PresumedChainSupporters,
+    pub(super) quarantine: MemberQuarantineState,
+    pub(super) split_brain_resolver: SplitBrainResolver,
+    pub(super) probe_round: MembershipProbeRound,
+    pub(super) activity_while_unused: Option<ClientActivityCounters>,
     /// Whether client requests are delayed because of a second cluster, or the search for one.
-    pub(super) is_held: bool,
+    pub(super) are_clients_held: bool,
     /// Whether this single-member cluster has found a cluster that takes precedence.
-    pub(super) is_yielding: bool,
+    pub(super) must_join_other_cluster: bool,
     /// The time until which the state machine is stalled.
     stalled_until: u64,
 }
 
 #[derive(Debug)]
-pub(super) struct Machine {
-    pub(super) raft: Raft,
-    pub(super) chain: Chain,
-    pub(super) process: Process,
+pub(super) struct RecoveryRunMachine {
+    pub(super) raft: SimulatedRaft,
+    pub(super) chain: SimulatedChain,
+    pub(super) process: VolatileMachineState,
     /// The time of the next start, while the machine is down.
     pub(super) starts_at: Option<u64>,
     /// The log index and the head of the backup that the chain was restored from.
-    pub(super) restored_at: Option<ChainPoint>,
+    pub(super) restored_backup_head: Option<HeadAtLogIndex>,
 }
 
-impl Machine {
-    pub(super) fn new(number: u64, config: ChainConfig, disk: Disk, starts_at: u64) -> Self {
+impl RecoveryRunMachine {
+    pub(super) fn new(
+        number: u64,
+        config: SimulatedChainConfig,
+        disk: SimulatedDisk,
+        starts_at: u64,
+    ) -> Self {
         Self {
             // An id without a random part addresses the machine.
-            raft: Raft::new(raft_id(number, 99).expect("machines are few"), None),
-            chain: Chain::open(config, disk).expect("the genesis state has the genesis root"),
-            process: Process::default(),
+            raft: SimulatedRaft::new(generate_raft_id(number, 99).expect("machines are few"), None),
+            chain: SimulatedChain::open(config, disk)
+                .expect("the genesis state has the genesis root"),
+            process: VolatileMachineState::default(),
             starts_at: Some(starts_at),
-            restored_at: None,
+            restored_backup_head: None,
         }
     }
 
@@ -70,181 +77,235 @@ impl Machine {
 
     /// Returns whether this member leads, has applied an entry of its term, and is in contact with
     /// a quorum.
-    pub(super) fn leads(&self, now: u64) -> bool {
+    pub(super) fn is_established_leader(&self, now: u64) -> bool {
         self.is_running()
             && self.raft.has_quorum(now)
-            && self.chain.ledger.position().1 == self.raft.term()
+            && self.chain.ledger.applied_index_and_term().1 == self.raft.term()
     }
 
-    pub(super) fn crash(&mut self, down_ms: u64, env: &mut Environment) {
+    pub(super) fn crash(&mut self, down_ms: u64, env: &mut RecoveryRunEnvironment) {
         if self.is_running() {
             self.persist(env);
             self.raft.crash(&mut env.rng);
         }
-        env.note(self.id(), format!("is down for {down_ms} ms"));
+        env.add_trace_line(self.id(), format!("is down for {down_ms} ms"));
         self.starts_at = Some(env.now + down_ms);
     }
 
     /// Restarts the machine with an empty directory.
-    pub(super) fn wipe(&mut self, env: &mut Environment) {
-        self.crash(env.rng.within(100..=500), env);
-        self.raft.wipe();
-        let disk = Disk::new(&self.chain.config.genesis);
-        self.chain =
-            Chain::open(self.chain.config.clone(), disk).expect("the genesis opened before");
-        self.process = Process::default();
-        self.restored_at = None;
+    pub(super) fn wipe_disk(&mut self, env: &mut RecoveryRunEnvironment) {
+        self.crash(env.rng.next_in_range(100..=500), env);
+        self.raft.wipe_log();
+        let disk = SimulatedDisk::new(&self.chain.config.genesis);
+        self.chain = SimulatedChain::open(self.chain.config.clone(), disk)
+            .expect("the genesis opened before");
+        self.process = VolatileMachineState::default();
+        self.restored_backup_head = None;
     }
 
-    pub(super) fn start(&mut self, env: &mut Environment) {
-        if self.open(self.chain.disk.clone(), env).is_err() {
-            env.note(
+    pub(super) fn start(&mut self, env: &mut RecoveryRunEnvironment) {
+        if self.open_disk(self.chain.disk.clone(), env).is_err() {
+            env.add_trace_line(
                 self.id(),
                 "has a wrong root on disk, and is saved and emptied by its operator".to_owned(),
             );
-            self.retire(env);
-            return self.wipe(env);
+            self.retire_database(env);
+            return self.wipe_disk(env);
         }
-        env.note(self.id(), format!("starts at {:?}", self.chain.ledger.position()));
-        self.raft.restart(self.chain.ledger.position(), env.now, &mut env.rng);
-        let is_backup = self.restored_at.is_some_and(|at| at.index == self.chain.index());
+        env.add_trace_line(
+            self.id(),
+            format!("starts at {:?}", self.chain.ledger.applied_index_and_term()),
+        );
+        self.raft.restart(self.chain.ledger.applied_index_and_term(), env.now, &mut env.rng);
+        let is_backup =
+            self.restored_backup_head.is_some_and(|at| at.index == self.chain.applied_index());
         self.starts_at = None;
-        self.process = Process {
-            quarantine: Quarantine::new(self.process.quarantine.is_active()),
-            unused_at: Some(if is_backup { self.usage_mark() } else { UsageMark::default() }),
-            is_held: self.restored_at.is_some(),
-            ..Process::default()
+        self.process = VolatileMachineState {
+            quarantine: MemberQuarantineState::new(self.process.quarantine.is_active()),
+            activity_while_unused: Some(if is_backup {
+                self.client_activity()
+            } else {
+                ClientActivityCounters::default()
+            }),
+            are_clients_held: self.restored_backup_head.is_some(),
+            ..VolatileMachineState::default()
         };
-        self.begin_round(None, env);
+        self.start_probe_round(None, env);
     }
 
     /// Opens a disk. Fails if its state does not have its head's root.
-    fn open(&mut self, disk: Disk, env: &mut Environment) -> Result<(), Failure> {
-        let chain = Chain::open(self.chain.config.clone(), disk)?;
-        self.adopt(chain, env);
+    fn open_disk(
+        &mut self,
+        disk: SimulatedDisk,
+        env: &mut RecoveryRunEnvironment,
+    ) -> Result<(), FatalNodeError> {
+        let chain = SimulatedChain::open(self.chain.config.clone(), disk)?;
+        self.replace_chain(chain, env);
         Ok(())
     }
 
-    fn adopt(&mut self, chain: Chain, env: &mut Environment) {
+    fn replace_chain(&mut self, chain: SimulatedChain, env: &mut RecoveryRunEnvironment) {
         self.chain = chain;
         let ledger = &self.chain.ledger;
-        env.summary.half_applied +=
-            u64::from(ledger.points.last().is_some_and(|last| *last != ledger.point()));
+        env.summary.half_applied += u64::from(
+            ledger.head_history.last().is_some_and(|last| *last != ledger.head_at_log_index()),
+        );
     }
 
-    pub(super) fn usage_mark(&self) -> UsageMark {
-        UsageMark {
-            next_admission: self.chain.applied().next_admission,
-            command_index: self.chain.development().index,
+    pub(super) fn client_activity(&self) -> ClientActivityCounters {
+        ClientActivityCounters {
+            next_admission: self.chain.applied_position().next_admission,
+            command_index: self.chain.development_state().log_index,
             height: self.chain.ledger.head().number,
         }
     }
 
     /// Advances Raft, the state machine and the disk.
-    pub(super) fn tick(&mut self, env: &mut Environment) -> Result<(), Failure> {
-        env.leadership_id += 1;
-        self.raft.first_entry = LogEntry::Leadership { id: env.leadership_id }.encode();
+    pub(super) fn tick(&mut self, env: &mut RecoveryRunEnvironment) -> Result<(), FatalNodeError> {
+        env.last_leadership_id += 1;
+        self.raft.first_leader_payload =
+            LogEntry::Leadership { id: env.last_leadership_id }.encode();
         self.raft.tick(env.now, &mut env.rng);
-        if env.is_faulty && env.rng.chance(if self.raft.is_leader() { 5 } else { 25 }) {
-            self.process.stalled_until = env.now + env.rng.within(50..=600);
-        }
-        while self.chain.index() < self.raft.apply_limit()
-            && env.now >= self.process.stalled_until
-            && env.rng.chance(800)
+        if env.is_injecting_faults
+            && env.rng.chance_permille(if self.raft.is_leader() { 5 } else { 25 })
         {
-            let index = self.chain.index() + 1;
+            self.process.stalled_until = env.now + env.rng.next_in_range(50..=600);
+        }
+        while self.chain.applied_index() < self.raft.last_applicable_index()
+            && env.now >= self.process.stalled_until
+            && env.rng.chance_permille(800)
+        {
+            let index = self.chain.applied_index() + 1;
             let before = self.applied_transactions();
             let entry = self.raft.entry(index).ok_or("a committed entry is not in the log")?;
             let position = LogPosition { term: entry.term, leader: 0, index };
             if entry.payload.is_empty() {
-                self.chain.apply_blank(position)?
+                self.chain.apply_blank_entry(position)?
             } else {
-                drop(self.chain.apply(position, &entry.payload)?)
+                drop(self.chain.apply_entry(position, &entry.payload)?)
             }
-            env.transactions.note_entry(&before, &self.applied_transactions());
+            env.transactions.record_entry(&before, &self.applied_transactions());
             if let Some(last) = self.chain.ledger.settings.leaderships.last() {
-                let first_id = *env.applied_ids.entry(last.term).or_insert(last.id);
+                let first_id = *env.leadership_id_by_term.entry(last.term).or_insert(last.id);
                 env.summary.has_reused_term |= first_id != last.id;
             }
-            let point = self.chain.ledger.point();
-            mutate_journal(env.mutant, &mut self.process.journal, point);
-            self.process.journal.record(point);
+            let point = self.chain.ledger.head_at_log_index();
+            mutate_head_history(env.mutant, &mut self.process.head_history, point);
+            self.process.head_history.record(point);
         }
-        if env.rng.chance(150) {
+        if env.rng.chance_permille(150) {
             self.persist(env);
-            self.raft.compact(self.chain.disk.ledger.position().0.saturating_sub(env.log_kept));
+            self.raft.compact(
+                self.chain
+                    .disk
+                    .ledger
+                    .applied_index_and_term()
+                    .0
+                    .saturating_sub(env.retained_entry_count),
+            );
         }
         Ok(())
     }
 
     /// Persists some of the applied steps, which may end within an entry.
-    fn persist(&mut self, env: &mut Environment) {
+    fn persist(&mut self, env: &mut RecoveryRunEnvironment) {
         if env.is_persisting {
-            self.chain.persist(self.chain.backlog_len().saturating_sub(env.rng.index(4)));
+            self.chain
+                .persist(self.chain.pending_write_count().saturating_sub(env.rng.next_index(4)));
         }
     }
 
-    pub(super) fn receive(&mut self, from: NodeId, packet: Packet, env: &mut Environment) {
+    pub(super) fn receive(
+        &mut self,
+        from: NodeId,
+        packet: RecoveryRunPacket,
+        env: &mut RecoveryRunEnvironment,
+    ) {
         match packet {
-            Packet::Raft { term, message } => {
-                self.receive_raft(LeaderId { term, node: from }, message, env)
+            RecoveryRunPacket::Raft { term, message } => {
+                self.receive_raft(LeaderOfTerm { term, node: from }, message, env)
             }
-            Packet::Request { round, request } => {
+            RecoveryRunPacket::Request { round, request } => {
                 let response = Box::new(self.respond(*request, env));
-                env.send(self.id(), from, Packet::Response { round, response });
+                env.send(self.id(), from, RecoveryRunPacket::Response { round, response });
             }
-            Packet::Response { round, response } => self.on_response(from, round, *response, env),
-            Packet::Pull | Packet::State { .. } if self.process.quarantine.is_active() => {}
-            Packet::Pull => {
+            RecoveryRunPacket::Response { round, response } => {
+                self.on_response(from, round, *response, env)
+            }
+            RecoveryRunPacket::PullState | RecoveryRunPacket::State { .. }
+                if self.process.quarantine.is_active() => {}
+            RecoveryRunPacket::PullState => {
                 let disk = Rc::new(self.chain.disk.clone());
-                let members = self.raft.members_at(disk.ledger.position().0);
-                env.send(self.id(), from, Packet::State { disk, members });
+                let members = self.raft.members_at(disk.ledger.applied_index_and_term().0);
+                env.send(self.id(), from, RecoveryRunPacket::State { disk, members });
             }
-            Packet::State { disk, members } => {
-                let position = disk.ledger.position();
-                if position.0 > self.raft.apply_limit()
+            RecoveryRunPacket::State { disk, members } => {
+                let position = disk.ledger.applied_index_and_term();
+                if position.0 > self.raft.last_applicable_index()
                     && self.raft.leader() == Some(from)
                     && position.1 <= self.raft.term()
-                    && let Ok(chain) = Chain::open(self.chain.config.clone(), Disk::clone(&disk))
+                    && let Ok(chain) =
+                        SimulatedChain::open(self.chain.config.clone(), SimulatedDisk::clone(&disk))
                 {
-                    self.prepare_transfer(&chain, env);
-                    self.adopt(chain, env);
-                    env.note(self.id(), format!("installs a transfer at {position:?}"));
+                    self.preserve_before_state_transfer(&chain, env);
+                    self.replace_chain(chain, env);
+                    env.add_trace_line(self.id(), format!("installs a transfer at {position:?}"));
                     env.summary.transfers += 1;
-                    self.raft.on_snapshot(position, members);
+                    self.raft.on_snapshot_installed(position, members);
                     self.raft.mark_applied(position.0);
                 }
             }
         }
     }
 
-    fn receive_raft(&mut self, sender: LeaderId, message: Message, env: &mut Environment) {
+    fn receive_raft(
+        &mut self,
+        sender: LeaderOfTerm,
+        message: SimulatedRaftMessage,
+        env: &mut RecoveryRunEnvironment,
+    ) {
         let quarantine = &mut self.process.quarantine;
-        let LeaderId { term, node } = sender;
+        let LeaderOfTerm { term, node } = sender;
         let was_active = quarantine.is_active();
-        let admission = match (message.leader_ids(), &message) {
-            (Some(ids), _) => quarantine.admit(&self.raft, sender, ids.into_iter()),
-            (_, Message::Campaign { .. }) if !quarantine.may_vote_for(node) => Admission::Ignore,
-            (_, Message::TakeOver) if was_active => Admission::Ignore,
-            _ => Admission::Follow,
+        let admission = match (message.leader_entry_ids(), &message) {
+            (Some(ids), _) => quarantine.check_leader_message(&self.raft, sender, ids.into_iter()),
+            (_, SimulatedRaftMessage::VoteRequest { .. }) if !quarantine.may_vote_for(node) => {
+                LeaderMessageHandling::Ignore
+            }
+            (_, SimulatedRaftMessage::TransferLeadership) if was_active => {
+                LeaderMessageHandling::Ignore
+            }
+            _ => LeaderMessageHandling::Accept,
         };
         if quarantine.is_active() != was_active {
-            env.note(self.id(), format!("enters quarantine in term {term}"));
+            env.add_trace_line(self.id(), format!("enters quarantine in term {term}"));
         }
         match admission {
-            Admission::Ignore => {}
+            LeaderMessageHandling::Ignore => {}
             // The response informs a deposed leader of the newer term.
-            _ if term < self.raft.term() && matches!(message, Message::Offer { .. }) => {
+            _ if term < self.raft.term()
+                && matches!(message, SimulatedRaftMessage::StateTransferOffer { .. }) =>
+            {
                 self.raft.observe_leader(node, term, env.now, &mut env.rng)
             }
-            Admission::Observe => self.raft.observe_leader(node, term, env.now, &mut env.rng),
-            Admission::Follow => {
-                let offer =
-                    if let Message::Offer { index, .. } = message { Some(index) } else { None };
+            LeaderMessageHandling::ObserveVoteOnly => {
+                self.raft.observe_leader(node, term, env.now, &mut env.rng)
+            }
+            LeaderMessageHandling::Accept => {
+                let offer = if let SimulatedRaftMessage::StateTransferOffer { index, .. } = message
+                {
+                    Some(index)
+                } else {
+                    None
+                };
                 self.raft.receive(node, term, message, env.now, &mut env.rng);
                 match offer {
-                    Some(index) if index <= self.chain.index() => self.raft.mark_applied(index),
-                    Some(_) if env.rng.chance(300) => env.send(self.id(), node, Packet::Pull),
+                    Some(index) if index <= self.chain.applied_index() => {
+                        self.raft.mark_applied(index)
+                    }
+                    Some(_) if env.rng.chance_permille(300) => {
+                        env.send(self.id(), node, RecoveryRunPacket::PullState)
+                    }
                     _ => {}
                 }
             }
@@ -252,24 +313,24 @@ impl Machine {
     }
 
     /// Performs the outputs of the simulated Raft. The log is synced immediately.
-    pub(super) fn flush(&mut self, env: &mut Environment) {
-        self.save_truncated(env);
-        if self.raft.out.iter().any(|output| matches!(output, Output::Sync)) {
-            self.raft.on_sync();
+    pub(super) fn process_raft_outputs(&mut self, env: &mut RecoveryRunEnvironment) {
+        self.save_truncated_entries(env);
+        if self.raft.outputs.iter().any(|output| matches!(output, SimulatedRaftOutput::SyncLog)) {
+            self.raft.on_log_synced();
         }
-        for output in std::mem::take(&mut self.raft.out) {
+        for output in std::mem::take(&mut self.raft.outputs) {
             let term = self.raft.term();
             match output {
-                Output::Send { to, message } => {
-                    env.send(self.id(), to, Packet::Raft { term, message })
+                SimulatedRaftOutput::Send { to, message } => {
+                    env.send(self.id(), to, RecoveryRunPacket::Raft { term, message })
                 }
-                Output::Role if self.raft.is_leader() => {
-                    env.note(
+                SimulatedRaftOutput::RoleChanged if self.raft.is_leader() => {
+                    env.add_trace_line(
                         self.id(),
                         format!("leads in term {term} from {}", self.raft.last_index()),
                     );
                 }
-                Output::Role | Output::Sync => {}
+                SimulatedRaftOutput::RoleChanged | SimulatedRaftOutput::SyncLog => {}
             }
         }
     }

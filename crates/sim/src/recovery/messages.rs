@@ -1,31 +1,34 @@
 //! The messages that the machines of a recovery run exchange.
 
-use crate::{members::Members, raft::Message, store::Disk};
-use blockraft_membership::{ChainPoint, ChainReport, EntryId, Introduction, LogMatch, Query};
+use crate::{members::Members, raft::SimulatedRaftMessage, store::SimulatedDisk};
+use blockraft_membership::{
+    ChainProbeContext, HeadAtLogIndex, NodeIntroduction, PeerChainReport, RaftEntryId,
+    RaftLogComparison,
+};
 use std::rc::Rc;
 
 /// A message between the machines of a recovery run.
 #[derive(Clone, Debug)]
-pub(super) enum Packet {
-    Raft { term: u64, message: Message },
-    Request { round: u64, request: Box<Request> },
-    Response { round: u64, response: Box<Response> },
-    Pull,
-    State { disk: Rc<Disk>, members: Rc<Members> },
+pub(super) enum RecoveryRunPacket {
+    Raft { term: u64, message: SimulatedRaftMessage },
+    Request { round: u64, request: Box<MembershipProbeRequest> },
+    Response { round: u64, response: Box<MembershipProbeResponse> },
+    PullState,
+    State { disk: Rc<SimulatedDisk>, members: Rc<Members> },
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Request {
+pub(super) enum MembershipProbeRequest {
     Introduce,
-    Probe(Query),
-    Compare(Vec<EntryId>),
-    Inquire(ChainPoint),
+    ReportChain(ChainProbeContext),
+    CompareLog(Vec<RaftEntryId>),
+    InquireDivergence(HeadAtLogIndex),
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Response {
-    Introduction(Introduction),
-    Probe(Query, ChainReport),
-    Compare(LogMatch),
-    Inquiry(ChainReport),
+pub(super) enum MembershipProbeResponse {
+    Introduction(NodeIntroduction),
+    ChainReported(ChainProbeContext, PeerChainReport),
+    LogCompared(RaftLogComparison),
+    WitnessReport(PeerChainReport),
 }

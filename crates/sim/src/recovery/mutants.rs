@@ -3,13 +3,15 @@
 //! The `membership` crate contains none of them. The simulator plants each from outside: it changes
 //! the head history, the reports and the responses that the crate reads, or overrides a decision.
 
-use blockraft_membership::{ChainPoint, ChainReport, Journal, MembershipView, Query};
+use blockraft_membership::{
+    AppliedHeadHistory, ChainProbeContext, HeadAtLogIndex, MembershipView, PeerChainReport,
+};
 use blockraft_primitives::{NodeId, node_number};
 use std::collections::BTreeSet;
 
 /// A deliberate bug in the decisions about a member's place in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecoveryMutant {
+pub enum ClusterRecoveryMutant {
     /// Only admissions count as use of a chain, so instant blocks do not.
     InstantBlocksUnused,
     /// A leader counts followers that rejected its block as confirming it, and they abandon their
@@ -28,18 +30,19 @@ pub enum RecoveryMutant {
 
 /// Adds the wrong records of a mutant to a member's head history. It is called before every use of
 /// the history, with the member's current head as `stored`.
-pub(super) fn mutate_journal(
-    mutant: Option<RecoveryMutant>,
-    head_history: &mut Journal,
-    stored: ChainPoint,
+pub(super) fn mutate_head_history(
+    mutant: Option<ClusterRecoveryMutant>,
+    head_history: &mut AppliedHeadHistory,
+    stored: HeadAtLogIndex,
 ) {
     match mutant {
-        Some(RecoveryMutant::HalfAppliedIsExact) => head_history.record(stored),
-        Some(RecoveryMutant::TransferKeepsHead) => {
-            let last = (0..=stored.index).rev().find_map(|index| head_history.at(index));
+        Some(ClusterRecoveryMutant::HalfAppliedIsExact) => head_history.record(stored),
+        Some(ClusterRecoveryMutant::TransferKeepsHead) => {
+            let last =
+                (0..=stored.index).rev().find_map(|index| head_history.point_at_index(index));
             let Some(last) = last.filter(|last| last.hash == stored.hash) else { return };
             for index in last.index + 1..stored.index {
-                head_history.record(ChainPoint { index, ..last });
+                head_history.record(HeadAtLogIndex { index, ..last });
             }
         }
         _ => {}
@@ -49,11 +52,16 @@ pub(super) fn mutate_journal(
 /// The peers that [`RecoveryMutant::LeaderOpinionTrusted`] counts as confirming a member's chain:
 /// all that respond with a head that is not higher, even if they have rejected its block.
 #[derive(Debug, Default)]
-pub(super) struct PresumedSupporters(BTreeSet<NodeId>);
+pub(super) struct PresumedChainSupporters(BTreeSet<NodeId>);
 
-impl PresumedSupporters {
+impl PresumedChainSupporters {
     /// Evaluates a peer's response to a probe.
-    pub(super) fn observe(&mut self, peer: NodeId, query: &Query, report: &ChainReport) {
+    pub(super) fn observe(
+        &mut self,
+        peer: NodeId,
+        query: &ChainProbeContext,
+        report: &PeerChainReport,
+    ) {
         if report.point.number <= query.point.number {
             self.0.insert(peer);
         } else {
@@ -68,7 +76,7 @@ impl PresumedSupporters {
     /// Returns whether the peers and the member itself are a majority of the voting machines.
     pub(super) fn are_majority(&self, view: &MembershipView<'_>) -> bool {
         let all: BTreeSet<_> = view.voters().map(node_number).collect();
-        let supporters = view.voters().filter(|id| *id == view.id || self.0.contains(id));
+        let supporters = view.voters().filter(|id| *id == view.local_id || self.0.contains(id));
         2 * supporters.map(node_number).collect::<BTreeSet<_>>().len() > all.len()
     }
 }

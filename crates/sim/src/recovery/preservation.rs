@@ -2,28 +2,30 @@
 //! them.
 
 use super::{
-    Mistake, Safeguard,
-    environment::{Environment, Transactions},
-    invariants::Violation,
-    machine::Machine,
-    world::World,
+    DataLossSafeguard, FaultOutsideRaftModel,
+    environment::{RecoveryRunEnvironment, TransactionLossTracker},
+    invariants::InvariantViolation,
+    machine::RecoveryRunMachine,
+    world::ClusterRecoverySimulation,
 };
 use crate::{
-    chain::Chain,
-    raft::Entry,
-    store::{Effect, Ledger},
+    chain::SimulatedChain,
+    raft::SimulatedRaftEntry,
+    store::{InMemoryLedger, NonBlockChange},
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::B256;
-use blockraft_membership::{AppliedLog, Continuity, HeadStatus, PulledComparison};
-use blockraft_primitives::{LogEntry, LogPosition, PoolRecord, Transaction};
+use blockraft_membership::{
+    AppliedLogSummary, HeadContinuity, LogContinuity, StateTransferComparison,
+};
+use blockraft_primitives::{LogEntry, LogPosition, PoolTransactionRecord, Transaction};
 use blockraft_replica::ChainView;
 use std::collections::BTreeSet;
 
-impl Machine {
+impl RecoveryRunMachine {
     /// Returns the transactions in the chain and in the pool.
     pub(super) fn applied_transactions(&self) -> BTreeSet<B256> {
-        let mut hashes: BTreeSet<B256> = self.chain.ledger.heights.keys().copied().collect();
+        let mut hashes: BTreeSet<B256> = self.chain.ledger.tx_heights.keys().copied().collect();
         hashes.extend(self.chain.pool().transactions().map(|tx| *tx.tx_hash()));
         hashes
     }
@@ -31,98 +33,117 @@ impl Machine {
     /// Returns the transactions in the database on disk, and in the log entries after it.
     fn stored_transactions(&self) -> BTreeSet<B256> {
         let disk = &self.chain.disk;
-        let pool = disk.records.values().flat_map(|bytes| PoolRecord::decode(bytes));
+        let pool =
+            disk.pool_records.values().flat_map(|bytes| PoolTransactionRecord::decode(bytes));
         let pool = pool.map(|record| *record.transaction.tx_hash());
-        let indexes = disk.ledger.position().0 + 1..=self.raft.last_index();
-        let logged = indexes.filter_map(|index| self.raft.entry(index)).flat_map(transactions_of);
-        disk.ledger.heights.keys().copied().chain(pool).chain(logged).collect()
+        let indexes = disk.ledger.applied_index_and_term().0 + 1..=self.raft.last_index();
+        let logged =
+            indexes.filter_map(|index| self.raft.entry(index)).flat_map(entry_transaction_hashes);
+        disk.ledger.tx_heights.keys().copied().chain(pool).chain(logged).collect()
     }
 
     /// Retains the database and the log as a retired generation.
-    pub(super) fn retire(&self, env: &mut Environment) {
+    pub(super) fn retire_database(&self, env: &mut RecoveryRunEnvironment) {
         env.transactions.saved.extend(self.stored_transactions());
     }
 
     /// Writes the entries that Raft has truncated to the evidence.
-    pub(super) fn save_truncated(&mut self, env: &mut Environment) {
-        let truncated = std::mem::take(&mut self.raft.truncated);
-        if env.omitted != Some(Safeguard::TruncatedTail) {
-            let hashes: Vec<_> = truncated.iter().flat_map(transactions_of).collect();
+    pub(super) fn save_truncated_entries(&mut self, env: &mut RecoveryRunEnvironment) {
+        let truncated = std::mem::take(&mut self.raft.truncated_entries);
+        if env.disabled_safeguard != Some(DataLossSafeguard::TruncatedTail) {
+            let hashes: Vec<_> = truncated.iter().flat_map(entry_transaction_hashes).collect();
             env.summary.truncated_transactions += hashes.len() as u64;
             env.transactions.saved.extend(hashes);
         }
     }
 
     /// Preserves the data that `successor` is about to replace, as the node does.
-    pub(super) fn prepare_transfer(&self, successor: &Chain, env: &mut Environment) {
+    pub(super) fn preserve_before_state_transfer(
+        &self,
+        successor: &SimulatedChain,
+        env: &mut RecoveryRunEnvironment,
+    ) {
         let local = &self.chain.ledger;
         let pulled = &successor.ledger;
-        let comparison = PulledComparison {
-            continuity: applied_log(pulled).continuity_with(applied_log(local)),
-            head: head_status(local, pulled, env.blocks_kept),
+        let comparison = StateTransferComparison {
+            log_continuity: applied_log_summary(pulled).continuity_with(applied_log_summary(local)),
+            head_continuity: head_continuity(local, pulled, env.retained_block_count),
             can_unwind: env.can_unwind,
             lacks_history: false,
         };
-        env.summary.pruned_heads += u64::from(comparison.head == HeadStatus::Unknown);
-        if env.omitted != Some(Safeguard::PurgedTail) {
-            let tail = self.log_tail(pulled).into_iter();
-            let saved = tail.filter(|(continuity, tx)| is_saved(tx, *continuity, successor, env));
+        env.summary.pruned_heads +=
+            u64::from(comparison.head_continuity == HeadContinuity::Unknown);
+        if env.disabled_safeguard != Some(DataLossSafeguard::PurgedTail) {
+            let tail = self.log_tail_transactions(pulled).into_iter();
+            let saved = tail
+                .filter(|(continuity, tx)| is_saved_as_evidence(tx, *continuity, successor, env));
             let hashes: Vec<_> = saved.map(|(_, tx)| *tx.tx_hash()).collect();
             env.summary.purged_transactions += hashes.len() as u64;
             env.transactions.saved.extend(hashes);
         }
         if comparison.retirement_cause().is_some() {
-            if env.omitted != Some(Safeguard::Retirement) {
-                env.note(self.id(), format!("retires its database: {comparison:?}"));
+            if env.disabled_safeguard != Some(DataLossSafeguard::Retirement) {
+                env.add_trace_line(self.id(), format!("retires its database: {comparison:?}"));
                 env.summary.retired_by_transfers += 1;
-                self.count_difference(pulled, env);
-                return self.retire(env);
+                self.count_non_block_difference(pulled, env);
+                return self.retire_database(env);
             }
-            if !local.effects_missing_in(pulled).iter().any(is_settings) {
-                env.transactions.saved.extend(local.heights.keys());
+            if !local.changes_missing_in(pulled).iter().any(is_settings_change) {
+                env.transactions.saved.extend(local.tx_heights.keys());
             }
         } else {
             for tx in self.chain.pool().transactions() {
-                if is_saved(tx, comparison.continuity, successor, env) {
+                if is_saved_as_evidence(tx, comparison.log_continuity, successor, env) {
                     env.transactions.saved.insert(*tx.tx_hash());
                 }
             }
         }
         // A leader with a wrong root has the cluster's log, and another chain.
-        let is_continued =
-            pulled.effects.starts_with(&local.effects) && pulled.points.starts_with(&local.points);
-        if !is_continued && !env.is_tainted(&local.points) && !env.is_tainted(&pulled.points) {
-            env.note(self.id(), format!("deletes a state that is not continued: {comparison:?}"));
+        let is_continued = pulled.non_block_changes.starts_with(&local.non_block_changes)
+            && pulled.head_history.starts_with(&local.head_history);
+        if !is_continued
+            && !env.includes_corrupted_block(&local.head_history)
+            && !env.includes_corrupted_block(&pulled.head_history)
+        {
+            env.add_trace_line(
+                self.id(),
+                format!("deletes a state that is not continued: {comparison:?}"),
+            );
             env.summary.lost_states += 1;
         }
     }
 
     /// Counts this database in the summary if `successor` has all its blocks, and they differ only
     /// in the pool or only in the settings.
-    pub(super) fn count_difference(&self, successor: &Ledger, env: &mut Environment) {
+    pub(super) fn count_non_block_difference(
+        &self,
+        successor: &InMemoryLedger,
+        env: &mut RecoveryRunEnvironment,
+    ) {
         let local = &self.chain.ledger;
-        let missing = local.effects_missing_in(successor);
-        if missing.is_empty() || head_status(local, successor, usize::MAX) != HeadStatus::Continued
+        let missing = local.changes_missing_in(successor);
+        if missing.is_empty()
+            || head_continuity(local, successor, usize::MAX) != HeadContinuity::Continued
         {
             return;
         }
-        env.summary.settings_differences += u64::from(missing.iter().all(is_settings));
-        env.summary.pool_differences += u64::from(!missing.iter().any(is_settings));
+        env.summary.settings_differences += u64::from(missing.iter().all(is_settings_change));
+        env.summary.pool_differences += u64::from(!missing.iter().any(is_settings_change));
     }
 
     /// Returns the transactions of the entries that `pulled` skips, each with whether `pulled` is
     /// proven to continue its entry.
-    fn log_tail(&self, pulled: &Ledger) -> Vec<(Continuity, Transaction)> {
+    fn log_tail_transactions(&self, pulled: &InMemoryLedger) -> Vec<(LogContinuity, Transaction)> {
         let mut leaderships = self.chain.ledger.settings.leaderships.clone();
         let mut tail = Vec::new();
-        for index in self.chain.index() + 1..=pulled.position().0 {
+        for index in self.chain.applied_index() + 1..=pulled.applied_index_and_term().0 {
             let Some(entry) = self.raft.entry(index) else { break };
             let position = LogPosition { term: entry.term, leader: 0, index };
             if let Ok(LogEntry::Leadership { id }) = LogEntry::decode(&entry.payload) {
-                leaderships.record(None, position, id);
+                leaderships.record_leadership(None, position, id);
             }
-            let logged = AppliedLog { leaderships: &leaderships, position: Some(position) };
-            let continuity = applied_log(pulled).continuity_with(logged);
+            let logged = AppliedLogSummary { leaderships: &leaderships, position: Some(position) };
+            let continuity = applied_log_summary(pulled).continuity_with(logged);
             let transactions = LogEntry::decode(&entry.payload).map(LogEntry::into_transactions);
             tail.extend(transactions.into_iter().flatten().map(|tx| (continuity, tx)));
         }
@@ -130,18 +151,18 @@ impl Machine {
     }
 }
 
-impl World {
+impl ClusterRecoverySimulation {
     /// Stops tracking the acknowledged transactions whose last copy the injected fault has
     /// destroyed.
-    pub(super) fn excuse_destroyed_transactions(&mut self) {
+    pub(super) fn untrack_destroyed_transactions(&mut self) {
         let stored = self.stored_transactions();
         self.env.transactions.acknowledged.retain(|hash| stored.contains(hash));
     }
 
     /// Checks at the end of a run that no member has discarded anything unsaved, or retired a chain
     /// without a cause.
-    pub(super) fn check_preservation(&self) -> Result<(), Violation> {
-        let Transactions { acknowledged, dropped, saved } = &self.env.transactions;
+    pub(super) fn check_discarded_state_is_saved(&self) -> Result<(), InvariantViolation> {
+        let TransactionLossTracker { acknowledged, dropped, saved } = &self.env.transactions;
         let stored = self.stored_transactions();
         let is_accounted_for =
             |hash: &B256| [&stored, dropped, saved].iter().any(|it| it.contains(hash));
@@ -152,7 +173,10 @@ impl World {
         if summary.lost_states > 0 {
             return Err(("deleted_state_is_continued", "see the trace".to_owned()));
         }
-        let has_cause = matches!(summary.mistake, Some(Mistake::Rollback | Mistake::WrongRoot));
+        let has_cause = matches!(
+            summary.mistake,
+            Some(FaultOutsideRaftModel::Rollback | FaultOutsideRaftModel::WrongRoot)
+        );
         if summary.retired_by_transfers > 0 && !has_cause {
             return Err(("absence_retires_nothing", "see the trace".to_owned()));
         }
@@ -160,15 +184,20 @@ impl World {
     }
 
     fn stored_transactions(&self) -> BTreeSet<B256> {
-        self.machines.iter().flat_map(Machine::stored_transactions).collect()
+        self.machines.iter().flat_map(RecoveryRunMachine::stored_transactions).collect()
     }
 }
 
 /// Returns whether a state transfer saves a transaction of the pool or of the log tail as evidence.
 /// If the pulled log is proven to continue the local one, it does so only if the chain cannot
 /// unwind and no transaction has taken the nonce.
-fn is_saved(tx: &Transaction, continuity: Continuity, pulled: &Chain, env: &Environment) -> bool {
-    if continuity != Continuity::Proven {
+fn is_saved_as_evidence(
+    tx: &Transaction,
+    continuity: LogContinuity,
+    pulled: &SimulatedChain,
+    env: &RecoveryRunEnvironment,
+) -> bool {
+    if continuity != LogContinuity::Proven {
         return true;
     }
     let account = pulled.ledger.state.accounts.get(&tx.signer());
@@ -179,26 +208,37 @@ fn is_saved(tx: &Transaction, continuity: Continuity, pulled: &Chain, env: &Envi
         && !pulled.pool().transactions().any(has_its_nonce)
 }
 
-fn is_settings(effect: &Effect) -> bool {
-    matches!(effect, Effect::Settings(_))
+fn is_settings_change(effect: &NonBlockChange) -> bool {
+    matches!(effect, NonBlockChange::Settings(_))
 }
 
-fn applied_log(ledger: &Ledger) -> AppliedLog<'_> {
-    AppliedLog { leaderships: &ledger.settings.leaderships, position: ledger.applied.position }
+fn applied_log_summary(ledger: &InMemoryLedger) -> AppliedLogSummary<'_> {
+    AppliedLogSummary {
+        leaderships: &ledger.settings.leaderships,
+        position: ledger.applied.position,
+    }
 }
 
 /// Returns whether a pulled chain continues the local head. Only its last `retained_block_count`
 /// blocks are visible.
-fn head_status(local: &Ledger, pulled: &Ledger, retained_block_count: usize) -> HeadStatus {
-    let Some(head_index) = local.blocks.len().checked_sub(1) else { return HeadStatus::Continued };
+fn head_continuity(
+    local: &InMemoryLedger,
+    pulled: &InMemoryLedger,
+    retained_block_count: usize,
+) -> HeadContinuity {
+    let Some(head_index) = local.blocks.len().checked_sub(1) else {
+        return HeadContinuity::Continued;
+    };
     match pulled.blocks.get(head_index) {
-        Some(_) if pulled.blocks.len() - head_index > retained_block_count => HeadStatus::Unknown,
-        Some(block) if block.hash() == local.head().hash() => HeadStatus::Continued,
-        _ => HeadStatus::Replaced,
+        Some(_) if pulled.blocks.len() - head_index > retained_block_count => {
+            HeadContinuity::Unknown
+        }
+        Some(block) if block.hash() == local.head().hash() => HeadContinuity::Continued,
+        _ => HeadContinuity::Replaced,
     }
 }
 
-fn transactions_of(entry: &Entry) -> Vec<B256> {
+fn entry_transaction_hashes(entry: &SimulatedRaftEntry) -> Vec<B256> {
     let transactions = LogEntry::decode(&entry.payload).map(LogEntry::into_transactions);
     transactions.iter().flatten().map(|tx| *tx.tx_hash()).collect()
 }

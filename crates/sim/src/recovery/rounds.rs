@@ -3,76 +3,109 @@
 //! quarantine review.
 
 use super::{
-    environment::Environment,
-    machine::Machine,
-    messages::{Packet, Request, Response},
-    mutants::{RecoveryMutant, mutate_journal},
+    environment::RecoveryRunEnvironment,
+    machine::RecoveryRunMachine,
+    messages::{MembershipProbeRequest, MembershipProbeResponse, RecoveryRunPacket},
+    mutants::{ClusterRecoveryMutant, mutate_head_history},
 };
 use alloy_primitives::B256;
 use blockraft_membership::{
-    ChainPoint, ChainReport, Founder, FoundingStep, Inquiry, Introduction, Introductions,
-    LeadershipDigest, LocalChain, LogMatch, LogView, SearchOutcome, Usage, UsageMark,
+    ChainDivergenceInquiry, ClientActivityCounters, ClientUsageStatus, ClusterBootstrapPolicy,
+    ClusterBootstrapStep, HeadAtLogIndex, LeadershipHistoryDigest, LocalChainStatus,
+    NodeIntroduction, PeerChainReport, PeerIntroductionResults, RaftLogComparison, RaftLogIdReader,
+    SplitBrainSearchOutcome,
 };
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_replica::ChainView;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The duration of a round of peer probes. A later response is dropped.
-const ROUND_MS: u64 = 160;
+const PROBE_ROUND_DURATION_MS: u64 = 160;
 
 /// The responses that a machine has collected in its current round of peer probes.
 #[derive(Debug, Default)]
-pub(super) struct Round {
+pub(super) struct MembershipProbeRound {
     /// The end of the round, which also identifies it.
     pub(super) ends_at: u64,
-    introductions: BTreeMap<u64, Introduction>,
-    silent: BTreeSet<NodeId>,
-    logs: BTreeMap<NodeId, LogMatch>,
-    inquiry: Option<Inquiry>,
-    witnesses: BTreeMap<NodeId, ChainReport>,
+    introductions: BTreeMap<u64, NodeIntroduction>,
+    unresponsive_peers: BTreeSet<NodeId>,
+    log_comparisons: BTreeMap<NodeId, RaftLogComparison>,
+    inquiry: Option<ChainDivergenceInquiry>,
+    witness_reports: BTreeMap<NodeId, PeerChainReport>,
 }
 
 /// A decision that creates or abandons a chain. The simulation checks it against the invariants
 /// before it is applied.
 #[derive(Debug)]
-pub(super) enum Decision {
+pub(super) enum ClusterRecoveryDecision {
     Found(BTreeSet<NodeId>),
     Yield,
     Abandon,
 }
 
-impl Machine {
-    pub(super) fn begin_round(&mut self, inquiry: Option<Inquiry>, env: &mut Environment) {
+impl RecoveryRunMachine {
+    pub(super) fn start_probe_round(
+        &mut self,
+        inquiry: Option<ChainDivergenceInquiry>,
+        env: &mut RecoveryRunEnvironment,
+    ) {
         let id = self.id();
-        let round = env.now + ROUND_MS;
-        let point = self.point(env);
-        let peers = &self.raft.members().all() - &BTreeSet::from([id]);
+        let round = env.now + PROBE_ROUND_DURATION_MS;
+        let point = self.current_head(env);
+        let peers = &self.raft.members().all_ids() - &BTreeSet::from([id]);
         let mut requests = Vec::new();
         if peers.is_empty() {
-            requests.extend((0..env.machine_count).map(|number| (number, Request::Introduce)));
+            requests.extend(
+                (0..env.machine_count).map(|number| (number, MembershipProbeRequest::Introduce)),
+            );
         }
         for peer in &peers {
-            requests.push((*peer, Request::Probe(self.process.comparison.query(point))));
+            requests.push((
+                *peer,
+                MembershipProbeRequest::ReportChain(
+                    self.process.divergence_detector.start_probe(point),
+                ),
+            ));
             if self.process.quarantine.needs_review() {
-                requests.push((*peer, Request::Compare(self.raft.fingerprint())));
+                requests.push((*peer, MembershipProbeRequest::CompareLog(self.raft.fingerprint())));
             }
         }
         if let Some(inquiry) = &inquiry {
-            requests
-                .extend(inquiry.witnesses.iter().map(|id| (*id, Request::Inquire(inquiry.point))));
+            requests.extend(
+                inquiry.witnesses.iter().map(|id| {
+                    (*id, MembershipProbeRequest::InquireDivergence(inquiry.leader_point))
+                }),
+            );
         }
         for (to, request) in requests {
-            env.send(id, to, Packet::Request { round, request: Box::new(request) });
+            env.send(id, to, RecoveryRunPacket::Request { round, request: Box::new(request) });
         }
-        self.process.round = Round { ends_at: round, silent: peers, inquiry, ..Round::default() };
+        self.process.probe_round = MembershipProbeRound {
+            ends_at: round,
+            unresponsive_peers: peers,
+            inquiry,
+            ..MembershipProbeRound::default()
+        };
     }
 
-    pub(super) fn respond(&mut self, request: Request, env: &Environment) -> Response {
+    pub(super) fn respond(
+        &mut self,
+        request: MembershipProbeRequest,
+        env: &RecoveryRunEnvironment,
+    ) -> MembershipProbeResponse {
         match request {
-            Request::Introduce => Response::Introduction(self.introduction(env)),
-            Request::Probe(query) => Response::Probe(query, self.report(&query.point, env)),
-            Request::Compare(fingerprint) => Response::Compare(self.raft.compare(&fingerprint)),
-            Request::Inquire(point) => Response::Inquiry(self.report(&point, env)),
+            MembershipProbeRequest::Introduce => {
+                MembershipProbeResponse::Introduction(self.introduction(env))
+            }
+            MembershipProbeRequest::ReportChain(query) => {
+                MembershipProbeResponse::ChainReported(query, self.chain_report(&query.point, env))
+            }
+            MembershipProbeRequest::CompareLog(fingerprint) => {
+                MembershipProbeResponse::LogCompared(self.raft.compare_fingerprint(&fingerprint))
+            }
+            MembershipProbeRequest::InquireDivergence(point) => {
+                MembershipProbeResponse::WitnessReport(self.chain_report(&point, env))
+            }
         }
     }
 
@@ -80,167 +113,197 @@ impl Machine {
         &mut self,
         from: NodeId,
         round: u64,
-        response: Response,
-        env: &Environment,
+        response: MembershipProbeResponse,
+        env: &RecoveryRunEnvironment,
     ) {
-        let current = &mut self.process.round;
+        let current = &mut self.process.probe_round;
         match response {
             _ if round != current.ends_at => {}
-            Response::Introduction(other) => {
+            MembershipProbeResponse::Introduction(other) => {
                 current.introductions.extend([(node_number(from), other)])
             }
-            Response::Compare(log) => current.logs.extend([(from, log)]),
-            Response::Inquiry(report) => current.witnesses.extend([(from, report)]),
-            Response::Probe(query, report) => {
-                current.silent.remove(&from);
-                let stored = self.chain.ledger.point();
-                mutate_journal(env.mutant, &mut self.process.journal, stored);
+            MembershipProbeResponse::LogCompared(log) => {
+                current.log_comparisons.extend([(from, log)])
+            }
+            MembershipProbeResponse::WitnessReport(report) => {
+                current.witness_reports.extend([(from, report)])
+            }
+            MembershipProbeResponse::ChainReported(query, report) => {
+                current.unresponsive_peers.remove(&from);
+                let stored_point = self.chain.ledger.head_at_log_index();
+                mutate_head_history(env.mutant, &mut self.process.head_history, stored_point);
                 self.process.presumed_supporters.observe(from, &query, &report);
-                let local = LocalChain {
-                    stored,
+                let local = LocalChainStatus {
+                    stored_point,
                     hash_at_peer_head: self.block_hash(report.point.number),
                     can_unwind: env.can_unwind,
-                    leaderships: LeadershipDigest::of(&self.chain.ledger.settings.leaderships),
-                    journal: &mut self.process.journal,
+                    leadership_digest: LeadershipHistoryDigest::from_table(
+                        &self.chain.ledger.settings.leaderships,
+                    ),
+                    head_history: &mut self.process.head_history,
                 };
-                let members = self.raft.statuses(env.now);
-                self.process.comparison.observe(
-                    &self.raft.view(&members),
+                let members = self.raft.member_statuses(env.now);
+                self.process.divergence_detector.record_response(
+                    &self.raft.membership_view(&members),
                     from,
                     query,
                     report,
                     local,
                 );
-                self.process.quarantine.set_relations(self.process.comparison.state_relations());
+                self.process
+                    .quarantine
+                    .set_relations(self.process.divergence_detector.state_relations());
             }
         }
     }
 
     /// Evaluates the responses of the probe round, starts the next round, and returns the resulting
     /// decision, if any.
-    pub(super) fn end_round(&mut self, env: &mut Environment) -> Option<Decision> {
-        let round = std::mem::take(&mut self.process.round);
-        let members = self.raft.statuses(env.now);
-        let view = self.raft.view(&members);
-        let point = self.point(env);
-        let comparison = &mut self.process.comparison;
+    pub(super) fn finish_probe_round(
+        &mut self,
+        env: &mut RecoveryRunEnvironment,
+    ) -> Option<ClusterRecoveryDecision> {
+        let round = std::mem::take(&mut self.process.probe_round);
+        let members = self.raft.member_statuses(env.now);
+        let view = self.raft.membership_view(&members);
+        let point = self.current_head(env);
+        let comparison = &mut self.process.divergence_detector;
         let quarantine = &mut self.process.quarantine;
-        for peer in &round.silent {
-            comparison.forget(*peer);
+        for peer in &round.unresponsive_peers {
+            comparison.remove_peer(*peer);
             self.process.presumed_supporters.forget(*peer);
         }
         quarantine.set_relations(comparison.state_relations());
         let was_active = quarantine.is_active();
         if quarantine.needs_review() {
-            quarantine.review(&view, &round.logs);
+            quarantine.review(&view, &round.log_comparisons);
         }
         if quarantine.is_active() != was_active {
-            env.note(view.id, format!("reviews its quarantine: {quarantine:?}"));
+            env.add_trace_line(view.local_id, format!("reviews its quarantine: {quarantine:?}"));
         }
-        let inquiry = comparison.end_round(&view, quarantine.contradicted_by(), point);
-        let condemns = |inquiry: &Inquiry| {
-            if env.mutant == Some(RecoveryMutant::LeaderOpinionTrusted) {
-                round.witnesses.get(&inquiry.leader).is_some_and(|report| report.is_confirmed)
+        let inquiry = comparison.end_round(&view, quarantine.contradicting_voters(), point);
+        let condemns = |inquiry: &ChainDivergenceInquiry| {
+            if env.mutant == Some(ClusterRecoveryMutant::LeaderOpinionTrusted) {
+                round
+                    .witness_reports
+                    .get(&inquiry.leader)
+                    .is_some_and(|report| report.is_confirmed_by_majority)
             } else {
-                inquiry.condemns(&view, &round.witnesses)
+                inquiry.majority_has_leader_chain(&view, &round.witness_reports)
             }
         };
         let decision = match members.len() {
-            0 => self.plan_founding(round.introductions, env),
-            1 => self.end_search(round.introductions, env),
-            _ => round.inquiry.filter(condemns).map(|_| Decision::Abandon),
+            0 => self.plan_bootstrap(round.introductions, env),
+            1 => self.finish_split_brain_search(round.introductions, env),
+            _ => round.inquiry.filter(condemns).map(|_| ClusterRecoveryDecision::Abandon),
         };
-        self.begin_round(inquiry, env);
+        self.start_probe_round(inquiry, env);
         decision
     }
 
-    fn plan_founding(
+    fn plan_bootstrap(
         &self,
-        mut introductions: BTreeMap<u64, Introduction>,
-        env: &Environment,
-    ) -> Option<Decision> {
+        mut introductions: BTreeMap<u64, NodeIntroduction>,
+        env: &RecoveryRunEnvironment,
+    ) -> Option<ClusterRecoveryDecision> {
         let others = (0..env.machine_count).filter(|number| *number != node_number(self.id()));
         let others =
             others.map(|number| (number, introductions.remove(&number).ok_or_else(String::new)));
-        let mut responses: Introductions = others.collect();
-        if env.mutant == Some(RecoveryMutant::SilentFoundersIgnored) {
+        let mut responses: PeerIntroductionResults = others.collect();
+        if env.mutant == Some(ClusterRecoveryMutant::SilentFoundersIgnored) {
             responses.retain(|_, response| response.is_ok());
         }
-        let policy = Founder { may_found: true };
-        match policy.plan(&self.introduction(env), &responses, false) {
-            FoundingStep::Found(ids) => Some(Decision::Found(ids)),
+        let policy = ClusterBootstrapPolicy { may_bootstrap: true };
+        match policy.next_step(&self.introduction(env), &responses, false) {
+            ClusterBootstrapStep::Bootstrap(ids) => Some(ClusterRecoveryDecision::Found(ids)),
             // The simulated Raft announces a node without a log to the leader.
-            FoundingStep::Join(_) | FoundingStep::Wait(_) => None,
+            ClusterBootstrapStep::Join(_) | ClusterBootstrapStep::Wait(_) => None,
         }
     }
 
-    fn end_search(
+    fn finish_split_brain_search(
         &mut self,
-        introductions: BTreeMap<u64, Introduction>,
-        env: &Environment,
-    ) -> Option<Decision> {
+        introductions: BTreeMap<u64, NodeIntroduction>,
+        env: &RecoveryRunEnvironment,
+    ) -> Option<ClusterRecoveryDecision> {
         let is_empty = |number: u64| {
-            env.mutant == Some(RecoveryMutant::InstantBlocksUnused)
+            env.mutant == Some(ClusterRecoveryMutant::InstantBlocksUnused)
                 || self.chain.ledger.blocks[number as usize - 1].transactions.is_empty()
         };
-        let advance = |mark: UsageMark| mark.advance(self.usage_mark(), is_empty);
-        self.process.unused_at = self.process.unused_at.and_then(advance);
+        let advance =
+            |mark: ClientActivityCounters| mark.advance_if_unused(self.client_activity(), is_empty);
+        self.process.activity_while_unused = self.process.activity_while_unused.and_then(advance);
         let local = self.introduction(env);
         let others = introductions.into_values().collect::<Vec<_>>();
         let process = &mut self.process;
-        match process.sole_member.end_search(&local, &others) {
-            SearchOutcome::Serve => process.is_held = process.is_yielding,
-            SearchOutcome::Repeat => {}
-            SearchOutcome::Wait { .. } => process.is_held = true,
-            SearchOutcome::Yield { .. } => {
-                process.is_held = true;
-                process.is_yielding = true;
+        match process.split_brain_resolver.finish_search(&local, &others) {
+            SplitBrainSearchOutcome::ServeClients => {
+                process.are_clients_held = process.must_join_other_cluster
+            }
+            SplitBrainSearchOutcome::SearchAgain => {}
+            SplitBrainSearchOutcome::WaitForPeerLeader { .. } => process.are_clients_held = true,
+            SplitBrainSearchOutcome::YieldToPeerCluster { .. } => {
+                process.are_clients_held = true;
+                process.must_join_other_cluster = true;
             }
         }
-        let is_applied = self.chain.index() == self.raft.last_index();
-        (process.is_yielding && is_applied && process.unused_at.is_some())
-            .then_some(Decision::Yield)
+        let is_applied = self.chain.applied_index() == self.raft.last_index();
+        (process.must_join_other_cluster && is_applied && process.activity_while_unused.is_some())
+            .then_some(ClusterRecoveryDecision::Yield)
     }
 
-    fn introduction(&self, env: &Environment) -> Introduction {
-        Introduction {
+    fn introduction(&self, env: &RecoveryRunEnvironment) -> NodeIntroduction {
+        NodeIntroduction {
             id: self.id(),
             address: None,
             founders: (0..env.machine_count).collect(),
-            members: self.raft.members().all().into_iter().map(|id| (id, String::new())).collect(),
+            members: self
+                .raft
+                .members()
+                .all_ids()
+                .into_iter()
+                .map(|id| (id, String::new()))
+                .collect(),
             leader: self.raft.leader(),
-            usage: Usage {
-                is_held: self.process.is_held,
-                is_unused: self.process.unused_at.is_some(),
+            usage: ClientUsageStatus {
+                is_held: self.process.are_clients_held,
+                is_unused: self.process.activity_while_unused.is_some(),
             },
         }
     }
 
-    fn report(&mut self, requested: &ChainPoint, env: &Environment) -> ChainReport {
-        let members = self.raft.statuses(env.now);
-        let view = self.raft.view(&members);
-        let is_confirmed = if env.mutant == Some(RecoveryMutant::LeaderOpinionTrusted) {
-            self.process.presumed_supporters.are_majority(&view)
-        } else {
-            self.process.comparison.is_confirmed(&view)
-        };
-        ChainReport {
-            point: self.point(env),
-            point_at: self.process.journal.at(requested.index),
-            block_hash: self.block_hash(requested.number),
+    fn chain_report(
+        &mut self,
+        requested: &HeadAtLogIndex,
+        env: &RecoveryRunEnvironment,
+    ) -> PeerChainReport {
+        let members = self.raft.member_statuses(env.now);
+        let view = self.raft.membership_view(&members);
+        let is_confirmed_by_majority =
+            if env.mutant == Some(ClusterRecoveryMutant::LeaderOpinionTrusted) {
+                self.process.presumed_supporters.are_majority(&view)
+            } else {
+                self.process.divergence_detector.is_confirmed_by_majority(&view)
+            };
+        PeerChainReport {
+            point: self.current_head(env),
+            point_at_requested_index: self.process.head_history.point_at_index(requested.index),
+            requested_block_hash: self.block_hash(requested.number),
             last_log_index: self.raft.last_index(),
-            leads: self.leads(env.now),
-            is_confirmed,
+            is_leader: self.is_established_leader(env.now),
+            is_confirmed_by_majority,
             can_unwind: env.can_unwind,
-            has_journal: true,
-            leaderships: LeadershipDigest::of(&self.chain.ledger.settings.leaderships),
+            has_head_history: true,
+            leadership_digest: LeadershipHistoryDigest::from_table(
+                &self.chain.ledger.settings.leaderships,
+            ),
         }
     }
 
-    fn point(&mut self, env: &Environment) -> ChainPoint {
-        let stored = self.chain.ledger.point();
-        mutate_journal(env.mutant, &mut self.process.journal, stored);
-        self.process.journal.current(stored, env.can_unwind)
+    fn current_head(&mut self, env: &RecoveryRunEnvironment) -> HeadAtLogIndex {
+        let stored = self.chain.ledger.head_at_log_index();
+        mutate_head_history(env.mutant, &mut self.process.head_history, stored);
+        self.process.head_history.current_point(stored, env.can_unwind)
     }
 
     fn block_hash(&self, number: u64) -> Option<B256> {

@@ -1,31 +1,32 @@
 //! The chain simulator finds every planted bug within 200 seeds. `--nocapture` prints the table.
 
-use blockraft_sim::{Mutant, Options, run};
+use blockraft_sim::{ChainSimulationMutant, ChainSimulationOptions, run_chain_simulation};
 
 const SEED_COUNT: u64 = 200;
 
 #[test]
 fn chain_simulator_detects_every_planted_bug() {
-    let rows: [(Mutant, &[&str]); _] = [
-        (Mutant::AckBeforeCommit, &["no_acked_tx_lost"]),
-        (Mutant::NoBarrier, &["one_block_at_a_height"]),
-        (Mutant::SecondBlock, &["one_block_at_a_height"]),
-        (Mutant::StateOfTheHead, &["only_valid_blocks"]),
-        (Mutant::ChildBeforeParent, &["one_block_at_a_height"]),
-        (Mutant::PoolNotRestored, &["pools_equal"]),
-        (Mutant::OwnSettings, &["settings_hold", "only_valid_blocks"]),
-        (Mutant::RevertsIgnored, &["progress"]),
-        (Mutant::FitnessIgnored, &["time_holds"]),
-        (Mutant::HeadersUnchecked, &["only_valid_blocks"]),
-        (Mutant::EvictionNotStored, &["pools_equal"]),
-        (Mutant::DeniedStayPooled, &["allowlists_hold"]),
-        (Mutant::RefusalUnconfirmed, &["refusals_are_current"]),
-        (Mutant::LateUnitsAwaited, &["progress"]),
+    let rows: [(ChainSimulationMutant, &[&str]); _] = [
+        (ChainSimulationMutant::AckBeforeCommit, &["no_acked_tx_lost"]),
+        (ChainSimulationMutant::NoBarrier, &["one_block_at_a_height"]),
+        (ChainSimulationMutant::SecondBlock, &["one_block_at_a_height"]),
+        (ChainSimulationMutant::StateOfTheHead, &["only_valid_blocks"]),
+        (ChainSimulationMutant::ChildBeforeParent, &["one_block_at_a_height"]),
+        (ChainSimulationMutant::PoolNotRestored, &["pools_equal"]),
+        (ChainSimulationMutant::OwnSettings, &["settings_hold", "only_valid_blocks"]),
+        (ChainSimulationMutant::RevertsIgnored, &["progress"]),
+        (ChainSimulationMutant::FitnessIgnored, &["time_holds"]),
+        (ChainSimulationMutant::HeadersUnchecked, &["only_valid_blocks"]),
+        (ChainSimulationMutant::EvictionNotStored, &["pools_equal"]),
+        (ChainSimulationMutant::DeniedStayPooled, &["allowlists_hold"]),
+        (ChainSimulationMutant::RefusalUnconfirmed, &["refusals_are_current"]),
+        (ChainSimulationMutant::LateUnitsAwaited, &["progress"]),
     ];
     eprintln!("| mutant | first seed | invariant |\n|---|---|---|");
     for (mutant, expected) in rows {
-        let options = Options { mutant: Some(mutant), whole_trace: false };
-        let found = (0..SEED_COUNT).find_map(|seed| Some((seed, run(seed, &options).violation?)));
+        let options = ChainSimulationOptions { mutant: Some(mutant), retains_whole_trace: false };
+        let found = (0..SEED_COUNT)
+            .find_map(|seed| Some((seed, run_chain_simulation(seed, &options).violation?)));
         let (seed, (invariant, problem)) =
             found.unwrap_or_else(|| panic!("{mutant:?} is not found in {SEED_COUNT} seeds"));
         eprintln!("| {mutant:?} | {seed} | {invariant} |");

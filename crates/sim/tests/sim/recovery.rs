@@ -1,25 +1,25 @@
 //! Seeds of a cluster that recovers from a fault outside Raft's model, and the bugs that are
 //! planted in it. The environment variables of `seeds.rs` apply.
 
-use crate::seeds::number;
+use crate::seeds::number_from_env;
 use blockraft_sim::{
-    Mistake, RecoveryMutant, RecoveryOutcome, RecoverySummary, Safeguard, run_recovery,
-    run_recovery_without,
+    ClusterRecoveryMutant, ClusterRecoveryOutcome, DataLossSafeguard, FaultOutsideRaftModel,
+    RecoverySummary, run_recovery_simulation, run_recovery_without_safeguard,
 };
 
 #[test]
 fn every_invariant_holds_after_faults_outside_the_raft_model() {
-    if let Some(seed) = number("BLOCKRAFT_SIM_SEED") {
-        let outcome = run_recovery(seed, None);
+    if let Some(seed) = number_from_env("BLOCKRAFT_SIM_SEED") {
+        let outcome = run_recovery_simulation(seed, None);
         eprintln!("{}\n{:?}", outcome.trace.join("\n"), outcome.summary);
         return assert_eq!(outcome.violation, None);
     }
-    let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
-    let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(200);
+    let first = number_from_env("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
+    let count = number_from_env("BLOCKRAFT_SIM_SEEDS").unwrap_or(200);
     let mut summaries = Vec::new();
     let mut failed = Vec::new();
     for seed in first..first + count {
-        let outcome = run_recovery(seed, None);
+        let outcome = run_recovery_simulation(seed, None);
         if let Some((invariant, problem)) = outcome.violation {
             eprintln!("seed {seed} violates {invariant}: {problem}");
             failed.push(seed);
@@ -30,11 +30,13 @@ fn every_invariant_holds_after_faults_outside_the_raft_model() {
     let events = [
         (
             "wrong roots condemned",
-            sum(|it| it.condemned * u64::from(it.mistake == Some(Mistake::WrongRoot))),
+            sum(|it| {
+                it.condemned * u64::from(it.mistake == Some(FaultOutsideRaftModel::WrongRoot))
+            }),
         ),
         (
             "rolled-back chains condemned",
-            sum(|it| it.condemned * u64::from(it.mistake == Some(Mistake::Rollback))),
+            sum(|it| it.condemned * u64::from(it.mistake == Some(FaultOutsideRaftModel::Rollback))),
         ),
         ("chains yielded", sum(|it| it.yielded)),
         ("chains kept", sum(|it| it.kept)),
@@ -47,7 +49,9 @@ fn every_invariant_holds_after_faults_outside_the_raft_model() {
         ("rolled-back leaders", sum(|it| it.rolled_back_leaders)),
         (
             "reused terms",
-            sum(|it| (it.has_reused_term && it.mistake == Some(Mistake::Rollback)).into()),
+            sum(|it| {
+                (it.has_reused_term && it.mistake == Some(FaultOutsideRaftModel::Rollback)).into()
+            }),
         ),
         ("differences in the pool alone", sum(|it| it.pool_differences)),
         ("differences in the settings alone", sum(|it| it.settings_differences)),
@@ -69,7 +73,7 @@ fn every_invariant_holds_after_faults_outside_the_raft_model() {
 
 #[test]
 fn members_that_joined_two_leaders_of_a_term_at_different_indexes_notice_it() {
-    let outcome = run_recovery(852, None);
+    let outcome = run_recovery_simulation(852, None);
     assert!(outcome.summary.has_reused_term, "the seed no longer has this case");
     assert_eq!(outcome.violation, None);
     // The five members have three different states, so none may be abandoned.
@@ -80,22 +84,28 @@ fn members_that_joined_two_leaders_of_a_term_at_different_indexes_notice_it() {
 fn recovery_simulator_detects_every_planted_bug() {
     // A seed modulo 5 selects the fault outside Raft's model.
     for (mutant, first, expected) in [
-        (RecoveryMutant::InstantBlocksUnused, 3, "used_chain_is_kept"),
-        (RecoveryMutant::LeaderOpinionTrusted, 1, "majority_keeps_its_chain"),
-        (RecoveryMutant::HalfAppliedIsExact, 4, "no_false_alarm"),
-        (RecoveryMutant::TransferKeepsHead, 4, "no_false_alarm"),
-        (RecoveryMutant::DisputesIgnored, 1, "refused_block_is_not_pulled"),
-        (RecoveryMutant::SilentFoundersIgnored, 0, "one_cluster"),
+        (ClusterRecoveryMutant::InstantBlocksUnused, 3, "used_chain_is_kept"),
+        (ClusterRecoveryMutant::LeaderOpinionTrusted, 1, "majority_keeps_its_chain"),
+        (ClusterRecoveryMutant::HalfAppliedIsExact, 4, "no_false_alarm"),
+        (ClusterRecoveryMutant::TransferKeepsHead, 4, "no_false_alarm"),
+        (ClusterRecoveryMutant::DisputesIgnored, 1, "refused_block_is_not_pulled"),
+        (ClusterRecoveryMutant::SilentFoundersIgnored, 0, "one_cluster"),
     ] {
         let finds = |seed: &u64| {
-            run_recovery(*seed, Some(mutant)).violation.is_some_and(|it| it.0 == expected)
+            run_recovery_simulation(*seed, Some(mutant))
+                .violation
+                .is_some_and(|it| it.0 == expected)
         };
         let seed = (first..2000)
             .step_by(5)
             .find(finds)
             .unwrap_or_else(|| panic!("{mutant:?} is not found"));
         eprintln!("| {mutant:?} | {seed} | {expected} |");
-        assert_eq!(run_recovery(seed, None).violation, None, "seed {seed} fails without the bug");
+        assert_eq!(
+            run_recovery_simulation(seed, None).violation,
+            None,
+            "seed {seed} fails without the bug"
+        );
     }
 }
 
@@ -104,27 +114,32 @@ fn acknowledged_transactions_are_lost_without_any_one_safeguard() {
     // A seed modulo 40 selects the kind of rollback, and modulo 120 whether blocks follow a lost
     // setting. Each search starts at a seed that has shown the loss.
     for (loss, safeguard, first, step) in [
-        ("a crashed member's last receipt", Safeguard::TruncatedTail, 857, 40),
-        ("the same after a cut of the log", Safeguard::PurgedTail, 157, 40),
-        ("a branch that has changed a setting", Safeguard::Retirement, 6832, 120),
-        ("a pool", Safeguard::Retirement, 27, 40),
+        ("a crashed member's last receipt", DataLossSafeguard::TruncatedTail, 857, 40),
+        ("the same after a cut of the log", DataLossSafeguard::PurgedTail, 157, 40),
+        ("a branch that has changed a setting", DataLossSafeguard::Retirement, 6832, 120),
+        ("a pool", DataLossSafeguard::Retirement, 27, 40),
     ] {
         let loses = |seed: &u64| {
-            let violation = run_recovery_without(*seed, safeguard).violation;
+            let violation = run_recovery_without_safeguard(*seed, safeguard).violation;
             violation.is_some_and(|it| it.0 == "acknowledged_is_kept")
         };
         let seed = (first..).step_by(step).take(100).find(loses);
         let seed = seed.unwrap_or_else(|| panic!("{safeguard:?} is not needed for {loss}"));
         eprintln!("| {safeguard:?} | {seed} | {loss} |");
-        assert_eq!(run_recovery(seed, None).violation, None, "seed {seed} fails with it");
+        assert_eq!(
+            run_recovery_simulation(seed, None).violation,
+            None,
+            "seed {seed} fails with it"
+        );
     }
 }
 
 #[test]
 fn faulty_leader_is_outvoted_even_if_a_lagging_member_syncs_state_from_it() {
-    let mut runs = (1..2000).step_by(5).map(|seed| run_recovery(seed, None));
+    let mut runs = (1..2000).step_by(5).map(|seed| run_recovery_simulation(seed, None));
     let outcome = runs.find(|it| it.summary.refused_transfers > 0 && it.summary.condemned > 0);
-    let RecoveryOutcome { violation, summary, trace } = outcome.expect("a transfer is refused");
+    let ClusterRecoveryOutcome { violation, summary, trace } =
+        outcome.expect("a transfer is refused");
     assert_eq!((violation, summary.is_undecidable), (None, false), "{}", trace.join("\n"));
 }
 
@@ -138,11 +153,13 @@ fn cluster_recovers_in_rare_regression_scenarios() {
         (8491, "unwinds remove a wrong root, and the admissions that differed because of it"),
         (8876, "a leader that has applied its wrong root returns by a transfer after an unwind"),
     ] {
-        assert_eq!(run_recovery(seed, None).violation, None, "{scenario}");
+        assert_eq!(run_recovery_simulation(seed, None).violation, None, "{scenario}");
     }
 }
 
 #[test]
 fn recovery_simulation_is_deterministic_per_seed() {
-    (0..5).for_each(|seed| assert_eq!(run_recovery(seed, None), run_recovery(seed, None)));
+    (0..5).for_each(|seed| {
+        assert_eq!(run_recovery_simulation(seed, None), run_recovery_simulation(seed, None))
+    });
 }

@@ -1,16 +1,18 @@
 //! Seeds that must pass. `BLOCKRAFT_SIM_SEEDS=10000` runs that many seeds instead of the fixed
 //! ones, from `BLOCKRAFT_SIM_FIRST` on; `BLOCKRAFT_SIM_SEED=N` replays one and prints its trace.
 
-use blockraft_sim::{InstantCounts, Options, Outcome, run};
+use blockraft_sim::{
+    ChainSimulationOptions, ChainSimulationOutcome, InstantCounts, run_chain_simulation,
+};
 
-const FIXED_COUNT: u64 = 50;
+const DEFAULT_SEED_COUNT: u64 = 50;
 
-pub(crate) fn number(name: &str) -> Option<u64> {
+pub(crate) fn number_from_env(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-fn check(seed: u64, outcome: &Outcome) {
+fn assert_no_violation(seed: u64, outcome: &ChainSimulationOutcome) {
     if let Some((invariant, problem)) = &outcome.violation {
         panic!(
             "seed {seed} violates {invariant}: {problem}\n{}\nreplay: BLOCKRAFT_SIM_SEED={seed} \
@@ -22,13 +24,19 @@ fn check(seed: u64, outcome: &Outcome) {
 
 #[test]
 fn every_invariant_holds_in_the_chain_simulator() {
-    if let Some(seed) = number("BLOCKRAFT_SIM_SEED") {
-        let outcome = run(seed, &Options { whole_trace: true, ..Options::default() });
+    if let Some(seed) = number_from_env("BLOCKRAFT_SIM_SEED") {
+        let outcome = run_chain_simulation(
+            seed,
+            &ChainSimulationOptions {
+                retains_whole_trace: true,
+                ..ChainSimulationOptions::default()
+            },
+        );
         eprintln!("{}\n{:?}", outcome.trace.join("\n"), outcome.summary);
-        return check(seed, &outcome);
+        return assert_no_violation(seed, &outcome);
     }
-    let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
-    let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(FIXED_COUNT);
+    let first = number_from_env("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
+    let count = number_from_env("BLOCKRAFT_SIM_SEEDS").unwrap_or(DEFAULT_SEED_COUNT);
     let mut blocks = 0;
     let mut pipelined = 0;
     let mut transactions = 0;
@@ -44,7 +52,7 @@ fn every_invariant_holds_in_the_chain_simulator() {
     let mut first_failure = None;
     let mut instant = InstantCounts::default();
     for seed in first..first + count {
-        let outcome = run(seed, &Options::default());
+        let outcome = run_chain_simulation(seed, &ChainSimulationOptions::default());
         if let Some((invariant, problem)) = &outcome.violation {
             eprintln!("seed {seed} violates {invariant}: {problem}");
             first_failure.get_or_insert_with(|| (seed, outcome.clone()));
@@ -73,7 +81,7 @@ fn every_invariant_holds_in_the_chain_simulator() {
          {remote} executed by followers, {instant:?}"
     );
     if let Some((seed, outcome)) = first_failure {
-        check(seed, &outcome);
+        assert_no_violation(seed, &outcome);
     }
     // Check that the runs actually exercised the faults.
     assert!(pipelined > count && wipes > count / 4 && wrong_clocks > count / 8);
@@ -92,8 +100,8 @@ fn every_invariant_holds_when_automined_blocks_are_rejected() {
     let mut rejected = 0;
     // The clients of every seventh seed wait for inclusion, which yields instant blocks.
     let is_covered = (0..1400).step_by(7).any(|seed| {
-        let outcome = run(seed, &Options::default());
-        check(seed, &outcome);
+        let outcome = run_chain_simulation(seed, &ChainSimulationOptions::default());
+        assert_no_violation(seed, &outcome);
         rejected += outcome.summary.instant.rejected;
         rejected >= 4
     });
@@ -105,14 +113,17 @@ fn every_invariant_holds_when_automined_blocks_are_rejected() {
 #[test]
 fn uncommitted_block_does_not_consume_a_nonce() {
     for seed in [885, 1416] {
-        check(seed, &run(seed, &Options::default()));
+        assert_no_violation(seed, &run_chain_simulation(seed, &ChainSimulationOptions::default()));
     }
 }
 
 #[test]
 fn chain_simulation_is_deterministic_per_seed() {
     for seed in [3, 14] {
-        let options = Options { whole_trace: true, ..Options::default() };
-        assert_eq!(run(seed, &options), run(seed, &options));
+        let options = ChainSimulationOptions {
+            retains_whole_trace: true,
+            ..ChainSimulationOptions::default()
+        };
+        assert_eq!(run_chain_simulation(seed, &options), run_chain_simulation(seed, &options));
     }
 }

@@ -1,20 +1,25 @@
 //! Stores the upstream values of a fork. A value is never changed or removed, so the table may be
 //! ahead of the applied position, and any member's table is valid for every earlier position.
 
-use super::Chain;
+use super::ChainDatabase;
 use crate::{StorageError, tables::BASE_VALUES};
 use alloy_primitives::{B256, Bytes};
-use blockraft_primitives::BaseValue;
+use blockraft_primitives::ForkBaseValue;
 
-impl Chain {
+impl ChainDatabase {
     /// Durably adds base values, skipping keys that already have one.
-    pub(crate) fn add_base_values(&self, values: &[BaseValue]) -> Result<(), StorageError> {
-        let tx = self.env.write()?;
-        for BaseValue { key, bytes } in values {
-            let is_known =
-                tx.get(BASE_VALUES, &key[..])?.is_some_and(|record| decode(key, &record).is_some());
+    pub(crate) fn add_base_values(&self, values: &[ForkBaseValue]) -> Result<(), StorageError> {
+        let tx = self.env.begin_write()?;
+        for ForkBaseValue { key, bytes } in values {
+            let is_known = tx
+                .get(BASE_VALUES, &key[..])?
+                .is_some_and(|record| decode_base_value(key, &record).is_some());
             if !is_known {
-                tx.put(BASE_VALUES, &key[..], &[&bytes[..], &checksum(key, bytes)].concat())?;
+                tx.put(
+                    BASE_VALUES,
+                    &key[..],
+                    &[&bytes[..], &base_value_checksum(key, bytes)].concat(),
+                )?;
             }
         }
         tx.commit()
@@ -23,8 +28,8 @@ impl Chain {
     /// Returns the base value with this key. A damaged one counts as missing: it is fetched and
     /// added again.
     pub(crate) fn base_value(&self, key: &B256) -> Result<Option<Bytes>, StorageError> {
-        let tx = self.env.read()?;
-        Ok(tx.get(BASE_VALUES, &key[..])?.and_then(|record| decode(key, &record)))
+        let tx = self.env.begin_read()?;
+        Ok(tx.get(BASE_VALUES, &key[..])?.and_then(|record| decode_base_value(key, &record)))
     }
 
     /// Returns about `bytes_max` bytes of base values, starting at the key `from`, and the key of
@@ -33,10 +38,10 @@ impl Chain {
         &self,
         from: &B256,
         bytes_max: usize,
-    ) -> Result<(Vec<BaseValue>, Option<B256>), StorageError> {
+    ) -> Result<(Vec<ForkBaseValue>, Option<B256>), StorageError> {
         let corruption_error =
             || StorageError::corrupt(BASE_VALUES.name, "a value does not match its checksum");
-        let tx = self.env.read()?;
+        let tx = self.env.begin_read()?;
         let mut records = tx.cursor(BASE_VALUES)?;
         let mut values = Vec::new();
         let mut size = 0;
@@ -47,9 +52,9 @@ impl Chain {
                 return Ok((values, Some(key)));
             }
             size += key.len() + record.len();
-            values.push(BaseValue {
+            values.push(ForkBaseValue {
                 key,
-                bytes: decode(&key, &record).ok_or_else(corruption_error)?,
+                bytes: decode_base_value(&key, &record).ok_or_else(corruption_error)?,
             });
             next = records.next()?;
         }
@@ -57,13 +62,13 @@ impl Chain {
     }
 }
 
-fn checksum(key: &B256, bytes: &[u8]) -> [u8; 4] {
+fn base_value_checksum(key: &B256, bytes: &[u8]) -> [u8; 4] {
     crc32c::crc32c_append(crc32c::crc32c(&key[..]), bytes).to_be_bytes()
 }
 
-fn decode(key: &B256, record: &[u8]) -> Option<Bytes> {
+fn decode_base_value(key: &B256, record: &[u8]) -> Option<Bytes> {
     let (bytes, stored) = record.split_last_chunk()?;
-    (checksum(key, bytes) == *stored).then(|| Bytes::copy_from_slice(bytes))
+    (base_value_checksum(key, bytes) == *stored).then(|| Bytes::copy_from_slice(bytes))
 }
 
 #[cfg(test)]
@@ -74,15 +79,16 @@ mod tests {
     #[test]
     fn stored_fork_state_can_be_read_in_pages_and_is_overwritten_only_if_corrupt() {
         let dir = tempfile::tempdir().unwrap();
-        let chain = Chain::open(dir.path(), StoreOptions::default()).unwrap();
-        let value = |key, byte| BaseValue { key: B256::repeat_byte(key), bytes: vec![byte].into() };
+        let chain = ChainDatabase::open(dir.path(), StoreOptions::default()).unwrap();
+        let value =
+            |key, byte| ForkBaseValue { key: B256::repeat_byte(key), bytes: vec![byte].into() };
         chain.add_base_values(&[value(1, 1), value(2, 2), value(1, 9)]).unwrap();
         chain.add_base_values(&[value(2, 9)]).unwrap();
         let second = B256::repeat_byte(2);
         assert_eq!(chain.base_values(&B256::ZERO, 1).unwrap(), (vec![value(1, 1)], Some(second)));
         assert_eq!(chain.base_values(&second, 1).unwrap(), (vec![value(2, 2)], None));
 
-        let tx = chain.env.write().unwrap();
+        let tx = chain.env.begin_write().unwrap();
         tx.put(BASE_VALUES, &second[..], &[3, 0, 0, 0, 0]).unwrap();
         tx.commit().unwrap();
         assert_eq!(chain.base_value(&second).unwrap(), None);

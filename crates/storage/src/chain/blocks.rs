@@ -4,20 +4,20 @@
 //! reader gets an error.
 
 use super::{
-    cache::Cache,
-    catalog::{self, Extent, HEAD},
-    index::{Index, IndexRun},
-    keys::{self, Key},
-    maintenance_state::MaintenanceState,
-    record::{self, BlockRecord, Part, Values},
-    run::Posting,
+    cache::BoundedCache,
+    catalog::{self, BlockExtent, HEAD_HEADER_KEY},
+    index::{BlockIndex, IndexRun},
+    keys::{self, IndexKey},
+    maintenance_state::BlockMaintenanceState,
+    record::{self, BlockPart, BlockRecord, EncodedBlockParts},
+    run::IndexPosting,
     segment::SegmentReader,
     slices::SlicedBlock,
 };
 use crate::{
     StorageError,
     datadir::sync_dir,
-    mdbx::env::{Env, ReadTx, WriteTx},
+    mdbx::env::{MdbxEnv, MdbxReadTx, MdbxWriteTx},
     tables::{ACCESS_LISTS, BLOCK_META, BLOCKS, SEGMENTS},
 };
 use alloy_consensus::{Header, Sealed};
@@ -25,7 +25,7 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
     CommittedBlock, SealedBlock,
     limits::{
-        ACCESS_LIST_BLOCK_COUNT, BLOCK_CACHE_BYTES_MAX, DAMAGED_BLOCK_COUNT_MAX,
+        BAL_RETENTION_BLOCK_COUNT, BLOCK_CACHE_BYTES_MAX, DAMAGED_BLOCK_COUNT_MAX,
         INDEX_CACHE_BYTES_MAX,
     },
 };
@@ -42,88 +42,88 @@ use std::{
 };
 
 /// The subfolder of the chain's folder that holds segment files and index runs.
-const FOLDER: &str = "segments";
+const SEGMENTS_FOLDER: &str = "segments";
 /// Memory of a decoded block, as a multiple of its stored size.
-const DECODED_FACTOR: usize = 4;
+const DECODED_SIZE_FACTOR: usize = 4;
 
 /// The blocks of one chain environment, with their index.
 #[derive(Debug)]
-pub(crate) struct Blocks {
-    pub(super) env: Arc<Env>,
+pub(crate) struct BlockStore {
+    pub(super) env: Arc<MdbxEnv>,
     pub(super) segments: SegmentReader,
-    pub(super) index: Index,
+    pub(super) index: BlockIndex,
     /// The lock for adding a file to the catalog or deleting one. It is taken before the
     /// environment's write transaction.
-    pub(super) maintenance: Mutex<MaintenanceState>,
+    pub(super) maintenance: Mutex<BlockMaintenanceState>,
     /// Blocks that a read or a scrub has found damaged.
-    pub(super) damaged: Mutex<BTreeSet<u64>>,
+    pub(super) damaged_blocks: Mutex<BTreeSet<u64>>,
     /// The number of unwinds so far. A block that was read before an unwind may no longer be
     /// canonical.
-    pub(super) unwinds: AtomicU64,
+    pub(super) unwind_count: AtomicU64,
     /// Whether the missing older blocks were requested from the other members, and none has them.
-    pub(crate) are_older_unavailable: AtomicBool,
+    pub(crate) are_older_blocks_unavailable: AtomicBool,
     /// Cache of decoded blocks, keyed by unwind count and block number.
-    decoded: Cache<(u64, u64), SealedBlock>,
+    decoded_blocks: BoundedCache<(u64, u64), SealedBlock>,
     /// Cache of the slices of blocks that are stored whole, keyed by unwind count and block number.
-    pub(super) sliced: Cache<(u64, u64), SlicedBlock>,
+    pub(super) sliced_blocks: BoundedCache<(u64, u64), SlicedBlock>,
     /// Cache of the index keys of blocks that are not on disk yet, keyed by hash and by whether
     /// they are only those of logs.
-    pub(super) queued_keys: Cache<(B256, bool), Vec<Key>>,
+    pub(super) unpersisted_keys: BoundedCache<(B256, bool), Vec<IndexKey>>,
 }
 
 /// The storage location of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum BlockLocation {
     /// The MDBX table of unsealed blocks.
     Table,
     /// A segment file, given by its id and its size in bytes.
     Segment(u64, u64),
 }
 
-impl Blocks {
+impl BlockStore {
     /// Opens the blocks of a chain environment, and loads their index.
-    pub(super) fn open(env: Arc<Env>) -> Result<Self, StorageError> {
-        let folder = env.path().join(FOLDER);
+    pub(super) fn open(env: Arc<MdbxEnv>) -> Result<Self, StorageError> {
+        let folder = env.path().join(SEGMENTS_FOLDER);
         if !folder.exists() {
             fs::create_dir(&folder).map_err(|error| StorageError::io(&folder, error))?;
             sync_dir(env.path())?;
         }
-        let extent = Extent::read(&env.read()?)?;
+        let extent = BlockExtent::read(&env.begin_read()?)?;
         let blocks = Self {
             env,
             segments: SegmentReader::new(&folder),
-            index: Index::new(),
-            maintenance: Mutex::new(MaintenanceState::new(extent.next_file)),
-            damaged: Mutex::default(),
-            are_older_unavailable: AtomicBool::new(false),
-            unwinds: AtomicU64::new(0),
-            decoded: Cache::new(BLOCK_CACHE_BYTES_MAX),
-            sliced: Cache::new(BLOCK_CACHE_BYTES_MAX),
-            queued_keys: Cache::new(INDEX_CACHE_BYTES_MAX),
+            index: BlockIndex::new(),
+            maintenance: Mutex::new(BlockMaintenanceState::new(extent.next_file)),
+            damaged_blocks: Mutex::default(),
+            are_older_blocks_unavailable: AtomicBool::new(false),
+            unwind_count: AtomicU64::new(0),
+            decoded_blocks: BoundedCache::new(BLOCK_CACHE_BYTES_MAX),
+            sliced_blocks: BoundedCache::new(BLOCK_CACHE_BYTES_MAX),
+            unpersisted_keys: BoundedCache::new(INDEX_CACHE_BYTES_MAX),
         };
         // A damaged list of runs is treated as empty, so the index is rebuilt.
-        let runs = catalog::runs(&blocks.env.read()?)?.unwrap_or_default();
+        let runs = catalog::read_run_entries(&blocks.env.begin_read()?)?.unwrap_or_default();
         let runs = runs.into_iter().map(|run| IndexRun::open(run.clone(), blocks.run_path(run.id)));
         blocks.index.publish(extent, runs.collect());
-        blocks.index.runs().iter().for_each(|run| blocks.check_run(run));
-        blocks.index.load(blocks.postings_in_table(extent.table..extent.end)?);
+        blocks.index.runs().iter().for_each(|run| blocks.verify_run(run));
+        blocks.index.load_unsealed_postings(blocks.postings_in_table(extent.table..extent.end)?);
         Ok(blocks)
     }
 
     /// Returns the number of the genesis block, which is 0 unless the chain continues another.
-    pub(crate) fn genesis(&self) -> Result<u64, StorageError> {
-        Ok(Extent::read(&self.env.read()?)?.genesis)
+    pub(crate) fn genesis_number(&self) -> Result<u64, StorageError> {
+        Ok(BlockExtent::read(&self.env.begin_read()?)?.genesis)
     }
 
     /// Returns the range of stored blocks, excluding the genesis block.
-    pub(crate) fn range(&self) -> Result<Range<u64>, StorageError> {
-        let extent = Extent::read(&self.env.read()?)?;
+    pub(crate) fn stored_range(&self) -> Result<Range<u64>, StorageError> {
+        let extent = BlockExtent::read(&self.env.begin_read()?)?;
         Ok(extent.first..extent.end)
     }
 
     /// Returns the first block after the genesis block that is not in a segment.
     pub(crate) fn sealed_end(&self) -> Result<u64, StorageError> {
-        Ok(Extent::read(&self.env.read()?)?.sealed)
+        Ok(BlockExtent::read(&self.env.begin_read()?)?.sealed)
     }
 
     /// Returns a block's header, or `None` if the number is above the head or below the genesis
@@ -137,29 +137,29 @@ impl Blocks {
     }
 
     /// Returns a block's hash, without decoding its header.
-    pub(crate) fn hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
-        self.read_header(number, record::decode_hash)
+    pub(crate) fn block_hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
+        self.read_header(number, record::decode_block_hash)
     }
 
     pub(crate) fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StorageError> {
-        let key = (self.unwinds.load(Ordering::Acquire), number);
-        if let Some(block) = self.decoded.get(&key) {
+        let key = (self.unwind_count.load(Ordering::Acquire), number);
+        if let Some(block) = self.decoded_blocks.get(&key) {
             return Ok(Some(block));
         }
-        self.read(number, |tx, location| {
-            let values = self.values(tx, &self.segments, location, number)?;
+        self.read_block_with(number, |tx, location| {
+            let values = self.read_parts(tx, &self.segments, location, number)?;
             let bytes: usize = values.iter().map(|value| value.len()).sum();
-            let block = Arc::new(record::decode(number, &values)?.0);
-            self.decoded.insert(key, block.clone(), DECODED_FACTOR * bytes);
+            let block = Arc::new(record::decode_block_parts(number, &values)?.0);
+            self.decoded_blocks.insert(key, block.clone(), DECODED_SIZE_FACTOR * bytes);
             Ok(block)
         })
     }
 
     /// Returns the RLP-encoded block access list of a block.
     pub(crate) fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
-        let list = self.read(number, |tx, location| {
+        let list = self.read_block_with(number, |tx, location| {
             let Some(list) = stored_access_list(tx, number)? else { return Ok(None) };
-            let header = self.value(tx, &self.segments, location, number, Part::Header)?;
+            let header = self.read_part(tx, &self.segments, location, number, BlockPart::Header)?;
             record::verify_access_list(record::decode_header(number, &header)?.inner(), &list)?;
             Ok(Some(list))
         });
@@ -167,7 +167,7 @@ impl Blocks {
     }
 
     /// See [`crate::Store::block_records`].
-    pub(crate) fn records(
+    pub(crate) fn read_records(
         &self,
         blocks: Range<u64>,
         bytes_max: usize,
@@ -175,7 +175,7 @@ impl Blocks {
         let mut records = Vec::<BlockRecord>::new();
         let mut bytes = 0;
         for number in blocks {
-            let record = match self.record(&self.segments, number) {
+            let record = match self.read_record(&self.segments, number) {
                 Ok(Some(record)) => record,
                 Err(error) if records.is_empty() => return Err(error),
                 Ok(None) | Err(_) => break,
@@ -192,40 +192,40 @@ impl Blocks {
         Ok(records)
     }
 
-    pub(crate) fn number_of(&self, hash: &B256) -> Result<Option<u64>, StorageError> {
+    pub(crate) fn block_number(&self, hash: &B256) -> Result<Option<u64>, StorageError> {
         let verify_candidate = |number| {
-            let found = unless_pruned(self.hash(number))?;
+            let found = none_if_pruned(self.block_hash(number))?;
             Ok::<_, StorageError>((found == Some(*hash)).then_some(number))
         };
-        if let Some(genesis) = verify_candidate(self.genesis()?)? {
+        if let Some(genesis) = verify_candidate(self.genesis_number()?)? {
             return Ok(Some(genesis));
         }
-        self.index.lookup(keys::block_hash(hash), verify_candidate)
+        self.index.lookup(keys::block_hash_key(hash), verify_candidate)
     }
 
     /// Returns the name and the estimated bytes of each cache.
     pub(crate) fn cache_sizes(&self) -> Vec<(&'static str, usize)> {
         vec![
-            ("decoded_blocks", self.decoded.bytes()),
-            ("sliced_blocks", self.sliced.bytes()),
-            ("segment_frames", self.segments.frames.bytes()),
-            ("segment_outlines", self.segments.outlines.bytes()),
-            ("index_pages", self.index.pages.bytes()),
+            ("decoded_blocks", self.decoded_blocks.memory_bytes()),
+            ("sliced_blocks", self.sliced_blocks.memory_bytes()),
+            ("segment_frames", self.segments.frames.memory_bytes()),
+            ("segment_outlines", self.segments.outlines.memory_bytes()),
+            ("index_pages", self.index.page_cache.memory_bytes()),
             ("unsealed_index", self.index.memory_bytes()),
-            ("unwritten_index", self.queued_keys.bytes()),
+            ("unwritten_index", self.unpersisted_keys.memory_bytes()),
         ]
     }
 
     /// Appends blocks after the current head.
     pub(super) fn append(
         &self,
-        tx: &WriteTx<'_>,
+        tx: &MdbxWriteTx<'_>,
         blocks: &[&CommittedBlock],
     ) -> Result<(), StorageError> {
         blocks.first().map_or(Ok(()), |first| set_genesis_if_empty(tx, first.block.number()))?;
         for (index, CommittedBlock { block, diff, access_list }) in blocks.iter().enumerate() {
-            let (values, keys) = record::encode(block, diff);
-            self.put(tx, block.number(), &values, &keys, access_list.as_ref())?;
+            let (values, keys) = record::encode_block_parts(block, diff);
+            self.put_block(tx, block.number(), &values, &keys, access_list.as_ref())?;
             if index + 1 == blocks.len() {
                 set_head(tx, block.number(), &values[0])?;
             }
@@ -238,114 +238,123 @@ impl Blocks {
     pub(crate) fn truncate(
         &self,
         head: u64,
-        write_more: impl FnOnce(&WriteTx<'_>) -> Result<(), StorageError>,
+        write_more: impl FnOnce(&MdbxWriteTx<'_>) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let mut state = self.maintenance.lock();
         let end = head + 1;
         let (old_extent, segments) = {
-            let tx = self.env.read()?;
-            (Extent::read(&tx)?, catalog::segments(&tx, end)?)
+            let tx = self.env.begin_read()?;
+            (BlockExtent::read(&tx)?, catalog::read_segment_entries(&tx, end)?)
         };
         let header = self.read_header(head, |number, value| {
-            Part::Header.verify(number, value).map(|_| value.to_vec())
+            BlockPart::Header.verify_checksum(number, value).map(|_| value.to_vec())
         })?;
         let header = header.ok_or_else(|| StorageError::corrupt("blocks", "a block is missing"))?;
         let postings = self.postings_in_table(old_extent.table.max(end)..old_extent.end)?;
         let mut runs = self.index.runs();
-        runs.iter_mut().for_each(|run| run.listed.blocks.end = run.listed.blocks.end.min(end));
+        runs.iter_mut()
+            .for_each(|run| run.catalog_entry.blocks.end = run.catalog_entry.blocks.end.min(end));
         let (obsolete_segments, truncated_segments): (Vec<_>, Vec<_>) =
             segments.into_iter().partition(|segment| segment.blocks.start >= end);
 
-        let tx = self.env.write()?;
+        let tx = self.env.begin_write()?;
         write_more(&tx)?;
         for table in [BLOCKS, ACCESS_LISTS, SEGMENTS] {
-            catalog::delete_rows(&tx, table, end..u64::MAX)?;
+            catalog::delete_block_rows(&tx, table, end..u64::MAX)?;
         }
         for mut segment in truncated_segments {
             segment.blocks.end = end;
-            catalog::list_segment(&tx, &segment)?;
+            catalog::put_segment_entry(&tx, &segment)?;
         }
         set_head(&tx, head, &header)?;
         if end < old_extent.sealed {
             state.abandon_merge();
         }
-        self.commit(&state, tx, runs, &obsolete_segments, |extent| {
+        self.commit_catalog(&state, tx, runs, &obsolete_segments, |extent| {
             for bound in [&mut extent.first, &mut extent.sealed, &mut extent.table] {
                 *bound = end.min(*bound);
             }
         })?;
-        self.unwinds.fetch_add(1, Ordering::AcqRel);
+        self.unwind_count.fetch_add(1, Ordering::AcqRel);
         self.index.remove(&postings);
         Ok(())
     }
 
     /// Writes the rows of one block. Its postings become visible before the commit, which is safe
     /// because searches verify each hit.
-    pub(super) fn put(
+    pub(super) fn put_block(
         &self,
-        tx: &WriteTx<'_>,
+        tx: &MdbxWriteTx<'_>,
         number: u64,
-        values: &Values,
-        keys: &[Key],
+        values: &EncodedBlockParts,
+        keys: &[IndexKey],
         access_list: Option<&Bytes>,
     ) -> Result<(), StorageError> {
-        put_values(tx, number, values)?;
+        put_block_parts(tx, number, values)?;
         let mut encoded = Vec::new();
-        keys::encode(keys, &mut encoded);
-        tx.put(BLOCKS, &Part::Keys.key(number), &Part::Keys.with_checksum(number, encoded))?;
+        keys::encode_index_keys(keys, &mut encoded);
+        tx.put(
+            BLOCKS,
+            &BlockPart::IndexKeys.table_key(number),
+            &BlockPart::IndexKeys.with_checksum(number, encoded),
+        )?;
         if let Some(list) = access_list {
             tx.put(ACCESS_LISTS, &number.to_be_bytes(), list)?;
-            let expired = (number + 1).saturating_sub(ACCESS_LIST_BLOCK_COUNT);
-            catalog::delete_rows(tx, ACCESS_LISTS, 0..expired)?;
+            let expired = (number + 1).saturating_sub(BAL_RETENTION_BLOCK_COUNT);
+            catalog::delete_block_rows(tx, ACCESS_LISTS, 0..expired)?;
         }
         self.index.insert(number, keys);
         Ok(())
     }
 
-    pub(super) fn record(
+    pub(super) fn read_record(
         &self,
         segments: &SegmentReader,
         number: u64,
     ) -> Result<Option<BlockRecord>, StorageError> {
-        self.read(number, |tx, location| {
-            let values = self.values(tx, segments, location, number)?;
+        self.read_block_with(number, |tx, location| {
+            let values = self.read_parts(tx, segments, location, number)?;
             BlockRecord::new(number, values, stored_access_list(tx, number)?)
         })
     }
 
     /// Returns the stored header, body and receipts of a block, unverified. A missing row gives an
     /// empty value.
-    pub(super) fn values(
+    pub(super) fn read_parts(
         &self,
-        tx: &ReadTx<'_>,
+        tx: &MdbxReadTx<'_>,
         segments: &SegmentReader,
-        location: Place,
+        location: BlockLocation,
         number: u64,
-    ) -> Result<Values, StorageError> {
-        if let Place::Segment(id, bytes) = location {
-            return segments.check(id, bytes).and_then(|()| segments.values(id, number));
+    ) -> Result<EncodedBlockParts, StorageError> {
+        if let BlockLocation::Segment(id, bytes) = location {
+            return segments.verify_size(id, bytes).and_then(|()| segments.read_parts(id, number));
         }
         let [header, body, receipts] =
-            Part::STORED.map(|part| self.value(tx, segments, location, number, part));
+            BlockPart::STORED.map(|part| self.read_part(tx, segments, location, number, part));
         Ok([header?, body?, receipts?])
     }
 
     /// Returns the index keys of a block in the table, from their row if that is intact.
     pub(super) fn keys_in_table(
         &self,
-        tx: &ReadTx<'_>,
+        tx: &MdbxReadTx<'_>,
         number: u64,
-    ) -> Result<Vec<Key>, StorageError> {
-        let row = self.value(tx, &self.segments, Place::Table, number, Part::Keys)?;
-        if let Ok(bytes) = Part::Keys.verify(number, &row) {
-            return Ok(keys::decode(bytes));
+    ) -> Result<Vec<IndexKey>, StorageError> {
+        let row =
+            self.read_part(tx, &self.segments, BlockLocation::Table, number, BlockPart::IndexKeys)?;
+        if let Ok(bytes) = BlockPart::IndexKeys.verify_checksum(number, &row) {
+            return Ok(keys::decode_index_keys(bytes));
         }
-        self.note_damage(number);
-        Ok(record::derive_keys(number, &self.values(tx, &self.segments, Place::Table, number)?))
+        self.mark_damaged(number);
+        Ok(record::derive_index_keys(
+            number,
+            &self.read_parts(tx, &self.segments, BlockLocation::Table, number)?,
+        ))
     }
 
-    pub(super) fn note_damage(&self, number: u64) {
-        let mut damaged = self.damaged.lock();
+    pub(super) fn mark_damaged(&self, number: u64) {
+        let mut damaged = self.damaged_blocks.lock();
         if damaged.len() < DAMAGED_BLOCK_COUNT_MAX {
             damaged.insert(number);
         }
@@ -356,14 +365,14 @@ impl Blocks {
     }
 
     /// Runs `read` on a stored block, and marks the block as damaged if that fails.
-    pub(super) fn read<T>(
+    pub(super) fn read_block_with<T>(
         &self,
         number: u64,
-        read: impl Fn(&ReadTx<'_>, Place) -> Result<T, StorageError>,
+        read: impl Fn(&MdbxReadTx<'_>, BlockLocation) -> Result<T, StorageError>,
     ) -> Result<Option<T>, StorageError> {
         let attempt = || {
-            let tx = self.env.read()?;
-            place(&tx, number)?.map(|location| read(&tx, location)).transpose()
+            let tx = self.env.begin_read()?;
+            locate_block(&tx, number)?.map(|location| read(&tx, location)).transpose()
         };
         let result = match attempt() {
             // The segment may have been deleted or replaced since the MDBX transaction started.
@@ -371,26 +380,26 @@ impl Blocks {
             result => result,
         };
         if matches!(result, Err(StorageError::Corrupt { .. } | StorageError::Io { .. })) {
-            self.note_damage(number);
+            self.mark_damaged(number);
         }
         result
     }
 
-    pub(super) fn value(
+    pub(super) fn read_part(
         &self,
-        tx: &ReadTx<'_>,
+        tx: &MdbxReadTx<'_>,
         segments: &SegmentReader,
-        location: Place,
+        location: BlockLocation,
         number: u64,
-        part: Part,
+        part: BlockPart,
     ) -> Result<Bytes, StorageError> {
         match location {
-            Place::Table => {
-                let row = tx.get(BLOCKS, &part.key(number))?;
+            BlockLocation::Table => {
+                let row = tx.get(BLOCKS, &part.table_key(number))?;
                 Ok(row.map(|row| Bytes::copy_from_slice(&row)).unwrap_or_default())
             }
-            Place::Segment(id, bytes) => {
-                segments.check(id, bytes).and_then(|()| segments.value(id, number, part))
+            BlockLocation::Segment(id, bytes) => {
+                segments.verify_size(id, bytes).and_then(|()| segments.read_part(id, number, part))
             }
         }
     }
@@ -400,20 +409,24 @@ impl Blocks {
         number: u64,
         decode: impl Fn(u64, &[u8]) -> Result<T, StorageError>,
     ) -> Result<Option<T>, StorageError> {
-        let read = self.read(number, |tx, location| {
-            decode(number, &self.value(tx, &self.segments, location, number, Part::Header)?)
+        let read = self.read_block_with(number, |tx, location| {
+            decode(
+                number,
+                &self.read_part(tx, &self.segments, location, number, BlockPart::Header)?,
+            )
         });
         read.or_else(|error| {
             // The checksum covers the block number, so the head's copy decodes only if `number` is
             // the head.
-            let tx = self.env.read()?;
-            let copy = tx.get(BLOCK_META, HEAD)?.and_then(|copy| decode(number, &copy).ok());
+            let tx = self.env.begin_read()?;
+            let copy =
+                tx.get(BLOCK_META, HEAD_HEADER_KEY)?.and_then(|copy| decode(number, &copy).ok());
             copy.map(Some).ok_or(error)
         })
     }
 
-    fn postings_in_table(&self, blocks: Range<u64>) -> Result<Vec<Posting>, StorageError> {
-        let tx = self.env.read()?;
+    fn postings_in_table(&self, blocks: Range<u64>) -> Result<Vec<IndexPosting>, StorageError> {
+        let tx = self.env.begin_read()?;
         let mut postings = Vec::new();
         for number in blocks {
             postings.extend(self.keys_in_table(&tx, number)?.into_iter().map(|key| (key, number)));
@@ -423,55 +436,62 @@ impl Blocks {
 }
 
 /// Returns the location of a block, or `None` if the chain has no such block.
-pub(super) fn place(tx: &ReadTx<'_>, number: u64) -> Result<Option<Place>, StorageError> {
-    let extent = Extent::read(tx)?;
+pub(super) fn locate_block(
+    tx: &MdbxReadTx<'_>,
+    number: u64,
+) -> Result<Option<BlockLocation>, StorageError> {
+    let extent = BlockExtent::read(tx)?;
     if number >= extent.end || number < extent.genesis {
         Ok(None)
     } else if number == extent.genesis || number >= extent.sealed {
-        Ok(Some(Place::Table))
+        Ok(Some(BlockLocation::Table))
     } else if number >= extent.first {
-        let segment = catalog::segment_of(tx, number)?;
-        Ok(Some(Place::Segment(segment.id, segment.bytes)))
+        let segment = catalog::find_segment(tx, number)?;
+        Ok(Some(BlockLocation::Segment(segment.id, segment.bytes)))
     } else {
         Err(StorageError::BlockPruned { number, first: extent.first })
     }
 }
 
-pub(crate) fn put_values(
-    tx: &WriteTx<'_>,
+pub(crate) fn put_block_parts(
+    tx: &MdbxWriteTx<'_>,
     number: u64,
-    values: &Values,
+    values: &EncodedBlockParts,
 ) -> Result<(), StorageError> {
     let mut table = tx.cursor(BLOCKS)?;
-    Part::STORED
+    BlockPart::STORED
         .iter()
         .zip(values)
-        .try_for_each(|(part, value)| table.put(&part.key(number), value))
+        .try_for_each(|(part, value)| table.put(&part.table_key(number), value))
 }
 
 /// Records `number` as the genesis block if the chain is empty.
-pub(super) fn set_genesis_if_empty(tx: &WriteTx<'_>, number: u64) -> Result<(), StorageError> {
-    let set = |extent: &mut Extent| {
+pub(super) fn set_genesis_if_empty(tx: &MdbxWriteTx<'_>, number: u64) -> Result<(), StorageError> {
+    let set = |extent: &mut BlockExtent| {
         if extent.end == 0 {
             extent.genesis = number;
-            extent.begin_at(number + 1);
+            extent.set_first_block(number + 1);
         }
     };
-    Extent::update(tx, set).map(drop)
+    BlockExtent::update(tx, set).map(drop)
 }
 
 /// Records block `number` as the head, and stores a second copy of its header.
-pub(crate) fn set_head(tx: &WriteTx<'_>, number: u64, header: &[u8]) -> Result<(), StorageError> {
-    Extent::update(tx, |extent| extent.end = number + 1)?;
-    tx.put(BLOCK_META, HEAD, header)
+pub(crate) fn set_head(
+    tx: &MdbxWriteTx<'_>,
+    number: u64,
+    header: &[u8],
+) -> Result<(), StorageError> {
+    BlockExtent::update(tx, |extent| extent.end = number + 1)?;
+    tx.put(BLOCK_META, HEAD_HEADER_KEY, header)
 }
 
-fn stored_access_list(tx: &ReadTx<'_>, number: u64) -> Result<Option<Bytes>, StorageError> {
+fn stored_access_list(tx: &MdbxReadTx<'_>, number: u64) -> Result<Option<Bytes>, StorageError> {
     Ok(tx.get(ACCESS_LISTS, &number.to_be_bytes())?.map(|list| Bytes::copy_from_slice(&list)))
 }
 
 /// Treats a pruned block as a missing one.
-pub(super) fn unless_pruned<T>(
+pub(super) fn none_if_pruned<T>(
     read: Result<Option<T>, StorageError>,
 ) -> Result<Option<T>, StorageError> {
     match read {

@@ -5,12 +5,13 @@ use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawals;
 use alloy_rlp::{Decodable, Encodable};
 use blockraft_primitives::{
-    EntryError, SealedBlock, Transaction, decode_transactions, encode_transactions,
+    LogEntryDecodeError, SealedBlock, Transaction, decode_stored_transactions,
+    encode_stored_transactions,
 };
 
 /// The decoded body of a block.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Body {
+pub(crate) struct DecodedBlockBody {
     pub(crate) transactions: Vec<Transaction>,
     pub(crate) ommers: Vec<Header>,
     /// The withdrawals; `None` before Shanghai, which differs from an empty list.
@@ -19,7 +20,7 @@ pub(crate) struct Body {
 
 /// Encodes the body of a block.
 pub(crate) fn encode_body(block: &SealedBlock) -> Vec<u8> {
-    let mut out = encode_transactions(&block.transactions);
+    let mut out = encode_stored_transactions(&block.transactions);
     block.ommers.encode(&mut out);
     if let Some(withdrawals) = &block.withdrawals {
         withdrawals.encode(&mut out);
@@ -28,15 +29,15 @@ pub(crate) fn encode_body(block: &SealedBlock) -> Vec<u8> {
 }
 
 /// Decodes a block body that [`encode_body`] has encoded.
-pub(crate) fn decode_body(bytes: &[u8]) -> Result<Body, EntryError> {
+pub(crate) fn decode_body(bytes: &[u8]) -> Result<DecodedBlockBody, LogEntryDecodeError> {
     let mut rest = bytes;
-    let transactions = decode_transactions(&mut rest)?;
+    let transactions = decode_stored_transactions(&mut rest)?;
     let ommers = Vec::<Header>::decode(&mut rest)?;
     let withdrawals = if rest.is_empty() { None } else { Some(Withdrawals::decode(&mut rest)?) };
     if !rest.is_empty() {
         return Err(alloy_rlp::Error::UnexpectedLength.into());
     }
-    Ok(Body { transactions, ommers, withdrawals })
+    Ok(DecodedBlockBody { transactions, ommers, withdrawals })
 }
 
 #[cfg(test)]
@@ -53,11 +54,11 @@ mod tests {
         SealedBlock { header, transactions, receipts, ommers, withdrawals }
     }
 
-    fn check(block: &SealedBlock, expected: &str) {
+    fn assert_encoding(block: &SealedBlock, expected: &str) {
         let bytes = encode_body(block);
         assert_eq!(hex::encode(&bytes), expected);
         let SealedBlock { ommers, withdrawals, .. } = block.clone();
-        let expected = Body { transactions: Vec::new(), ommers, withdrawals };
+        let expected = DecodedBlockBody { transactions: Vec::new(), ommers, withdrawals };
         assert_eq!(decode_body(&bytes).unwrap(), expected);
     }
 
@@ -71,13 +72,13 @@ mod tests {
         };
         let ommer = Header { number: 5, ..Header::default() };
         let listed = hex::encode(alloy_rlp::encode(vec![ommer.clone()]));
-        check(&block(vec![], None), "c1c0c0");
-        check(&block(vec![], Some(Withdrawals::default())), "c1c0c0c0");
-        check(
+        assert_encoding(&block(vec![], None), "c1c0c0");
+        assert_encoding(&block(vec![], Some(Withdrawals::default())), "c1c0c0c0");
+        assert_encoding(
             &block(vec![], Some(Withdrawals::new(vec![withdrawal]))),
             &format!("c1c0c0d9d8010294{}04", "33".repeat(20)),
         );
-        check(&block(vec![ommer], None), &format!("c1c0{listed}"));
+        assert_encoding(&block(vec![ommer], None), &format!("c1c0{listed}"));
     }
 
     #[test]

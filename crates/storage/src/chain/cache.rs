@@ -4,30 +4,30 @@ use quick_cache::{OptionsBuilder, Weighter};
 use std::{fmt, hash::Hash, sync::Arc};
 
 /// The share of a cache that is reserved for values which were used more than once.
-const HOT_SHARE: f64 = 0.75;
+const HOT_ENTRY_SHARE: f64 = 0.75;
 /// The memory of an entry apart from its value: key, links and allocation headers.
-const ENTRY_BYTES: usize = 192;
+const ENTRY_OVERHEAD_BYTES: usize = 192;
 /// The expected number of entries. It only sizes the list of recently evicted keys.
 const ENTRY_COUNT_EXPECTED: usize = 1024;
 
 /// A cache that is bounded by the estimated memory of its values. It may exceed the limit by one
 /// oversized value, so that repeated reads of a huge block stay cheap.
-pub struct Cache<K, V> {
-    entries: quick_cache::sync::Cache<K, (Arc<V>, usize), CappedBytes>,
+pub struct BoundedCache<K, V> {
+    entries: quick_cache::sync::Cache<K, (Arc<V>, usize), CappedBytesWeighter>,
 }
 
 /// Weighs a cache entry by its size in bytes, capped at the largest weight that the cache admits.
 #[derive(Clone)]
-struct CappedBytes(u64);
+struct CappedBytesWeighter(u64);
 
-impl<K, V> Weighter<K, (V, usize)> for CappedBytes {
+impl<K, V> Weighter<K, (V, usize)> for CappedBytesWeighter {
     fn weight(&self, _: &K, entry: &(V, usize)) -> u64 {
         let (_, bytes) = entry;
         self.0.min(*bytes as u64)
     }
 }
 
-impl<K: Clone + Eq + Hash, V> Cache<K, V> {
+impl<K: Clone + Eq + Hash, V> BoundedCache<K, V> {
     /// Creates a cache of at most `bytes_max`.
     pub fn new(bytes_max: usize) -> Self {
         // Each shard has its own limit, which large values would exceed.
@@ -35,10 +35,10 @@ impl<K: Clone + Eq + Hash, V> Cache<K, V> {
             .shards(1)
             .estimated_items_capacity(ENTRY_COUNT_EXPECTED)
             .weight_capacity(bytes_max as u64)
-            .hot_allocation(HOT_SHARE)
+            .hot_allocation(HOT_ENTRY_SHARE)
             .build()
             .expect("all required options are set");
-        let weighter = CappedBytes((bytes_max as f64 * HOT_SHARE) as u64);
+        let weighter = CappedBytesWeighter((bytes_max as f64 * HOT_ENTRY_SHARE) as u64);
         let (hasher, lifecycle) = Default::default();
         Self {
             entries: quick_cache::sync::Cache::with_options(options, weighter, hasher, lifecycle),
@@ -46,8 +46,8 @@ impl<K: Clone + Eq + Hash, V> Cache<K, V> {
     }
 
     /// Creates a cache of at most `count_max` values, which are inserted with zero bytes.
-    pub(super) fn with_count(count_max: usize) -> Self {
-        Self::new(count_max * ENTRY_BYTES)
+    pub(super) fn with_count_limit(count_max: usize) -> Self {
+        Self::new(count_max * ENTRY_OVERHEAD_BYTES)
     }
 
     /// Returns a cached value.
@@ -57,7 +57,7 @@ impl<K: Clone + Eq + Hash, V> Cache<K, V> {
 
     /// Adds or replaces a value whose memory is about `bytes`.
     pub fn insert(&self, key: K, value: Arc<V>, bytes: usize) {
-        self.entries.insert(key, (value, bytes + ENTRY_BYTES));
+        self.entries.insert(key, (value, bytes + ENTRY_OVERHEAD_BYTES));
     }
 
     /// Returns a cached value, or else caches the one that `load` returns with its bytes.
@@ -78,7 +78,7 @@ impl<K: Clone + Eq + Hash, V> Cache<K, V> {
     }
 
     /// Returns the estimated memory of all entries, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.entries.iter().map(|(_, (_, bytes))| bytes).sum()
     }
 
@@ -87,9 +87,9 @@ impl<K: Clone + Eq + Hash, V> Cache<K, V> {
     }
 }
 
-impl<K, V> fmt::Debug for Cache<K, V> {
+impl<K, V> fmt::Debug for BoundedCache<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cache").finish_non_exhaustive()
+        f.debug_struct("BoundedCache").finish_non_exhaustive()
     }
 }
 
@@ -99,15 +99,18 @@ mod tests {
 
     #[test]
     fn cache_memory_is_bounded_and_the_newest_value_is_kept() {
-        let cache = Cache::new(100_000);
+        let cache = BoundedCache::new(100_000);
         for key in 0..1000_usize {
             cache.insert(key, Arc::new(key), key * 7919 % 30_000);
             assert_eq!(cache.get(&key).as_deref(), Some(&key));
-            assert!(cache.bytes() <= 100_000);
+            assert!(cache.memory_bytes() <= 100_000);
         }
         for key in 1000..1010 {
             cache.insert(key, Arc::new(key), 1_000_000);
-            assert!((1_000_000..1_100_000).contains(&cache.bytes()), "one oversized value stays");
+            assert!(
+                (1_000_000..1_100_000).contains(&cache.memory_bytes()),
+                "one oversized value stays"
+            );
         }
     }
 }

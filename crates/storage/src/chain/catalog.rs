@@ -4,17 +4,17 @@
 use super::checksum;
 use crate::{
     StorageError,
-    mdbx::env::{ReadTx, WriteTx},
+    mdbx::env::{MdbxReadTx, MdbxWriteTx},
     tables::{BLOCK_META, SEGMENTS},
 };
 use serde::{Deserialize, Serialize};
 use std::{borrow::Cow, ops::Range};
 
-const EXTENT: &[u8] = b"extent";
-const RUNS: &[u8] = b"runs";
+const EXTENT_KEY: &[u8] = b"extent";
+const RUNS_KEY: &[u8] = b"runs";
 /// The key of a second copy of the head's header. Without that header, a node could neither start
 /// nor be repaired.
-pub(super) const HEAD: &[u8] = b"head";
+pub(super) const HEAD_HEADER_KEY: &[u8] = b"head";
 
 /// The ranges of stored blocks, by location. The genesis block always stays in the table.
 ///
@@ -22,7 +22,7 @@ pub(super) const HEAD: &[u8] = b"head";
 /// genesis | pruned | first .. segments | sealed .. table of blocks | end
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Extent {
+pub(crate) struct BlockExtent {
     pub(crate) genesis: u64,
     /// The first stored block after the genesis block.
     pub(super) first: u64,
@@ -39,7 +39,7 @@ pub(crate) struct Extent {
 
 /// The catalog's description of a segment file or an index run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Listed {
+pub(super) struct CatalogEntry {
     pub(super) id: u64,
     /// The valid block range of the file. The file may hold more blocks, which were unwound or
     /// pruned.
@@ -50,41 +50,42 @@ pub(super) struct Listed {
     pub(super) postings: u64,
 }
 
-impl Extent {
+impl BlockExtent {
     pub(super) const EMPTY: Self =
         Self { genesis: 0, first: 1, sealed: 1, table: 1, end: 0, next_file: 0 };
 
-    pub(crate) fn read(tx: &ReadTx<'_>) -> Result<Self, StorageError> {
-        Self::decode(tx.get(BLOCK_META, EXTENT)?)
+    pub(crate) fn read(tx: &MdbxReadTx<'_>) -> Result<Self, StorageError> {
+        Self::decode(tx.get(BLOCK_META, EXTENT_KEY)?)
     }
 
     /// Sets `first` as the first stored block after the genesis block.
-    pub(crate) fn begin_at(&mut self, first: u64) {
+    pub(crate) fn set_first_block(&mut self, first: u64) {
         [self.first, self.sealed, self.table] = [first; 3];
     }
 
     /// Applies `change` to the stored extent and returns the result.
     pub(crate) fn update(
-        tx: &WriteTx<'_>,
+        tx: &MdbxWriteTx<'_>,
         change: impl FnOnce(&mut Self),
     ) -> Result<Self, StorageError> {
-        let mut extent = Self::decode(tx.get(BLOCK_META, EXTENT)?)?;
+        let mut extent = Self::decode(tx.get(BLOCK_META, EXTENT_KEY)?)?;
         change(&mut extent);
-        tx.put(BLOCK_META, EXTENT, &checksum::encode(EXTENT, &extent))?;
+        tx.put(BLOCK_META, EXTENT_KEY, &checksum::encode_with_checksum(EXTENT_KEY, &extent))?;
         Ok(extent)
     }
 
     fn decode(row: Option<Cow<'_, [u8]>>) -> Result<Self, StorageError> {
-        row.map_or(Some(Self::EMPTY), |row| checksum::decode(EXTENT, &row)).ok_or_else(|| {
-            StorageError::corrupt("the extent of the blocks", "it does not match its checksum")
-        })
+        row.map_or(Some(Self::EMPTY), |row| checksum::decode_verified(EXTENT_KEY, &row)).ok_or_else(
+            || StorageError::corrupt("the extent of the blocks", "it does not match its checksum"),
+        )
     }
 }
 
 /// Returns the segment that holds a block.
-pub(super) fn segment_of(tx: &ReadTx<'_>, number: u64) -> Result<Listed, StorageError> {
+pub(super) fn find_segment(tx: &MdbxReadTx<'_>, number: u64) -> Result<CatalogEntry, StorageError> {
     let row = tx.cursor(SEGMENTS)?.seek(&number.to_be_bytes())?;
-    let entry = row.and_then(|(key, value)| checksum::decode::<Listed>(&key, &value));
+    let entry =
+        row.and_then(|(key, value)| checksum::decode_verified::<CatalogEntry>(&key, &value));
     entry.filter(|entry| entry.blocks.contains(&number)).ok_or_else(|| {
         StorageError::corrupt("the list of segments", format!("it lacks block {number}"))
     })
@@ -92,42 +93,55 @@ pub(super) fn segment_of(tx: &ReadTx<'_>, number: u64) -> Result<Listed, Storage
 
 /// Returns the catalog entries of the segments, starting with the one that holds block `from`.
 /// Damaged rows are skipped.
-pub(super) fn segments(tx: &ReadTx<'_>, from: u64) -> Result<Vec<Listed>, StorageError> {
+pub(super) fn read_segment_entries(
+    tx: &MdbxReadTx<'_>,
+    from: u64,
+) -> Result<Vec<CatalogEntry>, StorageError> {
     let mut table = tx.cursor(SEGMENTS)?;
     let mut segments = Vec::new();
     let mut next = table.seek(&from.to_be_bytes())?;
     while let Some((key, value)) = next {
-        segments.extend(checksum::decode::<Listed>(&key, &value));
+        segments.extend(checksum::decode_verified::<CatalogEntry>(&key, &value));
         next = table.next()?;
     }
     Ok(segments)
 }
 
-pub(super) fn list_segment(tx: &WriteTx<'_>, segment: &Listed) -> Result<(), StorageError> {
+pub(super) fn put_segment_entry(
+    tx: &MdbxWriteTx<'_>,
+    segment: &CatalogEntry,
+) -> Result<(), StorageError> {
     let key = (segment.blocks.end - 1).to_be_bytes();
-    tx.put(SEGMENTS, &key, &checksum::encode(&key, segment))
+    tx.put(SEGMENTS, &key, &checksum::encode_with_checksum(&key, segment))
 }
 
 /// Returns the catalog entries of the index runs in block order, or `None` if their row is damaged.
-pub(super) fn runs(tx: &ReadTx<'_>) -> Result<Option<Vec<Listed>>, StorageError> {
-    Ok(tx.get(BLOCK_META, RUNS)?.map_or(Some(Vec::new()), |row| checksum::decode(RUNS, &row)))
+pub(super) fn read_run_entries(
+    tx: &MdbxReadTx<'_>,
+) -> Result<Option<Vec<CatalogEntry>>, StorageError> {
+    Ok(tx
+        .get(BLOCK_META, RUNS_KEY)?
+        .map_or(Some(Vec::new()), |row| checksum::decode_verified(RUNS_KEY, &row)))
 }
 
-pub(super) fn list_runs(tx: &WriteTx<'_>, runs: &[&Listed]) -> Result<(), StorageError> {
-    tx.put(BLOCK_META, RUNS, &checksum::encode(RUNS, &runs))
+pub(super) fn put_run_entries(
+    tx: &MdbxWriteTx<'_>,
+    runs: &[&CatalogEntry],
+) -> Result<(), StorageError> {
+    tx.put(BLOCK_META, RUNS_KEY, &checksum::encode_with_checksum(RUNS_KEY, &runs))
 }
 
 /// Deletes the rows of a table whose keys begin with a block of the range.
-pub(super) fn delete_rows(
-    tx: &WriteTx<'_>,
-    table: crate::tables::Table,
+pub(super) fn delete_block_rows(
+    tx: &MdbxWriteTx<'_>,
+    table: crate::tables::TableDefinition,
     blocks: Range<u64>,
 ) -> Result<(), StorageError> {
     let start = blocks.start.to_be_bytes();
     let end = blocks.end.to_be_bytes();
     let mut cursor = tx.cursor(table)?;
     while cursor.seek(&start)?.is_some_and(|(key, _)| *key < end[..]) {
-        cursor.delete_here()?;
+        cursor.delete_current()?;
     }
     Ok(())
 }
@@ -139,9 +153,16 @@ mod tests {
 
     #[test]
     fn block_segment_catalog_row_encoding_is_stable() {
-        let extent = Extent { genesis: 0, first: 1, sealed: 2, table: 3, end: 4, next_file: 5 };
-        assert_eq!(hex::encode(checksum::encode(EXTENT, &extent)), "000102030405a25d9611");
-        let runs = vec![Listed { id: 1, blocks: 2..3, bytes: 4, postings: 5 }];
-        assert_eq!(hex::encode(checksum::encode(RUNS, &runs)), "010102030405c6701aec");
+        let extent =
+            BlockExtent { genesis: 0, first: 1, sealed: 2, table: 3, end: 4, next_file: 5 };
+        assert_eq!(
+            hex::encode(checksum::encode_with_checksum(EXTENT_KEY, &extent)),
+            "000102030405a25d9611"
+        );
+        let runs = vec![CatalogEntry { id: 1, blocks: 2..3, bytes: 4, postings: 5 }];
+        assert_eq!(
+            hex::encode(checksum::encode_with_checksum(RUNS_KEY, &runs)),
+            "010102030405c6701aec"
+        );
     }
 }

@@ -7,27 +7,28 @@ use serde::{Serialize, de::DeserializeOwned};
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
 /// Appends the checksum to `bytes`.
-pub(super) fn append(key: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
-    bytes.extend(of(key, &bytes));
+pub(super) fn append_checksum(key: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
+    bytes.extend(compute_checksum(key, &bytes));
     bytes
 }
 
 /// Verifies a value's checksum and returns the value without it, or `None` on a mismatch.
-pub(super) fn verify<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
+pub(super) fn verify_checksum<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
     let (bytes, checksum) = value.split_last_chunk()?;
-    (of(key, bytes) == *checksum).then_some(bytes)
+    (compute_checksum(key, bytes) == *checksum).then_some(bytes)
 }
 
 /// Encodes a value as postcard with a checksum.
-pub(super) fn encode(key: &[u8], value: &impl Serialize) -> Vec<u8> {
-    append(key, postcard::to_stdvec(value).expect("numbers and bytes always serialise"))
+pub(super) fn encode_with_checksum(key: &[u8], value: &impl Serialize) -> Vec<u8> {
+    append_checksum(key, postcard::to_stdvec(value).expect("numbers and bytes always serialise"))
 }
 
-/// Verifies and decodes the output of [`encode`]. Returns `None` if the bytes are damaged.
-pub(super) fn decode<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Option<T> {
-    postcard::from_bytes(verify(key, value)?).ok()
+/// Verifies and decodes the output of [`encode_with_checksum`]. Returns `None` if the bytes are
+/// damaged.
+pub(super) fn decode_verified<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Option<T> {
+    postcard::from_bytes(verify_checksum(key, value)?).ok()
 }
 
-fn of(key: &[u8], bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
+fn compute_checksum(key: &[u8], bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     crc32c::crc32c_append(crc32c::crc32c(key), bytes).to_be_bytes()
 }

@@ -1,13 +1,13 @@
 //! Reads selected transactions of a block with their receipts, and decodes no others.
 
 use super::{
-    blocks::{Blocks, Place, unless_pruned},
-    items::{Items, ReceiptItem, TransactionItem, parse_log},
+    blocks::{BlockLocation, BlockStore, none_if_pruned},
+    items::{RlpItems, RlpReceiptView, RlpTransactionView, parse_log},
     keys,
-    record::{self, Part},
-    slices::{Outline, SlicedBlock, Tag, malformed, tag_of_key},
+    record::{self, BlockPart},
+    slices::{BlockOutline, SliceLookupTag, SlicedBlock, malformed_block_error, tag_of_key},
 };
-use crate::{LogQuery, StorageError, TransactionLocation};
+use crate::{EventLogQuery, StorageError, TransactionLocation};
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{
@@ -43,7 +43,7 @@ pub struct IncludedTransaction {
 
 /// Selects the transactions of a block that a [`BlockExcerpt`] contains.
 #[derive(Clone, Copy, Debug)]
-pub enum Selector<'a> {
+pub enum TransactionSelector<'a> {
     /// No transactions: only the header and the transaction count are read.
     Nothing,
     /// The transactions at a range of indices.
@@ -54,23 +54,23 @@ pub enum Selector<'a> {
     /// The transaction with a hash.
     Hash(&'a B256),
     /// The transactions with a matching log.
-    Logs(&'a LogMatcher),
+    Logs(&'a EventLogMatcher),
 }
 
-/// The addresses and topics of a [`LogQuery`], prepared for matching in many blocks.
+/// The addresses and topics of a [`EventLogQuery`], prepared for matching in many blocks.
 #[derive(Debug)]
-pub struct LogMatcher {
+pub struct EventLogMatcher {
     /// The query, with sorted lists.
-    query: LogQuery,
-    tags: Vec<Vec<Tag>>,
+    query: EventLogQuery,
+    tags: Vec<Vec<SliceLookupTag>>,
 }
 
-impl LogMatcher {
+impl EventLogMatcher {
     /// Prepares a query. Its block range is ignored.
-    pub fn new(mut query: LogQuery) -> Self {
+    pub fn new(mut query: EventLogQuery) -> Self {
         query.addresses.sort_unstable();
         query.topics.iter_mut().for_each(|topics| topics.sort_unstable());
-        let constraints = keys::of_logs(&query).into_iter();
+        let constraints = keys::log_constraints(&query).into_iter();
         let tags = constraints.map(|keys| keys.into_iter().map(tag_of_key).collect()).collect();
         Self { query, tags }
     }
@@ -86,11 +86,11 @@ impl LogMatcher {
 
 impl IncludedTransaction {
     /// Copies the transaction at `index` from a decoded block.
-    pub fn of(block: &SealedBlock, index: usize, first_log_index: usize) -> Self {
+    pub fn from_block(block: &SealedBlock, index: usize, first_log_index: usize) -> Self {
         Self {
             index,
             first_log_index,
-            gas_used: block.gas_used_by(index),
+            gas_used: block.transaction_gas_used(index),
             transaction: block.transactions[index].clone(),
             receipt: block.receipts[index].clone(),
         }
@@ -99,24 +99,24 @@ impl IncludedTransaction {
 
 impl BlockExcerpt {
     /// Builds the excerpt of a block that is already decoded.
-    pub(crate) fn of(block: &SealedBlock, selector: Selector<'_>) -> Self {
+    pub(crate) fn from_block(block: &SealedBlock, selector: TransactionSelector<'_>) -> Self {
         let mut transactions = Vec::new();
         let mut log_count = 0;
         for (index, Receipt { logs, .. }) in block.receipts.iter().enumerate() {
             let is_selected = match selector {
-                Selector::Nothing => break,
-                Selector::Indices(indices) => indices.contains(&index),
-                Selector::Nonce(sender, nonce) => {
+                TransactionSelector::Nothing => break,
+                TransactionSelector::Indices(indices) => indices.contains(&index),
+                TransactionSelector::Nonce(sender, nonce) => {
                     let tx = &block.transactions[index];
                     tx.signer() == sender && (transactions.is_empty() || tx.nonce() == nonce)
                 }
-                Selector::Hash(hash) => block.transactions[index].tx_hash() == hash,
-                Selector::Logs(matcher) => logs
+                TransactionSelector::Hash(hash) => block.transactions[index].tx_hash() == hash,
+                TransactionSelector::Logs(matcher) => logs
                     .iter()
                     .any(|log| matcher.matches(log.address, log.topics().iter().copied())),
             };
             if is_selected {
-                transactions.push(IncludedTransaction::of(block, index, log_count));
+                transactions.push(IncludedTransaction::from_block(block, index, log_count));
             }
             log_count += logs.len();
         }
@@ -128,45 +128,45 @@ impl BlockExcerpt {
     }
 }
 
-impl Blocks {
+impl BlockStore {
     /// Returns the location of the stored transaction with this hash.
-    pub(crate) fn transaction(
+    pub(crate) fn transaction_location(
         &self,
         hash: &B256,
     ) -> Result<Option<TransactionLocation>, StorageError> {
         let verify_candidate = |number| {
-            let excerpt = unless_pruned(self.excerpt(number, Selector::Hash(hash)))?;
+            let excerpt = none_if_pruned(self.excerpt(number, TransactionSelector::Hash(hash)))?;
             let index = excerpt.and_then(|excerpt| Some(excerpt.transactions.first()?.index));
             Ok::<_, StorageError>(index.map(|index| TransactionLocation { block: number, index }))
         };
-        self.index.lookup(keys::transaction(hash), verify_candidate)
+        self.index.lookup(keys::transaction_hash_key(hash), verify_candidate)
     }
 
-    /// See [`crate::Store::excerpt`].
+    /// See [`crate::Store::block_excerpt`].
     pub(crate) fn excerpt(
         &self,
         number: u64,
-        selector: Selector<'_>,
+        selector: TransactionSelector<'_>,
     ) -> Result<Option<BlockExcerpt>, StorageError> {
-        let unwind_count = self.unwinds.load(Ordering::Acquire);
-        self.read(number, |tx, location| {
-            let value = |part| self.value(tx, &self.segments, location, number, part);
-            let header = record::decode_header(number, &value(Part::Header)?)?;
-            if let Place::Segment(id, _) = location
-                && let Some(stored) = self.segments.outline(id, number)?
+        let unwind_count = self.unwind_count.load(Ordering::Acquire);
+        self.read_block_with(number, |tx, location| {
+            let value = |part| self.read_part(tx, &self.segments, location, number, part);
+            let header = record::decode_header(number, &value(BlockPart::Header)?)?;
+            if let BlockLocation::Segment(id, _) = location
+                && let Some(stored) = self.segments.read_outline(id, number)?
             {
-                select(header, &stored.outline, selector, &|slice_index| {
-                    self.segments.slice(id, &stored, slice_index)
+                build_excerpt(header, &stored.outline, selector, &|slice_index| {
+                    self.segments.read_slice(id, &stored, slice_index)
                 })
             } else {
-                let block = self.sliced.get_or_load((unwind_count, number), || {
-                    let body = value(Part::Body)?;
-                    let receipts = value(Part::Receipts)?;
+                let block = self.sliced_blocks.get_or_load((unwind_count, number), || {
+                    let body = value(BlockPart::Body)?;
+                    let receipts = value(BlockPart::Receipts)?;
                     // The outline adds up to a tenth.
                     let bytes = (body.len() + receipts.len()) * 11 / 10 + size_of::<SlicedBlock>();
                     SlicedBlock::new(number, &body, &receipts).map(|block| (block, bytes))
                 })?;
-                select(header, &block.outline, selector, &|slice_index| {
+                build_excerpt(header, &block.outline, selector, &|slice_index| {
                     Ok(block.slices[slice_index].clone())
                 })
             }
@@ -175,41 +175,43 @@ impl Blocks {
 }
 
 /// Decodes the selected transactions of a block, from the slices that its outline points to.
-fn select(
+fn build_excerpt(
     header: Sealed<Header>,
-    outline: &Outline,
-    selector: Selector<'_>,
+    outline: &BlockOutline,
+    selector: TransactionSelector<'_>,
     read_slice: &dyn Fn(usize) -> Result<Bytes, StorageError>,
 ) -> Result<BlockExcerpt, StorageError> {
     let mut selected = Vec::new();
-    let mut scan = |slice_index: usize, is_selected: &Predicate<'_>| {
+    let mut scan = |slice_index: usize, is_selected: &TransactionPredicate<'_>| {
         let found = scan_slice(outline, slice_index, &read_slice(slice_index)?, is_selected);
-        selected.extend(found.ok_or_else(|| malformed(header.number))?);
+        selected.extend(found.ok_or_else(|| malformed_block_error(header.number))?);
         Ok::<_, StorageError>(())
     };
     let mut scan_indices = |indices: &Range<usize>| {
         outline
-            .slices_of(indices)
+            .slices_containing(indices)
             .try_for_each(|slice_index| scan(slice_index, &|index, _, _| indices.contains(&index)))
     };
     let mut slice_indices = 0..outline.slices.len();
     match selector {
-        Selector::Nothing => {}
-        Selector::Indices(indices) => scan_indices(indices)?,
-        Selector::Hash(hash) => {
-            outline.candidates(hash).try_for_each(|index| scan_indices(&(index..index + 1)))?;
+        TransactionSelector::Nothing => {}
+        TransactionSelector::Indices(indices) => scan_indices(indices)?,
+        TransactionSelector::Hash(hash) => {
+            outline
+                .candidate_indices(hash)
+                .try_for_each(|index| scan_indices(&(index..index + 1)))?;
             selected.retain(|included| included.transaction.tx_hash() == hash);
         }
-        Selector::Nonce(sender, nonce) => {
+        TransactionSelector::Nonce(sender, nonce) => {
             let is_first = Cell::new(true);
-            let is_wanted = |tx: TransactionItem<'_>| {
+            let is_wanted = |tx: RlpTransactionView<'_>| {
                 tx.sender == sender && (is_first.take() || tx.nonce() == Some(nonce))
             };
             slice_indices.try_for_each(|slice_index| {
-                scan(slice_index, &|_, tx, _| TransactionItem::parse(tx).is_some_and(is_wanted))
+                scan(slice_index, &|_, tx, _| RlpTransactionView::parse(tx).is_some_and(is_wanted))
             })?;
         }
-        Selector::Logs(matcher) => {
+        TransactionSelector::Logs(matcher) => {
             for slice_index in slice_indices
                 .filter(|slice_index| outline.slices[*slice_index].may_match(&matcher.tags))
             {
@@ -228,23 +230,24 @@ fn select(
 }
 
 /// Selects a transaction by its index, its stored bytes and its stored logs.
-type Predicate<'a> = dyn Fn(usize, &[u8], Items<'_>) -> bool + 'a;
+type TransactionPredicate<'a> = dyn Fn(usize, &[u8], RlpItems<'_>) -> bool + 'a;
 
 /// Decodes the selected transactions of one slice; `None` if it is malformed.
 fn scan_slice(
-    outline: &Outline,
+    outline: &BlockOutline,
     slice_index: usize,
     slice: &[u8],
-    is_selected: &Predicate<'_>,
+    is_selected: &TransactionPredicate<'_>,
 ) -> Option<Vec<IncludedTransaction>> {
     let info = &outline.slices[slice_index];
     let (transactions, receipts) = slice.split_at_checked(info.receipts_offset)?;
     let mut first_log_index = info.first_log_index;
     let mut gas_before = info.gas_before;
     let mut selected = Vec::new();
-    for (index, (tx, receipt)) in (info.first_index..).zip(Items(transactions).zip(Items(receipts)))
+    for (index, (tx, receipt)) in
+        (info.first_index..).zip(RlpItems(transactions).zip(RlpItems(receipts)))
     {
-        let ReceiptItem { cumulative_gas_used, logs } = ReceiptItem::parse(receipt)?;
+        let RlpReceiptView { cumulative_gas_used, logs } = RlpReceiptView::parse(receipt)?;
         if is_selected(index, tx, logs.clone()) {
             selected.push(IncludedTransaction {
                 index,

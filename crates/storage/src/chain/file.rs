@@ -12,28 +12,28 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const BUFFER_BYTES: usize = 256 * 1024;
+const WRITE_BUFFER_BYTES: usize = 256 * 1024;
 /// The interval, in bytes, at which a long file is synced while it is written. One large sync at
 /// the end would delay the Raft log's.
-const SYNC_BYTES: u64 = 16 << 20;
-const LENGTH_BYTES: u64 = 4;
+const SYNC_INTERVAL_BYTES: u64 = 16 << 20;
+const TRAILER_LENGTH_BYTES: u64 = 4;
 
 /// Writes a segment file or an index run.
 #[derive(Debug)]
-pub(super) struct FileWriter {
+pub(super) struct ImmutableFileWriter {
     path: PathBuf,
     file: BufWriter<File>,
     len: u64,
 }
 
-impl FileWriter {
+impl ImmutableFileWriter {
     #[expect(
         clippy::disallowed_methods,
         reason = "a segment is synced before the catalog lists it"
     )]
     pub(super) fn create(path: PathBuf) -> Result<Self, StorageError> {
         let file = File::create(&path).map_err(|error| StorageError::io(&path, error))?;
-        Ok(Self { path, file: BufWriter::with_capacity(BUFFER_BYTES, file), len: 0 })
+        Ok(Self { path, file: BufWriter::with_capacity(WRITE_BUFFER_BYTES, file), len: 0 })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -48,7 +48,11 @@ impl FileWriter {
         self.file.write_all(bytes).map_err(|error| StorageError::io(&self.path, error))?;
         let previous_len = self.len;
         self.len += bytes.len() as u64;
-        if previous_len / SYNC_BYTES == self.len / SYNC_BYTES { Ok(()) } else { self.sync() }
+        if previous_len / SYNC_INTERVAL_BYTES == self.len / SYNC_INTERVAL_BYTES {
+            Ok(())
+        } else {
+            self.sync()
+        }
     }
 
     /// Writes the trailer and makes the file durable. Returns its size.
@@ -57,7 +61,7 @@ impl FileWriter {
         format: &[u8],
         trailer: &impl Serialize,
     ) -> Result<u64, StorageError> {
-        let trailer = checksum::encode(format, trailer);
+        let trailer = checksum::encode_with_checksum(format, trailer);
         self.write(&trailer)?;
         self.write(&(trailer.len() as u32).to_be_bytes())?;
         self.sync()?;
@@ -73,13 +77,13 @@ impl FileWriter {
 
 /// Reads a finished segment file or index run.
 #[derive(Debug)]
-pub(super) struct FileReader {
+pub(super) struct ImmutableFileReader {
     path: PathBuf,
     file: File,
     len: u64,
 }
 
-impl FileReader {
+impl ImmutableFileReader {
     /// Opens a file and reads its trailer, which may have any of `formats`.
     pub(super) fn open<T: DeserializeOwned>(
         path: PathBuf,
@@ -88,23 +92,23 @@ impl FileReader {
         let file = File::open(&path).map_err(|error| StorageError::io(&path, error))?;
         let len = file.metadata().map_err(|error| StorageError::io(&path, error))?.len();
         let reader = Self { path, file, len };
-        let damaged_trailer = || reader.corrupt("its end is damaged");
-        let end = len.checked_sub(LENGTH_BYTES).ok_or_else(damaged_trailer)?;
-        let length = reader.read(end, LENGTH_BYTES as usize)?;
+        let damaged_trailer = || reader.corruption_error("its end is damaged");
+        let end = len.checked_sub(TRAILER_LENGTH_BYTES).ok_or_else(damaged_trailer)?;
+        let length = reader.read(end, TRAILER_LENGTH_BYTES as usize)?;
         let length = length.iter().fold(0, |length, byte| length << 8 | u64::from(*byte));
         let start = end.checked_sub(length).ok_or_else(damaged_trailer)?;
         let trailer = reader.read(start, length as usize)?;
-        let trailer = formats.iter().find_map(|format| checksum::decode(format, &trailer));
+        let trailer = formats.iter().find_map(|format| checksum::decode_verified(format, &trailer));
         let trailer = trailer.ok_or_else(damaged_trailer)?;
         Ok((reader, trailer))
     }
 
     /// Fails unless the file has the size that the catalog records.
-    pub(super) fn check_size(&self, expected_bytes: u64) -> Result<(), StorageError> {
+    pub(super) fn verify_size(&self, expected_bytes: u64) -> Result<(), StorageError> {
         if self.len == expected_bytes {
             return Ok(());
         }
-        Err(self.corrupt(format!(
+        Err(self.corruption_error(format!(
             "it has {} bytes, and the listed file had {expected_bytes}",
             self.len
         )))
@@ -112,18 +116,17 @@ impl FileReader {
 
     /// Reads a piece of the file, verifies its checksum, and returns it without the checksum. The
     /// checksum also covers the offset.
-    pub(super) fn read_checked(&self, offset: u64, len: usize) -> Result<Vec<u8>, StorageError> {
+    pub(super) fn read_verified(&self, offset: u64, len: usize) -> Result<Vec<u8>, StorageError> {
         let mut bytes = self.read(offset, len)?;
-        if checksum::verify(&offset.to_be_bytes(), &bytes).is_none() {
-            return Err(
-                self.corrupt(format!("the bytes from {offset} do not match their checksum"))
-            );
+        if checksum::verify_checksum(&offset.to_be_bytes(), &bytes).is_none() {
+            return Err(self
+                .corruption_error(format!("the bytes from {offset} do not match their checksum")));
         }
         bytes.truncate(len - CHECKSUM_BYTES);
         Ok(bytes)
     }
 
-    pub(super) fn corrupt(&self, problem: impl Into<String>) -> StorageError {
+    pub(super) fn corruption_error(&self, problem: impl Into<String>) -> StorageError {
         StorageError::corrupt(self.path.display().to_string(), problem)
     }
 
@@ -132,7 +135,7 @@ impl FileReader {
         match self.file.read_exact_at(&mut bytes, offset) {
             Ok(()) => Ok(bytes),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(self.corrupt("it ends too early"))
+                Err(self.corruption_error("it ends too early"))
             }
             Err(error) => Err(StorageError::io(&self.path, error)),
         }

@@ -6,12 +6,12 @@
 //! causes no random page writes.
 
 use super::{
-    cache::Cache,
-    catalog::{Extent, Listed},
-    keys::{self, Key, UNINDEXED},
-    run::{Posting, Run},
+    cache::BoundedCache,
+    catalog::{BlockExtent, CatalogEntry},
+    keys::{self, IndexKey, UNINDEXED_KEY},
+    run::{IndexPosting, IndexRunReader},
 };
-use crate::{Order, StorageError};
+use crate::{SearchOrder, StorageError};
 use alloy_primitives::B256;
 use blockraft_primitives::limits::INDEX_CACHE_BYTES_MAX;
 use parking_lot::RwLock;
@@ -23,9 +23,9 @@ use std::{
 };
 
 /// The maximum number of blocks that one query of the in-memory postings returns.
-const BATCH_BLOCKS: usize = 256;
+const QUERY_BLOCK_COUNT_MAX: usize = 256;
 /// The maximum number of postings that are removed from memory under one lock.
-const REMOVED_AT_ONCE: usize = 4096;
+const REMOVAL_BATCH_LEN: usize = 4096;
 /// The number of steps after which a search yields a false positive, so that its caller can check
 /// for cancellation.
 const SEARCH_STEPS_MAX: usize = 1 << 16;
@@ -33,33 +33,37 @@ const SEARCH_STEPS_MAX: usize = 1 << 16;
 /// An index run: a sorted file of postings for a block range, together with its catalog entry.
 #[derive(Clone, Debug)]
 pub(super) struct IndexRun {
-    pub(super) listed: Listed,
-    file: Arc<RunFile>,
+    pub(super) catalog_entry: CatalogEntry,
+    file: Arc<IndexRunFile>,
 }
 
 /// The open file of an index run, and what is known about its damage.
 #[derive(Debug)]
-struct RunFile {
-    run: Option<Run>,
+struct IndexRunFile {
+    run: Option<IndexRunReader>,
     /// The blocks that were unreadable when the run was written, in ascending order.
-    unindexed: Vec<u64>,
+    unindexed_blocks: Vec<u64>,
     /// The first read error. A damaged run is dropped and rebuilt from its segments.
     damage: OnceLock<String>,
 }
 
 impl IndexRun {
-    pub(super) fn open(catalog_entry: Listed, path: PathBuf) -> Self {
-        let opened = Run::open(path).and_then(|run| {
-            run.check_listing(&catalog_entry)?;
-            Ok((run.find_all(UNINDEXED)?, run))
+    pub(super) fn open(catalog_entry: CatalogEntry, path: PathBuf) -> Self {
+        let opened = IndexRunReader::open(path).and_then(|run| {
+            run.verify_catalog_entry(&catalog_entry)?;
+            Ok((run.find_all(UNINDEXED_KEY)?, run))
         });
         let file = match opened {
-            Ok((unindexed, run)) => RunFile { run: Some(run), unindexed, damage: OnceLock::new() },
-            Err(error) => {
-                RunFile { run: None, unindexed: Vec::new(), damage: error.to_string().into() }
+            Ok((unindexed_blocks, run)) => {
+                IndexRunFile { run: Some(run), unindexed_blocks, damage: OnceLock::new() }
             }
+            Err(error) => IndexRunFile {
+                run: None,
+                unindexed_blocks: Vec::new(),
+                damage: error.to_string().into(),
+            },
         };
-        Self { listed: catalog_entry, file: Arc::new(file) }
+        Self { catalog_entry, file: Arc::new(file) }
     }
 
     pub(super) fn damage(&self) -> Option<&String> {
@@ -67,17 +71,24 @@ impl IndexRun {
     }
 
     /// Returns the blocks in the run's range whose keys the run lacks.
-    pub(super) fn unindexed(&self) -> impl Iterator<Item = u64> + '_ {
-        self.file.unindexed.iter().copied().filter(|number| self.listed.blocks.contains(number))
+    pub(super) fn unindexed_blocks(&self) -> impl Iterator<Item = u64> + '_ {
+        self.file
+            .unindexed_blocks
+            .iter()
+            .copied()
+            .filter(|number| self.catalog_entry.blocks.contains(number))
     }
 
     /// Marks the run as damaged unless it lists an intact block under the block's hash.
-    pub(super) fn check_block(&self, number: u64, hash: &B256) {
+    pub(super) fn verify_block_indexed(&self, number: u64, hash: &B256) {
         // The result is recorded in `damage`.
         let _ = self.read(|run| {
-            let found =
-                run.find(keys::block_hash(hash), &(number..number + 1), Order::Ascending)?;
-            if found.is_empty() { Err(run.lacks(number)) } else { Ok(()) }
+            let found = run.find(
+                keys::block_hash_key(hash),
+                &(number..number + 1),
+                SearchOrder::Ascending,
+            )?;
+            if found.is_empty() { Err(run.missing_block_error(number)) } else { Ok(()) }
         });
     }
 
@@ -85,7 +96,7 @@ impl IndexRun {
     /// fail.
     pub(super) fn read<T>(
         &self,
-        read: impl FnOnce(&Run) -> Result<T, StorageError>,
+        read: impl FnOnce(&IndexRunReader) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         let run = self.file.run.as_ref().filter(|_| self.damage().is_none());
         read(run.ok_or(StorageError::IndexIncomplete)?).map_err(|error| {
@@ -97,7 +108,7 @@ impl IndexRun {
 
 /// The location of the postings of a block range.
 #[derive(Clone, Debug)]
-enum Source {
+enum PostingSource {
     Run(IndexRun),
     /// The run was damaged and has not been rebuilt yet.
     Missing,
@@ -105,80 +116,80 @@ enum Source {
 }
 
 /// Disjoint block ranges in ascending order, each with the location of its postings.
-type Spans = Arc<[(Range<u64>, Source)]>;
+type IndexSpans = Arc<[(Range<u64>, PostingSource)]>;
 
 /// Maps index keys to the blocks of one chain that contain them.
 #[derive(Debug)]
-pub(super) struct Index {
-    state: RwLock<State>,
+pub(super) struct BlockIndex {
+    state: RwLock<BlockIndexState>,
     /// Cache of decoded pages, keyed by run and page. Scrubs and merges bypass it.
-    pub(super) pages: Cache<(u64, u64), Vec<Posting>>,
+    pub(super) page_cache: BoundedCache<(u64, u64), Vec<IndexPosting>>,
 }
 
 /// The part of the block index that changes when blocks are appended or sealed.
 #[derive(Debug, Default)]
-struct State {
+struct BlockIndexState {
     /// The indexed block ranges, in ascending order.
-    spans: Spans,
-    memory: BTreeSet<Posting>,
+    spans: IndexSpans,
+    unsealed_postings: BTreeSet<IndexPosting>,
 }
 
-impl Index {
+impl BlockIndex {
     pub(super) fn new() -> Self {
-        Self { state: RwLock::default(), pages: Cache::new(INDEX_CACHE_BYTES_MAX) }
+        Self { state: RwLock::default(), page_cache: BoundedCache::new(INDEX_CACHE_BYTES_MAX) }
     }
 
     /// Returns the estimated memory of the postings of unsealed blocks, in bytes. Their tree is
     /// about two thirds full.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.state.read().memory.len() * size_of::<Posting>() * 3 / 2
+        self.state.read().unsealed_postings.len() * size_of::<IndexPosting>() * 3 / 2
     }
 
     /// Replaces the list of index runs that searches use.
-    pub(super) fn publish(&self, extent: Extent, runs: Vec<IndexRun>) {
+    pub(super) fn publish(&self, extent: BlockExtent, runs: Vec<IndexRun>) {
         let mut spans = Vec::new();
         let mut next = extent.first;
         for run in runs {
-            let blocks = run.listed.blocks.clone();
-            spans.push((next..blocks.start, Source::Missing));
+            let blocks = run.catalog_entry.blocks.clone();
+            spans.push((next..blocks.start, PostingSource::Missing));
             next = blocks.end;
-            spans.push((blocks, Source::Run(run)));
+            spans.push((blocks, PostingSource::Run(run)));
         }
-        spans.push((next..extent.sealed, Source::Missing));
-        spans.push((extent.sealed..u64::MAX, Source::Memory));
+        spans.push((next..extent.sealed, PostingSource::Missing));
+        spans.push((extent.sealed..u64::MAX, PostingSource::Memory));
         spans.retain(|(blocks, _)| !blocks.is_empty());
         self.state.write().spans = spans.into();
     }
 
     pub(super) fn runs(&self) -> Vec<IndexRun> {
-        let run = |(_, source): &(_, Source)| match source {
-            Source::Run(run) => Some(run.clone()),
+        let run = |(_, source): &(_, PostingSource)| match source {
+            PostingSource::Run(run) => Some(run.clone()),
             _ => None,
         };
         self.state.read().spans.iter().filter_map(run).collect()
     }
 
     /// Returns the highest range of sealed blocks that no run covers.
-    pub(super) fn missing(&self) -> Option<Range<u64>> {
+    pub(super) fn last_missing_range(&self) -> Option<Range<u64>> {
         let state = self.state.read();
-        let span = state.spans.iter().rfind(|(_, source)| matches!(source, Source::Missing));
+        let span = state.spans.iter().rfind(|(_, source)| matches!(source, PostingSource::Missing));
         span.map(|(blocks, _)| blocks.clone())
     }
 
     /// Replaces the postings in memory.
-    pub(super) fn load(&self, postings: Vec<Posting>) {
-        self.state.write().memory = postings.into_iter().collect();
+    pub(super) fn load_unsealed_postings(&self, postings: Vec<IndexPosting>) {
+        self.state.write().unsealed_postings = postings.into_iter().collect();
     }
 
-    pub(super) fn insert(&self, number: u64, keys: &[Key]) {
-        self.state.write().memory.extend(keys.iter().map(|key| (*key, number)));
+    pub(super) fn insert(&self, number: u64, keys: &[IndexKey]) {
+        self.state.write().unsealed_postings.extend(keys.iter().map(|key| (*key, number)));
     }
 
-    pub(super) fn remove(&self, postings: &[Posting]) {
-        for postings in postings.chunks(REMOVED_AT_ONCE) {
+    pub(super) fn remove(&self, postings: &[IndexPosting]) {
+        for postings in postings.chunks(REMOVAL_BATCH_LEN) {
             let mut state = self.state.write();
             for posting in postings {
-                state.memory.remove(posting);
+                state.unsealed_postings.remove(posting);
             }
         }
     }
@@ -190,13 +201,14 @@ impl Index {
     /// block cannot be read.
     pub(super) fn lookup<T>(
         &self,
-        key: Key,
+        key: IndexKey,
         mut check: impl FnMut(u64) -> Result<Option<T>, StorageError>,
     ) -> Result<Option<T>, StorageError> {
-        let (spans, unsealed_hits) = self.view(key, &(0..u64::MAX), Order::Descending);
+        let (spans, unsealed_hits) = self.snapshot(key, &(0..u64::MAX), SearchOrder::Descending);
         let mut failure = None;
         for (blocks, source) in spans.iter().rev() {
-            let found = self.find_in(source, key, blocks, Order::Descending, &unsealed_hits);
+            let found =
+                self.find_in_source(source, key, blocks, SearchOrder::Descending, &unsealed_hits);
             for number in found.map_err(|error| failure = Some(error)).unwrap_or_default() {
                 match check(number) {
                     Ok(None) => {}
@@ -208,7 +220,7 @@ impl Index {
         if let Some(failure) = failure {
             return Err(failure);
         }
-        for number in self.unindexed(&spans) {
+        for number in self.unindexed_blocks(&spans) {
             if let Some(found) = check(number).map_err(|_| StorageError::IndexIncomplete)? {
                 return Ok(Some(found));
             }
@@ -218,17 +230,17 @@ impl Index {
 
     /// Returns the blocks whose keys are unknown, because they could not be read when they were
     /// indexed.
-    fn unindexed(&self, spans: &Spans) -> Vec<u64> {
+    fn unindexed_blocks(&self, spans: &IndexSpans) -> Vec<u64> {
         let state = self.state.read();
-        let in_memory = state.memory.range((UNINDEXED, 0)..(UNINDEXED + 1, 0));
+        let in_memory = state.unsealed_postings.range((UNINDEXED_KEY, 0)..(UNINDEXED_KEY + 1, 0));
         let mut blocks: Vec<u64> = in_memory.map(|(_, number)| *number).collect();
         // Include the current spans, which cover the blocks that were sealed after `spans` was
         // read.
         let sealed_since =
             if Arc::ptr_eq(spans, &state.spans) { &[][..] } else { &state.spans[..] };
         for (_, source) in spans.iter().chain(sealed_since) {
-            if let Source::Run(run) = source {
-                blocks.extend(run.unindexed());
+            if let PostingSource::Run(run) = source {
+                blocks.extend(run.unindexed_blocks());
             }
         }
         blocks
@@ -236,17 +248,17 @@ impl Index {
 
     /// Returns the first blocks of a range, in `order`, that may contain a key. The result is empty
     /// only if no such block exists.
-    pub(super) fn find(
+    pub(super) fn find_blocks(
         &self,
-        key: Key,
+        key: IndexKey,
         blocks: &Range<u64>,
-        order: Order,
+        order: SearchOrder,
     ) -> Result<Vec<u64>, StorageError> {
-        let (spans, unsealed_hits) = self.view(key, blocks, order);
+        let (spans, unsealed_hits) = self.snapshot(key, blocks, order);
         for (span, source) in order.take(spans.iter(), usize::MAX) {
             let part = span.start.max(blocks.start)..span.end.min(blocks.end);
             if !part.is_empty() {
-                let found = self.find_in(source, key, &part, order, &unsealed_hits)?;
+                let found = self.find_in_source(source, key, &part, order, &unsealed_hits)?;
                 if !found.is_empty() {
                     return Ok(found);
                 }
@@ -257,34 +269,39 @@ impl Index {
 
     /// Reads the spans and the postings in memory under one lock: sealing moves postings from one
     /// to the other.
-    fn view(&self, key: Key, blocks: &Range<u64>, order: Order) -> (Spans, Vec<u64>) {
+    fn snapshot(
+        &self,
+        key: IndexKey,
+        blocks: &Range<u64>,
+        order: SearchOrder,
+    ) -> (IndexSpans, Vec<u64>) {
         let state = self.state.read();
         let table = state.spans.last().map_or(0, |(blocks, _)| blocks.start);
         let start = blocks.start.max(table).min(blocks.end);
-        let postings = state.memory.range((key, start)..(key, blocks.end));
-        (state.spans.clone(), order.take(postings.map(|(_, block)| *block), BATCH_BLOCKS))
+        let postings = state.unsealed_postings.range((key, start)..(key, blocks.end));
+        (state.spans.clone(), order.take(postings.map(|(_, block)| *block), QUERY_BLOCK_COUNT_MAX))
     }
 
-    fn find_in(
+    fn find_in_source(
         &self,
-        source: &Source,
-        key: Key,
+        source: &PostingSource,
+        key: IndexKey,
         blocks: &Range<u64>,
-        order: Order,
+        order: SearchOrder,
         unsealed_hits: &[u64],
     ) -> Result<Vec<u64>, StorageError> {
         match source {
-            Source::Run(file) => file.read(|run| {
-                run.find_with(key, blocks, order, &|page| {
-                    self.pages.get_or_load((file.listed.id, page), || {
-                        let postings = run.page(page)?;
+            PostingSource::Run(file) => file.read(|run| {
+                run.find_with_reader(key, blocks, order, &|page| {
+                    self.page_cache.get_or_load((file.catalog_entry.id, page), || {
+                        let postings = run.read_page(page)?;
                         let bytes = size_of_val(&postings[..]);
                         Ok((postings, bytes))
                     })
                 })
             }),
-            Source::Missing => Err(StorageError::IndexIncomplete),
-            Source::Memory => Ok(unsealed_hits.to_vec()),
+            PostingSource::Missing => Err(StorageError::IndexIncomplete),
+            PostingSource::Memory => Ok(unsealed_hits.to_vec()),
         }
     }
 }
@@ -292,29 +309,35 @@ impl Index {
 /// An intersection of posting lists, which finds the blocks that contain at least one key of every
 /// constraint. It is a leapfrog join, so its cost is proportional to the shortest list.
 #[derive(Debug)]
-pub(super) struct Search {
-    constraints: Vec<Vec<KeyCursor>>,
+pub(super) struct PostingIntersection {
+    constraints: Vec<Vec<PostingListCursor>>,
     /// The block range that remains to be searched.
     blocks: Range<u64>,
-    order: Order,
+    order: SearchOrder,
 }
 
 /// A cursor over the blocks that contain one index key.
 #[derive(Debug)]
-struct KeyCursor {
-    key: Key,
+struct PostingListCursor {
+    key: IndexKey,
     /// The next blocks with the key; `None` after the last.
-    ahead: Option<VecDeque<u64>>,
+    next_blocks: Option<VecDeque<u64>>,
 }
 
-impl Search {
-    pub(super) fn new(constraints: &[Vec<Key>], blocks: Range<u64>, order: Order) -> Self {
-        let cursor = |key: &Key| KeyCursor { key: *key, ahead: Some(VecDeque::new()) };
-        let cursors = |keys: &Vec<Key>| keys.iter().chain(&[UNINDEXED]).map(cursor).collect();
+impl PostingIntersection {
+    pub(super) fn new(
+        constraints: &[Vec<IndexKey>],
+        blocks: Range<u64>,
+        order: SearchOrder,
+    ) -> Self {
+        let cursor =
+            |key: &IndexKey| PostingListCursor { key: *key, next_blocks: Some(VecDeque::new()) };
+        let cursors =
+            |keys: &Vec<IndexKey>| keys.iter().chain(&[UNINDEXED_KEY]).map(cursor).collect();
         Self { constraints: constraints.iter().map(cursors).collect(), blocks, order }
     }
 
-    pub(super) fn next(&mut self, index: &Index) -> Result<Option<u64>, StorageError> {
+    pub(super) fn next(&mut self, index: &BlockIndex) -> Result<Option<u64>, StorageError> {
         let mut matching_count = 0;
         for constraint_index in (0..self.constraints.len()).cycle().take(SEARCH_STEPS_MAX) {
             if self.blocks.is_empty() || matching_count == self.constraints.len() {
@@ -326,8 +349,8 @@ impl Search {
                 let candidate_range =
                     match (cursor.peek(index, &self.blocks, self.order)?, self.order) {
                         (None, _) => continue,
-                        (Some(block), Order::Ascending) => block..self.blocks.end,
-                        (Some(block), Order::Descending) => self.blocks.start..block + 1,
+                        (Some(block), SearchOrder::Ascending) => block..self.blocks.end,
+                        (Some(block), SearchOrder::Descending) => self.blocks.start..block + 1,
                     };
                 if candidate_range.end - candidate_range.start > remaining.end - remaining.start {
                     remaining = candidate_range;
@@ -337,30 +360,30 @@ impl Search {
             self.blocks = remaining;
         }
         Ok(match self.order {
-            Order::Ascending => self.blocks.next(),
-            Order::Descending => self.blocks.next_back(),
+            SearchOrder::Ascending => self.blocks.next(),
+            SearchOrder::Descending => self.blocks.next_back(),
         })
     }
 }
 
-impl KeyCursor {
+impl PostingListCursor {
     /// Returns the first block of the range with the key. The range only shrinks from call to call.
     fn peek(
         &mut self,
-        index: &Index,
+        index: &BlockIndex,
         blocks: &Range<u64>,
-        order: Order,
+        order: SearchOrder,
     ) -> Result<Option<u64>, StorageError> {
-        let Some(next_blocks) = &mut self.ahead else { return Ok(None) };
+        let Some(next_blocks) = &mut self.next_blocks else { return Ok(None) };
         while next_blocks.front().is_some_and(|block| !blocks.contains(block)) {
             next_blocks.pop_front();
         }
         if next_blocks.is_empty() {
-            *next_blocks = index.find(self.key, blocks, order)?.into();
+            *next_blocks = index.find_blocks(self.key, blocks, order)?.into();
         }
         let next = next_blocks.front().copied();
         if next.is_none() {
-            self.ahead = None;
+            self.next_blocks = None;
         }
         Ok(next)
     }

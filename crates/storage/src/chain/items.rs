@@ -7,9 +7,9 @@ use alloy_rlp::{Decodable, EMPTY_LIST_CODE, Header};
 /// The items of an RLP list's payload, each with its header. Iteration stops at malformed bytes,
 /// which stay in the field.
 #[derive(Clone, Debug)]
-pub(super) struct Items<'a>(pub(super) &'a [u8]);
+pub(super) struct RlpItems<'a>(pub(super) &'a [u8]);
 
-impl<'a> Iterator for Items<'a> {
+impl<'a> Iterator for RlpItems<'a> {
     type Item = &'a [u8];
 
     fn next(&mut self) -> Option<&'a [u8]> {
@@ -20,53 +20,53 @@ impl<'a> Iterator for Items<'a> {
 }
 
 /// Returns the payload of the RLP item at the front of `bytes`.
-pub(super) fn payload(mut bytes: &[u8]) -> Option<&[u8]> {
+pub(super) fn rlp_payload(mut bytes: &[u8]) -> Option<&[u8]> {
     let length = Header::decode(&mut bytes).ok()?.payload_length;
     bytes.get(..length)
 }
 
 /// A view of a stored transaction's RLP, whose fields are read on demand.
-pub(super) struct TransactionItem<'a> {
+pub(super) struct RlpTransactionView<'a> {
     pub(super) sender: Address,
     /// The transaction's EIP-2718 encoding.
     raw: &'a [u8],
 }
 
-impl<'a> TransactionItem<'a> {
+impl<'a> RlpTransactionView<'a> {
     pub(super) fn parse(item: &'a [u8]) -> Option<Self> {
-        let mut fields = payload(item)?;
-        Some(Self { sender: Address::decode(&mut fields).ok()?, raw: payload(fields)? })
+        let mut fields = rlp_payload(item)?;
+        Some(Self { sender: Address::decode(&mut fields).ok()?, raw: rlp_payload(fields)? })
     }
 
     /// Appends the bytes that the transaction's hash covers, which exclude a blob sidecar.
-    pub(super) fn write_preimage(&self, out: &mut Vec<u8>) {
-        let (tx_type, fields) = self.split();
+    pub(super) fn write_hash_preimage(&self, out: &mut Vec<u8>) {
+        let (tx_type, fields) = self.split_type_and_fields();
         out.extend(tx_type);
         out.extend_from_slice(fields);
     }
 
     pub(super) fn nonce(&self) -> Option<u64> {
-        let (tx_type, fields) = self.split();
+        let (tx_type, fields) = self.split_type_and_fields();
         // The fields of a typed transaction begin with the chain id.
-        u64::decode(&mut Items(payload(fields)?).nth(tx_type.is_some().into())?).ok()
+        u64::decode(&mut RlpItems(rlp_payload(fields)?).nth(tx_type.is_some().into())?).ok()
     }
 
     /// Returns the first field that has the length of an address. It is the recipient of any
     /// ordinary call.
     pub(super) fn likely_recipient(&self) -> Option<Address> {
         // A type byte reads as an item of its own.
-        let fields = payload(Items(self.raw).last()?)?;
-        Items(fields).find_map(|mut field| Address::decode(&mut field).ok())
+        let fields = rlp_payload(RlpItems(self.raw).last()?)?;
+        RlpItems(fields).find_map(|mut field| Address::decode(&mut field).ok())
     }
 
     /// Returns the type byte, if there is one, and the RLP list of the fields without a blob
     /// sidecar.
-    fn split(&self) -> (Option<u8>, &'a [u8]) {
+    fn split_type_and_fields(&self) -> (Option<u8>, &'a [u8]) {
         let [tx_type @ 0..EMPTY_LIST_CODE, list @ ..] = self.raw else { return (None, self.raw) };
         // Only a transaction with a sidecar begins with a nested list.
         if *tx_type == EIP4844_TX_TYPE_ID
             && let Some(inner @ [EMPTY_LIST_CODE..=u8::MAX, ..]) =
-                payload(list).and_then(|fields| Items(fields).next())
+                rlp_payload(list).and_then(|fields| RlpItems(fields).next())
         {
             return (Some(*tx_type), inner);
         }
@@ -75,23 +75,23 @@ impl<'a> TransactionItem<'a> {
 }
 
 /// A view of a stored receipt's RLP, whose logs are read on demand.
-pub(super) struct ReceiptItem<'a> {
+pub(super) struct RlpReceiptView<'a> {
     pub(super) cumulative_gas_used: u64,
-    pub(super) logs: Items<'a>,
+    pub(super) logs: RlpItems<'a>,
 }
 
-impl<'a> ReceiptItem<'a> {
+impl<'a> RlpReceiptView<'a> {
     pub(super) fn parse(item: &'a [u8]) -> Option<Self> {
-        let mut fields = Items(payload(item)?);
+        let mut fields = RlpItems(rlp_payload(item)?);
         let cumulative_gas_used = u64::decode(&mut fields.nth(1)?).ok()?;
-        Some(Self { cumulative_gas_used, logs: Items(payload(fields.0)?) })
+        Some(Self { cumulative_gas_used, logs: RlpItems(rlp_payload(fields.0)?) })
     }
 }
 
 /// Returns the address and the topics of a stored log.
 pub(super) fn parse_log(item: &[u8]) -> Option<(Address, impl Iterator<Item = B256>)> {
-    let mut fields = payload(item)?;
+    let mut fields = rlp_payload(item)?;
     let address = Address::decode(&mut fields).ok()?;
-    let (topics, _) = payload(fields)?.as_chunks::<33>();
+    let (topics, _) = rlp_payload(fields)?.as_chunks::<33>();
     Some((address, topics.iter().map(|topic| B256::from_slice(&topic[1..]))))
 }

@@ -1,25 +1,27 @@
 //! Shares the immutable files of a chain with the next generation.
 
-use super::{blocks::Blocks, catalog};
-use crate::{StorageError, datadir::sync_dir, mdbx::env::ReadTx};
+use super::{blocks::BlockStore, catalog};
+use crate::{StorageError, datadir::sync_dir, mdbx::env::MdbxReadTx};
 use std::{
     fs::{self, File},
     io,
     path::Path,
 };
 
-impl Blocks {
+impl BlockStore {
     /// Hard-links the catalog's segment files and index runs into the chain folder `to`, and
     /// returns the read transaction whose catalog lists them.
     ///
     /// Unlisted files are left out: both generations may write a file of that name later.
-    pub(crate) fn link_files(&self, to: &Path) -> Result<ReadTx<'_>, StorageError> {
+    pub(crate) fn link_files(&self, to: &Path) -> Result<MdbxReadTx<'_>, StorageError> {
         let _guard = self.maintenance.lock();
-        let tx = self.env.read()?;
+        let tx = self.env.begin_read()?;
         let folder = to.join(self.segments.folder().file_name().unwrap_or_default());
         fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;
-        let segments = catalog::segments(&tx, 0)?.into_iter().map(|s| self.segments.path(s.id));
-        let runs = catalog::runs(&tx)?.into_iter().flatten().map(|run| self.run_path(run.id));
+        let segments =
+            catalog::read_segment_entries(&tx, 0)?.into_iter().map(|s| self.segments.path(s.id));
+        let runs =
+            catalog::read_run_entries(&tx)?.into_iter().flatten().map(|run| self.run_path(run.id));
         // A missing file is repaired later, as it would have been in this generation.
         for file in segments.chain(runs).filter(|file| file.exists()) {
             let link = folder.join(file.file_name().unwrap_or_default());

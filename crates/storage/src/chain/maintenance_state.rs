@@ -1,43 +1,43 @@
 //! The state that is shared by all work that adds or deletes segment files and index runs.
 
-use super::merge::Merge;
+use super::merge::IndexRunMerge;
 use crate::datadir;
 use std::path::Path;
 
 /// The state of the background work that seals, indexes and prunes stored blocks.
 #[derive(Debug)]
-pub(super) struct MaintenanceState {
-    pub(super) next_file: u64,
-    pub(super) merge: Option<Merge>,
+pub(super) struct BlockMaintenanceState {
+    pub(super) next_file_id: u64,
+    pub(super) merge: Option<IndexRunMerge>,
     /// Whether unlisted files, other than the current merge's output, have been deleted.
-    pub(super) is_swept: bool,
+    pub(super) are_unlisted_files_removed: bool,
     /// Whether the files have been handed over to a retired generation, so that their paths are no
     /// longer valid.
     pub(super) is_frozen: bool,
 }
 
-impl MaintenanceState {
-    pub(super) fn new(next_file: u64) -> Self {
-        Self { next_file, merge: None, is_swept: false, is_frozen: false }
+impl BlockMaintenanceState {
+    pub(super) fn new(next_file_id: u64) -> Self {
+        Self { next_file_id, merge: None, are_unlisted_files_removed: false, is_frozen: false }
     }
 
     /// Abandons the merge in progress, because its input runs are about to change.
     pub(super) fn abandon_merge(&mut self) {
         if let Some(merge) = self.merge.take() {
-            remove(&merge.path);
+            remove_unlisted_file(&merge.path);
         }
     }
 
-    pub(super) fn file_id(&mut self) -> u64 {
-        self.next_file += 1;
-        self.next_file - 1
+    pub(super) fn allocate_file_id(&mut self) -> u64 {
+        self.next_file_id += 1;
+        self.next_file_id - 1
     }
 }
 
 /// Deletes a file that the catalog does not list. If that fails, the cleanup after the next start
 /// tries again.
-pub(super) fn remove(path: &Path) {
-    if let Err(error) = datadir::remove_file(path) {
+pub(super) fn remove_unlisted_file(path: &Path) {
+    if let Err(error) = datadir::remove_file_if_exists(path) {
         tracing::warn!(
             %error,
             "failed to delete an obsolete block storage file; will retry after the next start"

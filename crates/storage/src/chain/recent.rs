@@ -3,7 +3,7 @@
 
 use crate::TransactionLocation;
 use alloy_primitives::{B256, map::B256Map};
-use blockraft_primitives::{SealedBlock, body_memory_bytes, limits::RECENT_BLOCK_BYTES_MAX};
+use blockraft_primitives::{SealedBlock, block_body_memory_bytes, limits::RECENT_BLOCK_BYTES_MAX};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The minimum memory that a cached block counts for, in bytes. It limits the cache to 128
@@ -15,25 +15,25 @@ const BLOCK_BYTES_MIN: usize = RECENT_BLOCK_BYTES_MAX / 128;
 pub(crate) struct RecentBlocks {
     /// Each block with its estimated memory, in bytes.
     blocks: BTreeMap<u64, (Arc<SealedBlock>, usize)>,
-    hashes: B256Map<u64>,
-    transactions: B256Map<TransactionLocation>,
+    numbers_by_hash: B256Map<u64>,
+    transaction_locations: B256Map<TransactionLocation>,
 }
 
 impl RecentBlocks {
     pub(crate) fn insert(&mut self, block: Arc<SealedBlock>) {
         let number = block.number();
-        self.hashes.insert(block.hash(), number);
+        self.numbers_by_hash.insert(block.hash(), number);
         for (index, tx) in block.transactions.iter().enumerate() {
             let location = TransactionLocation { block: number, index };
-            self.transactions.insert(*tx.tx_hash(), location);
+            self.transaction_locations.insert(*tx.tx_hash(), location);
         }
-        let bytes = body_memory_bytes(&block.transactions, &block.receipts);
+        let bytes = block_body_memory_bytes(&block.transactions, &block.receipts);
         self.blocks.insert(number, (block, bytes));
     }
 
     /// Evicts the blocks up to `persisted`, except for the newest that fit into the limit: clients
     /// request those most often.
-    pub(crate) fn shrink(&mut self, persisted: u64) {
+    pub(crate) fn evict_persisted(&mut self, persisted: u64) {
         let mut total = 0;
         let excess = self.blocks.range(..=persisted).rev().find(|(_, (_, bytes))| {
             total += BLOCK_BYTES_MIN.max(*bytes);
@@ -56,9 +56,9 @@ impl RecentBlocks {
     }
 
     fn unindex(&mut self, block: &SealedBlock) {
-        self.hashes.remove(&block.hash());
+        self.numbers_by_hash.remove(&block.hash());
         for tx in &block.transactions {
-            self.transactions.remove(tx.tx_hash());
+            self.transaction_locations.remove(tx.tx_hash());
         }
     }
 
@@ -67,16 +67,16 @@ impl RecentBlocks {
     }
 
     /// Returns the estimated memory of the blocks, in bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.blocks.values().map(|(_, bytes)| bytes + size_of::<SealedBlock>()).sum()
     }
 
-    pub(crate) fn number_of(&self, hash: &B256) -> Option<u64> {
-        self.hashes.get(hash).copied()
+    pub(crate) fn block_number(&self, hash: &B256) -> Option<u64> {
+        self.numbers_by_hash.get(hash).copied()
     }
 
-    pub(crate) fn transaction(&self, hash: &B256) -> Option<TransactionLocation> {
-        self.transactions.get(hash).copied()
+    pub(crate) fn transaction_location(&self, hash: &B256) -> Option<TransactionLocation> {
+        self.transaction_locations.get(hash).copied()
     }
 }
 
@@ -88,7 +88,7 @@ mod tests {
 
     /// Inserts blocks 1 to 200, each with a log of `log_bytes`, and returns the oldest one that
     /// remains after eviction.
-    fn oldest_kept(log_bytes: usize, persisted: u64) -> Option<u64> {
+    fn oldest_retained(log_bytes: usize, persisted: u64) -> Option<u64> {
         let log = Log::new_unchecked(Address::ZERO, Vec::new(), Bytes::from(vec![0; log_bytes]));
         let mut recent = RecentBlocks::default();
         for number in 1..=200 {
@@ -100,15 +100,15 @@ mod tests {
                 withdrawals: None,
             }));
         }
-        recent.shrink(persisted);
-        assert_eq!(recent.hashes.len(), recent.blocks.len());
+        recent.evict_persisted(persisted);
+        assert_eq!(recent.numbers_by_hash.len(), recent.blocks.len());
         recent.blocks.keys().next().copied()
     }
 
     #[test]
     fn block_cache_evicts_only_persisted_blocks_at_its_byte_limit() {
-        assert_eq!(oldest_kept(0, 200), Some(73));
-        assert_eq!(oldest_kept(RECENT_BLOCK_BYTES_MAX / 4, 200), Some(198));
-        assert_eq!(oldest_kept(RECENT_BLOCK_BYTES_MAX, 150), Some(151));
+        assert_eq!(oldest_retained(0, 200), Some(73));
+        assert_eq!(oldest_retained(RECENT_BLOCK_BYTES_MAX / 4, 200), Some(198));
+        assert_eq!(oldest_retained(RECENT_BLOCK_BYTES_MAX, 150), Some(151));
     }
 }

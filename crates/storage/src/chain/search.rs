@@ -1,19 +1,19 @@
 //! Searches for the blocks that hold certain logs, or transactions of an account.
 
 use super::{
-    blocks::Blocks,
-    index::Search,
-    keys::{self, Key},
+    blocks::BlockStore,
+    index::PostingIntersection,
+    keys::{self, IndexKey},
 };
-use crate::{LogQuery, Order, StorageError};
+use crate::{EventLogQuery, SearchOrder, StorageError};
 use alloy_primitives::Address;
 use blockraft_primitives::CommittedBlock;
 use std::{collections::VecDeque, convert::Infallible, ops::Range, sync::Arc};
 
 /// The criteria of a block search.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Wanted<'a> {
-    Logs(&'a LogQuery),
+pub(crate) enum BlockSearchCriteria<'a> {
+    Logs(&'a EventLogQuery),
     Account(Address),
     Sender(Address),
 }
@@ -23,60 +23,60 @@ pub(crate) enum Wanted<'a> {
 /// no MDBX transaction.
 #[derive(Debug)]
 pub struct BlockSearch {
-    blocks: Arc<Blocks>,
-    constraints: Vec<Vec<Key>>,
+    blocks: Arc<BlockStore>,
+    constraints: Vec<Vec<IndexKey>>,
     /// Whether the constraints name only the keys of logs.
     is_for_logs: bool,
-    order: Order,
-    stored: Search,
+    order: SearchOrder,
+    index_search: PostingIntersection,
     /// The blocks of the range that were not on disk when the search started, in ascending order.
-    queued: VecDeque<CommittedBlock>,
+    unpersisted: VecDeque<CommittedBlock>,
 }
 
 impl BlockSearch {
     pub(crate) fn new(
-        blocks: Arc<Blocks>,
-        criteria: Wanted<'_>,
+        blocks: Arc<BlockStore>,
+        criteria: BlockSearchCriteria<'_>,
         range: Range<u64>,
-        order: Order,
+        order: SearchOrder,
         mut unpersisted: VecDeque<CommittedBlock>,
     ) -> Self {
         let constraints = match criteria {
-            Wanted::Logs(query) => keys::of_logs(query),
-            Wanted::Account(address) => keys::of_account(&address),
-            Wanted::Sender(address) => keys::of_sender(&address),
+            BlockSearchCriteria::Logs(query) => keys::log_constraints(query),
+            BlockSearchCriteria::Account(address) => keys::account_constraints(&address),
+            BlockSearchCriteria::Sender(address) => keys::sender_constraints(&address),
         };
         unpersisted.retain(|unpersisted| range.contains(&unpersisted.block.number()));
         let end = unpersisted.front().map_or(range.end, |unpersisted| unpersisted.block.number());
-        let index_search = Search::new(&constraints, range.start..end, order);
-        let is_for_logs = matches!(criteria, Wanted::Logs(_));
-        Self { blocks, constraints, is_for_logs, order, stored: index_search, queued: unpersisted }
+        let index_search = PostingIntersection::new(&constraints, range.start..end, order);
+        let is_for_logs = matches!(criteria, BlockSearchCriteria::Logs(_));
+        Self { blocks, constraints, is_for_logs, order, index_search, unpersisted }
     }
 
-    fn next_stored(&mut self) -> Option<Result<u64, StorageError>> {
-        self.stored.next(&self.blocks.index).transpose()
+    fn next_persisted(&mut self) -> Option<Result<u64, StorageError>> {
+        self.index_search.next(&self.blocks.index).transpose()
     }
 
-    fn next_queued(&mut self) -> Option<u64> {
+    fn next_unpersisted(&mut self) -> Option<u64> {
         loop {
             let CommittedBlock { block, diff, .. } = match self.order {
-                Order::Ascending => self.queued.pop_front()?,
-                Order::Descending => self.queued.pop_back()?,
+                SearchOrder::Ascending => self.unpersisted.pop_front()?,
+                SearchOrder::Descending => self.unpersisted.pop_back()?,
             };
             if block.transactions.is_empty() {
                 continue;
             }
             let Ok(keys) =
-                self.blocks.queued_keys.get_or_load((block.hash(), self.is_for_logs), || {
+                self.blocks.unpersisted_keys.get_or_load((block.hash(), self.is_for_logs), || {
                     let keys = if self.is_for_logs {
-                        keys::of_logs_in(&block)
+                        keys::block_log_keys(&block)
                     } else {
-                        keys::of_block(&block, &keys::touched(&block, &diff))
+                        keys::block_keys(&block, &keys::touched_account_keys(&block, &diff))
                     };
-                    let bytes = keys.capacity() * size_of::<Key>();
+                    let bytes = keys.capacity() * size_of::<IndexKey>();
                     Ok::<_, Infallible>((keys, bytes))
                 });
-            let matches_constraint = |constraint: &Vec<Key>| {
+            let matches_constraint = |constraint: &Vec<IndexKey>| {
                 constraint.iter().any(|key| keys.binary_search(key).is_ok())
             };
             if self.constraints.iter().all(matches_constraint) {
@@ -91,8 +91,12 @@ impl Iterator for BlockSearch {
 
     fn next(&mut self) -> Option<Self::Item> {
         match self.order {
-            Order::Ascending => self.next_stored().or_else(|| self.next_queued().map(Ok)),
-            Order::Descending => self.next_queued().map(Ok).or_else(|| self.next_stored()),
+            SearchOrder::Ascending => {
+                self.next_persisted().or_else(|| self.next_unpersisted().map(Ok))
+            }
+            SearchOrder::Descending => {
+                self.next_unpersisted().map(Ok).or_else(|| self.next_persisted())
+            }
         }
     }
 }

@@ -2,14 +2,14 @@
 
 /// The direction of a search over blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum SearchOrder {
     /// Oldest block first.
     Ascending,
     /// Newest block first.
     Descending,
 }
 
-impl Order {
+impl SearchOrder {
     /// Returns the first `count` items in this order. `items` must be ascending.
     pub(super) fn take<T>(self, items: impl DoubleEndedIterator<Item = T>, count: usize) -> Vec<T> {
         match self {

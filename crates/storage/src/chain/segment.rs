@@ -14,11 +14,11 @@
 //! them. A segment without a large block is written in format 1.
 
 use super::{
-    cache::Cache,
+    cache::BoundedCache,
     checksum,
-    file::{FileReader, FileWriter},
-    record::{Part, Values},
-    slices::{Outline, SLICE_BYTES, SlicedBlock},
+    file::{ImmutableFileReader, ImmutableFileWriter},
+    record::{BlockPart, EncodedBlockParts},
+    slices::{BlockOutline, SLICE_TARGET_BYTES, SlicedBlock},
 };
 use crate::StorageError;
 use alloy_primitives::Bytes;
@@ -34,21 +34,21 @@ use std::{
 use zstd::bulk::{Compressor, Decompressor};
 
 /// Target frame size in bytes. A frame is closed after the first value that reaches it.
-const FRAME_BYTES: usize = 64 * 1024;
+const FRAME_TARGET_BYTES: usize = 64 * 1024;
 const COMPRESSION_LEVEL: i32 = 3;
 /// The identifier of segment format 1. The checksum of the frame table includes the identifier.
-const FORMAT_1: &[u8] = b"segment 1";
-const FORMAT_2: &[u8] = b"segment 2";
+const SEGMENT_FORMAT_1: &[u8] = b"segment 1";
+const SEGMENT_FORMAT_2: &[u8] = b"segment 2";
 /// The minimum combined size of body and receipts, in bytes, at which a block is stored in slices.
-const SLICED_BYTES_MIN: usize = 2 * SLICE_BYTES;
+const SLICED_BLOCK_BYTES_MIN: usize = 2 * SLICE_TARGET_BYTES;
 /// The kind of a frame that holds a block's outline. Lower kinds are those of [`Part::STORED`].
-const OUTLINE: u8 = 3;
+const OUTLINE_FRAME: u8 = 3;
 /// The kind of a frame that holds one slice of a large block.
-const SLICE: u8 = 4;
+const SLICE_FRAME: u8 = 4;
 
 /// The location and size of one zstd frame in a segment file.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Frame {
+struct SegmentFrame {
     part: u8,
     first_block: u64,
     offset: u64,
@@ -59,52 +59,56 @@ struct Frame {
 /// The outline of a sliced block with the locations of its slices, as a segment frame stores it in
 /// postcard.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct StoredOutline {
-    pub(super) outline: Outline,
+pub(super) struct StoredBlockOutline {
+    pub(super) outline: BlockOutline,
     /// The compression dictionary of the slices.
     dictionary: Bytes,
     /// One frame for each slice.
-    frames: Vec<Frame>,
+    frames: Vec<SegmentFrame>,
 }
 
 /// Writes a segment, block by block.
 pub(super) struct SegmentWriter {
-    file: FileWriter,
+    file: ImmutableFileWriter,
     compressor: Compressor<'static>,
-    frames: Vec<Frame>,
+    frames: Vec<SegmentFrame>,
     /// For each part, the first block and the content of its unfinished frame.
-    open: [(u64, Vec<u8>); 3],
+    open_frames: [(u64, Vec<u8>); 3],
 }
 
 impl SegmentWriter {
     pub(super) fn create(path: PathBuf) -> Result<Self, StorageError> {
         let compressor =
             Compressor::new(COMPRESSION_LEVEL).map_err(|error| StorageError::io(&path, error))?;
-        let file = FileWriter::create(path)?;
-        Ok(Self { file, compressor, frames: Vec::new(), open: Default::default() })
+        let file = ImmutableFileWriter::create(path)?;
+        Ok(Self { file, compressor, frames: Vec::new(), open_frames: Default::default() })
     }
 
     /// Appends the next block to the segment.
-    pub(super) fn push(&mut self, number: u64, values: &Values) -> Result<(), StorageError> {
+    pub(super) fn push(
+        &mut self,
+        number: u64,
+        values: &EncodedBlockParts,
+    ) -> Result<(), StorageError> {
         let [header, body, receipts] = values;
         let mut values: [&[u8]; 3] = [header, body, receipts];
         // A damaged block cannot be split into slices, and is stored unchanged.
-        if body.len() + receipts.len() >= SLICED_BYTES_MIN
+        if body.len() + receipts.len() >= SLICED_BLOCK_BYTES_MIN
             && let Ok(block) = SlicedBlock::new(number, body, receipts)
         {
             self.write_slices(number, block)?;
             values[1..].fill(&[]);
         }
         for (part, value) in values.iter().enumerate() {
-            let (first_block, content) = &mut self.open[part];
+            let (first_block, content) = &mut self.open_frames[part];
             if content.is_empty() {
                 *first_block = number;
             }
             let length = u32::try_from(value.len()).expect("no value is longer than 1 GiB");
             content.extend(length.to_be_bytes());
             content.extend_from_slice(value);
-            if content.len() >= FRAME_BYTES {
-                self.end_frame(part)?;
+            if content.len() >= FRAME_TARGET_BYTES {
+                self.finish_frame(part)?;
             }
         }
         Ok(())
@@ -112,14 +116,14 @@ impl SegmentWriter {
 
     /// Completes the file and syncs it. Returns its size.
     pub(super) fn finish(mut self) -> Result<u64, StorageError> {
-        (0..self.open.len()).try_for_each(|part| self.end_frame(part))?;
+        (0..self.open_frames.len()).try_for_each(|part| self.finish_frame(part))?;
         self.frames.sort_by_key(|frame| frame.part);
-        let has_slices = self.frames.last().is_some_and(|frame| frame.part == OUTLINE);
-        self.file.finish(if has_slices { FORMAT_2 } else { FORMAT_1 }, &self.frames)
+        let has_slices = self.frames.last().is_some_and(|frame| frame.part == OUTLINE_FRAME);
+        self.file.finish(if has_slices { SEGMENT_FORMAT_2 } else { SEGMENT_FORMAT_1 }, &self.frames)
     }
 
-    fn end_frame(&mut self, part: usize) -> Result<(), StorageError> {
-        let (first_block, content) = mem::take(&mut self.open[part]);
+    fn finish_frame(&mut self, part: usize) -> Result<(), StorageError> {
+        let (first_block, content) = mem::take(&mut self.open_frames[part]);
         if content.is_empty() {
             return Ok(());
         }
@@ -134,18 +138,19 @@ impl SegmentWriter {
     }
 
     fn write_slices(&mut self, number: u64, block: SlicedBlock) -> Result<(), StorageError> {
-        let dictionary = block.dictionary();
+        let dictionary = block.compression_dictionary();
         let mut compressor = Compressor::with_dictionary(COMPRESSION_LEVEL, &dictionary)
             .map_err(|error| StorageError::io(self.file.path(), error))?;
-        let write =
-            |slice: &Bytes| write_frame(&mut self.file, &mut compressor, SLICE, number, slice);
+        let write = |slice: &Bytes| {
+            write_frame(&mut self.file, &mut compressor, SLICE_FRAME, number, slice)
+        };
         let frames = block.slices.iter().map(write).collect::<Result<_, _>>()?;
-        let stored = StoredOutline { outline: block.outline, dictionary, frames };
+        let stored = StoredBlockOutline { outline: block.outline, dictionary, frames };
         let content = postcard::to_stdvec(&stored).expect("numbers and bytes always serialise");
         self.frames.push(write_frame(
             &mut self.file,
             &mut self.compressor,
-            OUTLINE,
+            OUTLINE_FRAME,
             number,
             &content,
         )?);
@@ -154,26 +159,32 @@ impl SegmentWriter {
 }
 
 fn write_frame(
-    file: &mut FileWriter,
+    file: &mut ImmutableFileWriter,
     compressor: &mut Compressor<'_>,
     part: u8,
     first_block: u64,
     content: &[u8],
-) -> Result<Frame, StorageError> {
+) -> Result<SegmentFrame, StorageError> {
     let compressed =
         compressor.compress(content).map_err(|error| StorageError::io(file.path(), error))?;
     let offset = file.len();
-    let stored = checksum::append(&offset.to_be_bytes(), compressed);
+    let stored = checksum::append_checksum(&offset.to_be_bytes(), compressed);
     file.write(&stored)?;
-    Ok(Frame { part, first_block, offset, stored_bytes: stored.len(), plain_bytes: content.len() })
+    Ok(SegmentFrame {
+        part,
+        first_block,
+        offset,
+        stored_bytes: stored.len(),
+        plain_bytes: content.len(),
+    })
 }
 
 /// An open segment file with its frame table.
 #[derive(Debug)]
-struct Segment {
-    file: FileReader,
+struct SegmentFile {
+    file: ImmutableFileReader,
     /// The frames, sorted by part and first block.
-    frames: Vec<Frame>,
+    frames: Vec<SegmentFrame>,
 }
 
 /// Reads the segment files of a folder. It keeps the last used files open and the last used frames
@@ -181,20 +192,20 @@ struct Segment {
 #[derive(Debug)]
 pub(super) struct SegmentReader {
     folder: PathBuf,
-    files: Cache<u64, Segment>,
+    files: BoundedCache<u64, SegmentFile>,
     /// Cache of frames, keyed by file and offset.
-    pub(super) frames: Cache<(u64, u64), Bytes>,
+    pub(super) frames: BoundedCache<(u64, u64), Bytes>,
     /// Cache of outlines, keyed by file and block.
-    pub(super) outlines: Cache<(u64, u64), StoredOutline>,
+    pub(super) outlines: BoundedCache<(u64, u64), StoredBlockOutline>,
 }
 
 impl SegmentReader {
     pub(super) fn new(folder: &Path) -> Self {
         Self {
             folder: folder.to_owned(),
-            files: Cache::with_count(OPEN_SEGMENT_COUNT_MAX),
-            frames: Cache::new(BLOCK_CACHE_BYTES_MAX),
-            outlines: Cache::new(INDEX_CACHE_BYTES_MAX),
+            files: BoundedCache::with_count_limit(OPEN_SEGMENT_COUNT_MAX),
+            frames: BoundedCache::new(BLOCK_CACHE_BYTES_MAX),
+            outlines: BoundedCache::new(INDEX_CACHE_BYTES_MAX),
         }
     }
 
@@ -212,46 +223,57 @@ impl SegmentReader {
     }
 
     /// Returns all parts of a block, with their checksums.
-    pub(super) fn values(&self, id: u64, number: u64) -> Result<Values, StorageError> {
+    pub(super) fn read_parts(
+        &self,
+        id: u64,
+        number: u64,
+    ) -> Result<EncodedBlockParts, StorageError> {
         // The empty values of a sliced block are read too, so that a scrub covers every frame.
-        let [header, body, receipts] = Part::STORED.map(|part| self.value(id, number, part));
+        let [header, body, receipts] =
+            BlockPart::STORED.map(|part| self.read_part(id, number, part));
         let mut values = [header?, body?, receipts?];
-        if let Some(stored) = self.outline(id, number)? {
-            [values[1], values[2]] = self.open(id)?.join(&stored)?;
+        if let Some(stored) = self.read_outline(id, number)? {
+            [values[1], values[2]] = self.open(id)?.join_slices(&stored)?;
         }
         Ok(values)
     }
 
     /// Returns the outline of a block that is stored in slices.
-    pub(super) fn outline(
+    pub(super) fn read_outline(
         &self,
         id: u64,
         number: u64,
-    ) -> Result<Option<Arc<StoredOutline>>, StorageError> {
+    ) -> Result<Option<Arc<StoredBlockOutline>>, StorageError> {
         let segment = self.open(id)?;
-        let frame = segment.frame(OUTLINE, number).filter(|frame| frame.first_block == number);
+        let frame =
+            segment.find_frame(OUTLINE_FRAME, number).filter(|frame| frame.first_block == number);
         let Some(frame) = frame else { return Ok(None) };
         let load = || segment.read_outline(frame).map(|stored| (stored, frame.plain_bytes));
         self.outlines.get_or_load((id, number), load).map(Some)
     }
 
     /// Returns one of the slices that an outline lists.
-    pub(super) fn slice(
+    pub(super) fn read_slice(
         &self,
         id: u64,
-        stored: &StoredOutline,
+        stored: &StoredBlockOutline,
         slice_index: usize,
     ) -> Result<Bytes, StorageError> {
-        self.content(id, &stored.frames[slice_index], &stored.dictionary)
+        self.frame_content(id, &stored.frames[slice_index], &stored.dictionary)
     }
 
     /// Returns a part of a block, with its checksum. Body and receipts are empty if the block has
     /// an outline.
-    pub(super) fn value(&self, id: u64, number: u64, part: Part) -> Result<Bytes, StorageError> {
+    pub(super) fn read_part(
+        &self,
+        id: u64,
+        number: u64,
+        part: BlockPart,
+    ) -> Result<Bytes, StorageError> {
         let segment = self.open(id)?;
-        let missing = || segment.file.corrupt(format!("it does not hold block {number}"));
-        let frame = segment.frame(part as u8, number).ok_or_else(missing)?;
-        let content = self.content(id, frame, &[])?;
+        let missing = || segment.file.corruption_error(format!("it does not hold block {number}"));
+        let frame = segment.find_frame(part as u8, number).ok_or_else(missing)?;
+        let content = self.frame_content(id, frame, &[])?;
         let mut rest = &content[..];
         let mut values = std::iter::from_fn(|| {
             let (length, after) = rest.split_first_chunk()?;
@@ -265,68 +287,78 @@ impl SegmentReader {
 
     /// Fails unless the segment file exists, has the size in the catalog, and has an intact frame
     /// table.
-    pub(super) fn check(&self, id: u64, bytes: u64) -> Result<(), StorageError> {
-        self.open(id)?.file.check_size(bytes).inspect_err(|_| self.close_files())
+    pub(super) fn verify_size(&self, id: u64, bytes: u64) -> Result<(), StorageError> {
+        self.open(id)?.file.verify_size(bytes).inspect_err(|_| self.close_files())
     }
 
     /// Reads every frame of a file, bypassing the caches, and checks that slices restore their
     /// blocks.
-    pub(super) fn verify(&self, id: u64) -> Result<(), StorageError> {
-        let segment = Segment::open(self.path(id))?;
+    pub(super) fn verify_frames(&self, id: u64) -> Result<(), StorageError> {
+        let segment = SegmentFile::open(self.path(id))?;
         for frame in &segment.frames {
-            if frame.part == OUTLINE {
-                let [body, receipts] = segment.join(&segment.read_outline(frame)?)?;
-                Part::Body.verify(frame.first_block, &body)?;
-                Part::Receipts.verify(frame.first_block, &receipts)?;
+            if frame.part == OUTLINE_FRAME {
+                let [body, receipts] = segment.join_slices(&segment.read_outline(frame)?)?;
+                BlockPart::Body.verify_checksum(frame.first_block, &body)?;
+                BlockPart::Receipts.verify_checksum(frame.first_block, &receipts)?;
             } else {
-                segment.read(frame, &[])?;
+                segment.read_frame(frame, &[])?;
             }
         }
         Ok(())
     }
 
-    fn content(&self, id: u64, frame: &Frame, dictionary: &[u8]) -> Result<Bytes, StorageError> {
-        let load =
-            || self.open(id)?.read(frame, dictionary).map(|content| (content, frame.plain_bytes));
+    fn frame_content(
+        &self,
+        id: u64,
+        frame: &SegmentFrame,
+        dictionary: &[u8],
+    ) -> Result<Bytes, StorageError> {
+        let load = || {
+            self.open(id)?.read_frame(frame, dictionary).map(|content| (content, frame.plain_bytes))
+        };
         self.frames.get_or_load((id, frame.offset), load).map(Arc::unwrap_or_clone)
     }
 
-    fn open(&self, id: u64) -> Result<Arc<Segment>, StorageError> {
-        self.files.get_or_load(id, || Ok((Segment::open(self.path(id))?, 0)))
+    fn open(&self, id: u64) -> Result<Arc<SegmentFile>, StorageError> {
+        self.files.get_or_load(id, || Ok((SegmentFile::open(self.path(id))?, 0)))
     }
 }
 
-impl Segment {
+impl SegmentFile {
     fn open(path: PathBuf) -> Result<Self, StorageError> {
-        let (file, frames) = FileReader::open(path, &[FORMAT_1, FORMAT_2])?;
+        let (file, frames) =
+            ImmutableFileReader::open(path, &[SEGMENT_FORMAT_1, SEGMENT_FORMAT_2])?;
         Ok(Self { file, frames })
     }
 
     /// Returns the last frame of a part that begins at or before a block.
-    fn frame(&self, part: u8, number: u64) -> Option<&Frame> {
+    fn find_frame(&self, part: u8, number: u64) -> Option<&SegmentFrame> {
         let after = self.frames.partition_point(|f| (f.part, f.first_block) <= (part, number));
         self.frames[..after].last().filter(|frame| frame.part == part)
     }
 
-    fn read(&self, frame: &Frame, dictionary: &[u8]) -> Result<Bytes, StorageError> {
-        let stored = self.file.read_checked(frame.offset, frame.stored_bytes)?;
+    fn read_frame(&self, frame: &SegmentFrame, dictionary: &[u8]) -> Result<Bytes, StorageError> {
+        let stored = self.file.read_verified(frame.offset, frame.stored_bytes)?;
         let content = Decompressor::with_dictionary(dictionary)
             .and_then(|mut decompressor| decompressor.decompress(&stored, frame.plain_bytes));
-        content.map(Bytes::from).map_err(|error| self.file.corrupt(error.to_string()))
+        content.map(Bytes::from).map_err(|error| self.file.corruption_error(error.to_string()))
     }
 
-    fn read_outline(&self, frame: &Frame) -> Result<StoredOutline, StorageError> {
-        let stored = postcard::from_bytes::<StoredOutline>(&self.read(frame, &[])?).ok();
+    fn read_outline(&self, frame: &SegmentFrame) -> Result<StoredBlockOutline, StorageError> {
+        let stored = postcard::from_bytes::<StoredBlockOutline>(&self.read_frame(frame, &[])?).ok();
         let stored = stored.filter(|stored| stored.frames.len() == stored.outline.slices.len());
         stored.ok_or_else(|| {
-            self.file.corrupt(format!("the outline of block {} is malformed", frame.first_block))
+            self.file.corruption_error(format!(
+                "the outline of block {} is malformed",
+                frame.first_block
+            ))
         })
     }
 
     /// Restores the body and the receipts of a block from its slices.
-    fn join(&self, stored: &StoredOutline) -> Result<[Bytes; 2], StorageError> {
-        let slices = stored.frames.iter().map(|frame| self.read(frame, &stored.dictionary));
-        Ok(stored.outline.join(&slices.collect::<Result<Vec<_>, _>>()?))
+    fn join_slices(&self, stored: &StoredBlockOutline) -> Result<[Bytes; 2], StorageError> {
+        let slices = stored.frames.iter().map(|frame| self.read_frame(frame, &stored.dictionary));
+        Ok(stored.outline.join_slices(&slices.collect::<Result<Vec<_>, _>>()?))
     }
 }
 

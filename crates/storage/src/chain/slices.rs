@@ -6,18 +6,18 @@
 //! receipts, so both values are restored exactly, with their original checksums.
 
 use super::{
-    items::{Items, ReceiptItem, TransactionItem, parse_log, payload},
-    keys::{self, Key},
-    record::Part,
+    items::{RlpItems, RlpReceiptView, RlpTransactionView, parse_log, rlp_payload},
+    keys::{self, IndexKey},
+    record::BlockPart,
 };
 use crate::StorageError;
 use alloy_primitives::{Address, B256, Bytes, map::AddressMap};
-use blockraft_keccak::hash_all;
+use blockraft_keccak::keccak256_batch;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
 /// Target size of a slice in bytes. A slice ends with the first transaction that reaches it.
-pub(super) const SLICE_BYTES: usize = 64 * 1024;
+pub(super) const SLICE_TARGET_BYTES: usize = 64 * 1024;
 /// The number of transactions that are hashed in one batch. A batch of this size is hashed on the
 /// calling thread.
 const HASH_CHUNK_LEN: usize = 256;
@@ -27,20 +27,20 @@ const DICTIONARY_BYTES_MAX: usize = 256 * 1024;
 const ADDRESS_PADDING: [u8; 12] = [0; 12];
 
 /// A 16-bit fingerprint of a transaction hash, log address or topic. Readers verify every hit.
-pub(super) type Tag = [u8; 2];
+pub(super) type SliceLookupTag = [u8; 2];
 
-pub(super) fn tag_of_key(key: Key) -> Tag {
+pub(super) fn tag_of_key(key: IndexKey) -> SliceLookupTag {
     (key as u16).to_be_bytes()
 }
 
-fn tag_of_hash(hash: &B256) -> Tag {
+fn tag_of_hash(hash: &B256) -> SliceLookupTag {
     [hash[30], hash[31]]
 }
 
 /// The table of contents of a block's slices.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Outline {
-    pub(super) slices: Vec<SliceInfo>,
+pub(super) struct BlockOutline {
+    pub(super) slices: Vec<BlockSliceInfo>,
     /// The tag of each transaction's hash, in block order.
     hash_tags: Bytes,
     /// The bytes before and after the list items, for the body and for the receipts.
@@ -49,7 +49,7 @@ pub(super) struct Outline {
 
 /// The position of a slice in its block.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct SliceInfo {
+pub(super) struct BlockSliceInfo {
     pub(super) first_index: usize,
     pub(super) first_log_index: usize,
     /// The gas that the transactions of earlier slices used.
@@ -60,28 +60,28 @@ pub(super) struct SliceInfo {
     log_tags: Bytes,
 }
 
-impl SliceInfo {
+impl BlockSliceInfo {
     /// Returns whether the slice's logs have at least one tag of each list.
-    pub(super) fn may_match(&self, constraints: &[Vec<Tag>]) -> bool {
+    pub(super) fn may_match(&self, constraints: &[Vec<SliceLookupTag>]) -> bool {
         let (slice_tags, _) = self.log_tags.as_chunks();
         constraints.iter().all(|tags| tags.iter().any(|tag| slice_tags.binary_search(tag).is_ok()))
     }
 }
 
-impl Outline {
+impl BlockOutline {
     /// Returns the indices of the transactions that may have this hash.
-    pub(super) fn candidates(&self, hash: &B256) -> impl Iterator<Item = usize> {
+    pub(super) fn candidate_indices(&self, hash: &B256) -> impl Iterator<Item = usize> {
         let (tags, _) = self.hash_tags.as_chunks();
         let tag = tag_of_hash(hash);
         (0..tags.len()).filter(move |index| tags[*index] == tag)
     }
 
     pub(super) fn transaction_count(&self) -> usize {
-        self.hash_tags.len() / size_of::<Tag>()
+        self.hash_tags.len() / size_of::<SliceLookupTag>()
     }
 
     /// Returns the slices that hold the transactions at `indices`.
-    pub(super) fn slices_of(&self, indices: &Range<usize>) -> Range<usize> {
+    pub(super) fn slices_containing(&self, indices: &Range<usize>) -> Range<usize> {
         if indices.start >= indices.end.min(self.transaction_count()) {
             return 0..0;
         }
@@ -90,7 +90,7 @@ impl Outline {
     }
 
     /// Restores the body and the receipts. The caller verifies their checksums.
-    pub(super) fn join(&self, slices: &[Bytes]) -> [Bytes; 2] {
+    pub(super) fn join_slices(&self, slices: &[Bytes]) -> [Bytes; 2] {
         [0, 1].map(|part| {
             let (before, after) = &self.margins[part];
             let mut pieces = vec![&before[..]];
@@ -107,26 +107,26 @@ impl Outline {
 /// A block's transactions and receipts in memory, split into slices that can be read separately.
 #[derive(Debug)]
 pub(super) struct SlicedBlock {
-    pub(super) outline: Outline,
+    pub(super) outline: BlockOutline,
     pub(super) slices: Vec<Bytes>,
 }
 
 impl SlicedBlock {
     /// Verifies the stored body and receipts of a block, and splits them into slices.
     pub(super) fn new(number: u64, body: &[u8], receipts: &[u8]) -> Result<Self, StorageError> {
-        Part::Body.verify(number, body)?;
-        Part::Receipts.verify(number, receipts)?;
-        Self::divide(body, receipts).ok_or_else(|| malformed(number))
+        BlockPart::Body.verify_checksum(number, body)?;
+        BlockPart::Receipts.verify_checksum(number, receipts)?;
+        Self::split_into_slices(body, receipts).ok_or_else(|| malformed_block_error(number))
     }
 
-    fn divide(body: &[u8], receipts: &[u8]) -> Option<Self> {
-        let lists = [payload(payload(body)?)?, payload(receipts)?];
-        let margins = [margins(body, lists[0]), margins(receipts, lists[1])];
-        let [mut transactions, mut receipts] = lists.map(Items);
+    fn split_into_slices(body: &[u8], receipts: &[u8]) -> Option<Self> {
+        let lists = [rlp_payload(rlp_payload(body)?)?, rlp_payload(receipts)?];
+        let margins = [surrounding_bytes(body, lists[0]), surrounding_bytes(receipts, lists[1])];
+        let [mut transactions, mut receipts] = lists.map(RlpItems);
         let mut infos = Vec::new();
         let mut slices = Vec::new();
         let mut parsed = Vec::new();
-        let mut next = SliceInfo::default();
+        let mut next = BlockSliceInfo::default();
         while !transactions.0.is_empty() || !receipts.0.is_empty() {
             let first = next.clone();
             let start = [transactions.0, receipts.0];
@@ -136,34 +136,34 @@ impl SlicedBlock {
                 let tx = transactions.next()?;
                 let receipt = receipts.next()?;
                 lengths = [lengths[0] + tx.len(), lengths[1] + receipt.len()];
-                parsed.push(TransactionItem::parse(tx)?);
-                let receipt = ReceiptItem::parse(receipt)?;
+                parsed.push(RlpTransactionView::parse(tx)?);
+                let receipt = RlpReceiptView::parse(receipt)?;
                 for log in receipt.logs {
                     let (address, topics) = parse_log(log)?;
-                    tags.extend(keys::of_log(address, topics).map(tag_of_key));
+                    tags.extend(keys::log_keys(address, topics).map(tag_of_key));
                     next.first_log_index += 1;
                 }
                 next.first_index = parsed.len();
                 next.gas_before = receipt.cumulative_gas_used;
-                if lengths[0] + lengths[1] >= SLICE_BYTES || transactions.0.is_empty() {
+                if lengths[0] + lengths[1] >= SLICE_TARGET_BYTES || transactions.0.is_empty() {
                     break;
                 }
             }
             tags.sort_unstable_by_key(|tag| u16::from_be_bytes(*tag));
             tags.dedup();
             let log_tags = Bytes::copy_from_slice(tags.as_flattened());
-            infos.push(SliceInfo { receipts_offset: lengths[0], log_tags, ..first });
+            infos.push(BlockSliceInfo { receipts_offset: lengths[0], log_tags, ..first });
             slices.push([&start[0][..lengths[0]], &start[1][..lengths[1]]].concat().into());
         }
-        let hash = |chunk| hash_all(chunk, TransactionItem::write_preimage);
+        let hash = |chunk| keccak256_batch(chunk, RlpTransactionView::write_hash_preimage);
         let hashes = parsed.chunks(HASH_CHUNK_LEN).flat_map(hash);
         let hash_tags = hashes.flat_map(|hash| tag_of_hash(&hash)).collect();
-        Some(Self { outline: Outline { slices: infos, hash_tags, margins }, slices })
+        Some(Self { outline: BlockOutline { slices: infos, hash_tags, margins }, slices })
     }
 
     /// Returns a compression dictionary of the addresses that occur in several slices. Slices are
     /// compressed separately, and would otherwise each store them.
-    pub(super) fn dictionary(&self) -> Bytes {
+    pub(super) fn compression_dictionary(&self) -> Bytes {
         // With this prefix, zstd cannot mistake an address for the magic number of a trained
         // dictionary.
         let mut dictionary = ADDRESS_PADDING.to_vec();
@@ -172,10 +172,11 @@ impl SlicedBlock {
         for (slice_index, (info, slice)) in self.outline.slices.iter().zip(&self.slices).enumerate()
         {
             let (transactions, receipts) = slice.split_at(info.receipts_offset);
-            let transactions = Items(transactions).filter_map(TransactionItem::parse);
+            let transactions = RlpItems(transactions).filter_map(RlpTransactionView::parse);
             let parties = transactions.flat_map(|tx| [Some(tx.sender), tx.likely_recipient()]);
-            let logs =
-                Items(receipts).filter_map(ReceiptItem::parse).flat_map(|receipt| receipt.logs);
+            let logs = RlpItems(receipts)
+                .filter_map(RlpReceiptView::parse)
+                .flat_map(|receipt| receipt.logs);
             let logged = logs.filter_map(parse_log).flat_map(|(address, topics)| {
                 let padded = topics.filter(|topic| topic.starts_with(&ADDRESS_PADDING));
                 padded.map(Address::from_word).chain([address])
@@ -196,12 +197,12 @@ impl SlicedBlock {
     }
 }
 
-pub(super) fn malformed(number: u64) -> StorageError {
+pub(super) fn malformed_block_error(number: u64) -> StorageError {
     StorageError::corrupt(format!("block {number}"), "its transactions or receipts are malformed")
 }
 
 /// Returns copies of the bytes of `value` before and after `items`, which is a part of it.
-fn margins(value: &[u8], items: &[u8]) -> (Bytes, Bytes) {
+fn surrounding_bytes(value: &[u8], items: &[u8]) -> (Bytes, Bytes) {
     let (before, rest) = value.split_at(items.as_ptr().addr() - value.as_ptr().addr());
     (Bytes::copy_from_slice(before), Bytes::copy_from_slice(&rest[items.len()..]))
 }

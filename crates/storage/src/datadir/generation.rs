@@ -2,10 +2,11 @@
 //! the others.
 
 use super::{
-    CURRENT, DATA_FILE, DOWNLOAD, DataDir, Layout, absence, clear_folder,
-    layout::{CHAIN_MARKERS, GENERATION_PREFIX, number_of},
-    list, read_if_there, remove_file, remove_folder, remove_if_empty, sync_dir, volumes,
-    write_file,
+    CURRENT_GENERATION_FILE, DOWNLOAD_CURSOR_FILE, DataDir, FolderLayout, MDBX_DATA_FILE,
+    clear_folder, describe_missing_or_empty,
+    layout::{CHAIN_MARKER_FILES, GENERATION_PREFIX, parse_generation_number},
+    list_dir, read_text_if_exists, remove_file_if_exists, remove_folder, remove_folder_if_empty,
+    sync_dir, volumes, write_file_durably,
 };
 use crate::StorageError;
 use std::{
@@ -16,7 +17,7 @@ use std::{
 
 /// The paths of one generation of chain and state.
 #[derive(Clone, Debug)]
-pub(crate) struct Generation {
+pub(crate) struct DatabaseGeneration {
     /// The generation's number. It starts at 0, and each state transfer or restore increments it.
     pub(crate) number: u64,
     /// The directory that holds `chain` and the shards. For generation 0 it is the data directory.
@@ -24,36 +25,38 @@ pub(crate) struct Generation {
 }
 
 impl DataDir {
-    pub(crate) fn generation(&self, number: u64) -> Generation {
+    pub(crate) fn generation(&self, number: u64) -> DatabaseGeneration {
         let root = match number {
             0 => self.root.clone(),
             _ => self.root.join(format!("{GENERATION_PREFIX}{number}")),
         };
-        Generation { number, root }
+        DatabaseGeneration { number, root }
     }
 
     /// Returns the generation in use. Fails unless it has a chain, because opening would create an
     /// empty one.
-    pub(crate) fn current(&self) -> Result<Generation, StorageError> {
-        let text = read_if_there(&self.root.join(CURRENT))?;
+    pub(crate) fn current_generation(&self) -> Result<DatabaseGeneration, StorageError> {
+        let text = read_text_if_exists(&self.root.join(CURRENT_GENERATION_FILE))?;
         let number = text.map_or(Some(0), |text| text.split_whitespace().next()?.parse().ok());
-        let mut failure = StorageError::beyond_repair(
-            self.root.join(CURRENT).display().to_string(),
+        let mut failure = StorageError::unrepairable(
+            self.root.join(CURRENT_GENERATION_FILE).display().to_string(),
             "it does not contain a generation number",
         );
         if let Some(generation) = number.map(|number| self.generation(number)) {
-            let Some(problem) = absence(&generation.chain_file())? else { return Ok(generation) };
+            let Some(problem) = describe_missing_or_empty(&generation.chain_file())? else {
+                return Ok(generation);
+            };
             failure =
-                StorageError::beyond_repair(generation.chain_file().display().to_string(), problem);
+                StorageError::unrepairable(generation.chain_file().display().to_string(), problem);
         }
         let mut others = [self.generation(0)].into_iter().chain(self.later_generations(0)?);
         let other = others.rfind(|other| Some(other.number) != number && other.is_complete());
-        Err(other.map_or(failure, |other| self.wrong_current(&other)))
+        Err(other.map_or(failure, |other| self.wrong_generation_error(&other)))
     }
 
     /// Returns the error for a `CURRENT` file that names another generation than `actual`.
-    pub(crate) fn wrong_current(&self, actual: &Generation) -> StorageError {
-        let path = self.root.join(CURRENT);
+    pub(crate) fn wrong_generation_error(&self, actual: &DatabaseGeneration) -> StorageError {
+        let path = self.root.join(CURRENT_GENERATION_FILE);
         let problem = format!(
             "it {} {}, which holds the newest chain. Put the file back, or write the number {} into it",
             if path.exists() { "does not name" } else { "is missing and must name" },
@@ -64,55 +67,68 @@ impl DataDir {
     }
 
     /// Durably makes generation `number` the current one, which the next start opens.
-    pub(crate) fn set_current(&self, number: u64) -> Result<(), StorageError> {
+    pub(crate) fn set_current_generation(&self, number: u64) -> Result<(), StorageError> {
         // Earlier releases would delete the folders on volumes as generation 0. The suffix makes
         // them refuse the directory first.
-        let is_linked = list(&self.generation(number).root)?.iter().any(|path| path.is_symlink());
+        let is_linked =
+            list_dir(&self.generation(number).root)?.iter().any(|path| path.is_symlink());
         let suffix = if is_linked { " linked" } else { "" };
-        write_file(&self.root.join(CURRENT), format!("{number}{suffix}\n").as_bytes())
+        write_file_durably(
+            &self.root.join(CURRENT_GENERATION_FILE),
+            format!("{number}{suffix}\n").as_bytes(),
+        )
     }
 
     /// Returns the generations above `number` that have a folder, in ascending order.
-    pub(crate) fn later_generations(&self, number: u64) -> Result<Vec<Generation>, StorageError> {
-        let mut numbers: Vec<u64> = list(&self.root)?.iter().filter_map(|p| number_of(p)).collect();
+    pub(crate) fn later_generations(
+        &self,
+        number: u64,
+    ) -> Result<Vec<DatabaseGeneration>, StorageError> {
+        let mut numbers: Vec<u64> =
+            list_dir(&self.root)?.iter().filter_map(|p| parse_generation_number(p)).collect();
         numbers.retain(|later| *later > number);
         numbers.sort_unstable();
         Ok(numbers.into_iter().map(|number| self.generation(number)).collect())
     }
 
     /// Returns whether the directory has any chain data. An empty mount point does not count.
-    pub(super) fn holds_chain(&self) -> bool {
-        let first = self.generation(0).chain();
-        let on_volume =
-            list(&first).unwrap_or_default().into_iter().filter(|path| number_of(path).is_some());
+    pub(super) fn has_chain_data(&self) -> bool {
+        let first = self.generation(0).chain_folder();
+        let on_volume = list_dir(&first)
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|path| parse_generation_number(path).is_some());
         let later = self.later_generations(0).unwrap_or_default();
-        self.root.join(CURRENT).exists()
-            || on_volume.chain([first]).any(|chain| Layout::Environment.has_files(&chain))
-            || later.iter().any(|later| Layout::Directory.has_files(&later.root))
+        self.root.join(CURRENT_GENERATION_FILE).exists()
+            || on_volume.chain([first]).any(|chain| FolderLayout::MdbxEnv.has_managed_files(&chain))
+            || later.iter().any(|later| FolderLayout::DataDir.has_managed_files(&later.root))
     }
 
     /// Deletes the generations above 0 and the files that describe the chain, before another chain
     /// is put in its place.
     pub(crate) fn remove_chain_records(&self) -> Result<(), StorageError> {
-        clear_folder(&self.snapshots(), Layout::Snapshots)?;
-        remove_if_empty(&self.snapshots());
-        for name in [CURRENT].into_iter().chain(CHAIN_MARKERS) {
-            remove_file(&self.root.join(name))?;
+        clear_folder(&self.snapshots_folder(), FolderLayout::Snapshots)?;
+        remove_folder_if_empty(&self.snapshots_folder());
+        for name in [CURRENT_GENERATION_FILE].into_iter().chain(CHAIN_MARKER_FILES) {
+            remove_file_if_exists(&self.root.join(name))?;
         }
-        self.later_generations(0)?.iter().try_for_each(Generation::remove)
+        self.later_generations(0)?.iter().try_for_each(DatabaseGeneration::remove)
     }
 
     /// Removes the leftovers of interrupted work: other generations and half-written files.
     /// `current` must have been opened.
-    pub(crate) fn remove_leftovers(&self, current: &Generation) -> Result<(), StorageError> {
-        remove_folder(self.init().root(), Layout::Directory)?;
+    pub(crate) fn remove_leftovers(
+        &self,
+        current: &DatabaseGeneration,
+    ) -> Result<(), StorageError> {
+        remove_folder(self.init_dir().root(), FolderLayout::DataDir)?;
         if current.number > 0 {
-            remove_file(&current.root.join(DOWNLOAD))?;
+            remove_file_if_exists(&current.root.join(DOWNLOAD_CURSOR_FILE))?;
         }
         for other in [self.generation(0)].into_iter().chain(self.later_generations(0)?) {
             // An interrupted state transfer will be resumed, so its generation stays.
-            let is_download =
-                other.number == current.number + 1 && other.root.join(DOWNLOAD).exists();
+            let is_download = other.number == current.number + 1
+                && other.root.join(DOWNLOAD_CURSOR_FILE).exists();
             if other.number != current.number && !is_download {
                 other.remove()?;
             }
@@ -121,23 +137,24 @@ impl DataDir {
     }
 }
 
-impl Generation {
-    pub(crate) fn chain(&self) -> PathBuf {
+impl DatabaseGeneration {
+    pub(crate) fn chain_folder(&self) -> PathBuf {
         self.root.join("chain")
     }
 
     /// Returns the path of the chain's MDBX data file.
     pub(crate) fn chain_file(&self) -> PathBuf {
-        self.chain().join(DATA_FILE)
+        self.chain_folder().join(MDBX_DATA_FILE)
     }
 
-    pub(crate) fn shard(&self, shard: usize) -> PathBuf {
+    pub(crate) fn shard_folder(&self, shard: usize) -> PathBuf {
         self.root.join(format!("state-{shard:02}"))
     }
 
     /// Returns whether the generation has a chain and is not being downloaded.
     pub(crate) fn is_complete(&self) -> bool {
-        matches!(absence(&self.chain_file()), Ok(None)) && !self.root.join(DOWNLOAD).exists()
+        matches!(describe_missing_or_empty(&self.chain_file()), Ok(None))
+            && !self.root.join(DOWNLOAD_CURSOR_FILE).exists()
     }
 
     /// Creates the folder of a generation above 0, if there is none. Where generation 0 has a
@@ -145,17 +162,21 @@ impl Generation {
     /// on that volume.
     pub(crate) fn create(&self) -> Result<(), StorageError> {
         fs::create_dir_all(&self.root).map_err(|error| StorageError::io(&self.root, error))?;
-        for volume in self.first_folders()?.iter().filter(|folder| volumes::is_volume(folder)) {
+        for volume in self
+            .generation_zero_folders()?
+            .iter()
+            .filter(|folder| volumes::is_separate_volume(folder))
+        {
             let name = volume.file_name().unwrap_or_default();
-            let target = self.folder_in(volume);
+            let target = self.folder_on_volume(volume);
             let link = self.root.join(name);
             if link.symlink_metadata().is_ok() {
                 continue;
             }
-            remove_folder(&target, Layout::Environment)?;
+            remove_folder(&target, FolderLayout::MdbxEnv)?;
             fs::create_dir_all(&target).map_err(|error| StorageError::io(&target, error))?;
             sync_dir(volume)?;
-            symlink(self.folder_in(&Path::new("..").join(name)), &link)
+            symlink(self.folder_on_volume(&Path::new("..").join(name)), &link)
                 .map_err(|error| StorageError::io(&link, error))?;
         }
         sync_dir(&self.root)
@@ -165,8 +186,8 @@ impl Generation {
     pub(super) fn replace_with(&self, built: &Path) -> Result<(), StorageError> {
         self.remove()?;
         self.create()?;
-        for entry in Layout::Directory.entries(built)? {
-            volumes::replace(&entry, &self.root)?;
+        for entry in FolderLayout::DataDir.managed_entries(built)? {
+            volumes::move_and_replace(&entry, &self.root)?;
         }
         sync_dir(&self.root)
     }
@@ -174,28 +195,28 @@ impl Generation {
     /// Deletes chain and shards. Open readers keep their files, and mount points and foreign files
     /// stay.
     pub(crate) fn remove(&self) -> Result<(), StorageError> {
-        for folder in self.first_folders()? {
+        for folder in self.generation_zero_folders()? {
             if self.number > 0 {
-                remove_folder(&self.folder_in(&folder), Layout::Environment)?;
+                remove_folder(&self.folder_on_volume(&folder), FolderLayout::MdbxEnv)?;
                 continue;
             }
-            clear_folder(&folder, Layout::Environment)?;
-            remove_if_empty(&folder);
+            clear_folder(&folder, FolderLayout::MdbxEnv)?;
+            remove_folder_if_empty(&folder);
         }
-        if self.number > 0 { remove_folder(&self.root, Layout::Directory) } else { Ok(()) }
+        if self.number > 0 { remove_folder(&self.root, FolderLayout::DataDir) } else { Ok(()) }
     }
 
     /// Returns the folders of generation 0 that exist.
-    fn first_folders(&self) -> Result<Vec<PathBuf>, StorageError> {
+    fn generation_zero_folders(&self) -> Result<Vec<PathBuf>, StorageError> {
         let datadir =
             if self.number == 0 { self.root.clone() } else { self.root.with_file_name(".") };
-        let mut entries = Layout::Directory.entries(&datadir)?;
-        entries.retain(|entry| entry.layout == Some(Layout::Environment));
+        let mut entries = FolderLayout::DataDir.managed_entries(&datadir)?;
+        entries.retain(|entry| entry.layout == Some(FolderLayout::MdbxEnv));
         Ok(entries.into_iter().map(|entry| entry.path).collect())
     }
 
     /// Returns the subfolder of this generation on a volume.
-    fn folder_in(&self, volume: &Path) -> PathBuf {
+    fn folder_on_volume(&self, volume: &Path) -> PathBuf {
         volume.join(format!("{GENERATION_PREFIX}{}", self.number))
     }
 }

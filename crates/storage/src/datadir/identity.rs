@@ -4,8 +4,8 @@
 //! change one member's rules without the log. The file therefore holds a copy of the genesis
 //! without its accounts. Earlier releases ignore that key.
 
-use super::{DataDir, GENESIS, IDENTITY, read_if_there, write_file};
-use crate::{Identity, StorageError};
+use super::{DataDir, GENESIS_FILE, IDENTITY_FILE, read_text_if_exists, write_file_durably};
+use crate::{NodeIdentity, StorageError};
 use alloy_primitives::B256;
 use blockraft_primitives::ClusterGenesis;
 use serde::{Deserialize, Serialize};
@@ -15,13 +15,13 @@ use std::{os::unix::fs::MetadataExt, sync::Arc};
 const SHOWN_KEY_COUNT_MAX: usize = 8;
 /// The size up to which every start hashes the accounts of `genesis.json`. Those of a larger file
 /// are hashed after it has changed.
-const CHECKED_BYTES_MAX: u64 = 256 << 10;
+const ALWAYS_VERIFIED_BYTES_MAX: u64 = 256 << 10;
 
 /// The content of the `identity` file.
 #[derive(Debug, Serialize, Deserialize)]
 struct IdentityFile {
     #[serde(flatten)]
-    identity: Identity,
+    identity: NodeIdentity,
     /// The recorded genesis rules. They are absent until this release has opened the directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     rules: Option<RecordedRules>,
@@ -36,7 +36,7 @@ struct RecordedRules {
     genesis: String,
     /// The size and modification time of a large genesis file when its accounts were verified.
     #[serde(skip_serializing_if = "Option::is_none")]
-    verified: Option<FileVersion>,
+    verified: Option<GenesisFileVersion>,
     /// Whether the accounts had already been edited under an earlier release. Such a directory
     /// still starts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -45,19 +45,19 @@ struct RecordedRules {
 
 /// The size and modification time of `genesis.json`, which reveal an edit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct FileVersion {
+struct GenesisFileVersion {
     bytes: u64,
     /// The time of the last modification, in seconds and nanoseconds.
     modified: (i64, i64),
 }
 
 impl DataDir {
-    pub(crate) fn read_identity(&self) -> Result<Identity, StorageError> {
+    pub(crate) fn read_identity(&self) -> Result<NodeIdentity, StorageError> {
         Ok(self.read_identity_file()?.identity)
     }
 
     /// Replaces the cluster and node ids, and keeps the recorded rules.
-    pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), StorageError> {
+    pub(crate) fn write_identity(&self, identity: &NodeIdentity) -> Result<(), StorageError> {
         self.write_identity_file(&IdentityFile {
             identity: *identity,
             ..self.read_identity_file()?
@@ -65,9 +65,9 @@ impl DataDir {
     }
 
     /// Writes the identity together with the rules of `genesis`.
-    pub(crate) fn bind(
+    pub(crate) fn write_identity_and_rules(
         &self,
-        identity: &Identity,
+        identity: &NodeIdentity,
         genesis: &ClusterGenesis,
     ) -> Result<(), StorageError> {
         self.write_rules(identity, genesis, false)
@@ -75,7 +75,7 @@ impl DataDir {
 
     fn write_rules(
         &self,
-        identity: &Identity,
+        identity: &NodeIdentity,
         genesis: &ClusterGenesis,
         has_edited_accounts: bool,
     ) -> Result<(), StorageError> {
@@ -94,7 +94,7 @@ impl DataDir {
 
     /// Checks the accounts of the genesis file, unless it is large and unchanged. Records the rules
     /// instead if an earlier release has created the directory, or has reset its fork.
-    pub(crate) fn check_accounts_or_bind(
+    pub(crate) fn verify_accounts_or_record_rules(
         &self,
         rules: &ClusterGenesis,
     ) -> Result<(), StorageError> {
@@ -112,9 +112,9 @@ impl DataDir {
                 "verifying that the accounts in genesis.json match this chain's genesis block"
             );
         }
-        match self.read_checked_genesis(rules.hash()) {
+        match self.read_verified_genesis(rules.hash()) {
             Ok(_) if is_recorded => Ok(()),
-            Ok(_) => self.bind(&file.identity, rules),
+            Ok(_) => self.write_identity_and_rules(&file.identity, rules),
             Err(error) if recorded.is_some() => Err(error),
             Err(error) => {
                 tracing::warn!(
@@ -125,14 +125,14 @@ impl DataDir {
         }
     }
 
-    fn large_genesis_version(&self) -> Option<FileVersion> {
+    fn large_genesis_version(&self) -> Option<GenesisFileVersion> {
         let file = self
             .root
-            .join(GENESIS)
+            .join(GENESIS_FILE)
             .metadata()
             .ok()
-            .filter(|metadata| metadata.len() > CHECKED_BYTES_MAX)?;
-        Some(FileVersion { bytes: file.len(), modified: (file.mtime(), file.mtime_nsec()) })
+            .filter(|metadata| metadata.len() > ALWAYS_VERIFIED_BYTES_MAX)?;
+        Some(GenesisFileVersion { bytes: file.len(), modified: (file.mtime(), file.mtime_nsec()) })
     }
 
     /// Undoes the edits of `config` that do not affect the rules, because the cluster id is a hash
@@ -148,7 +148,7 @@ impl DataDir {
 
     /// Fails unless the content of `genesis.json` has the recorded rules, and the hash of the
     /// stored chain's genesis block.
-    pub(crate) fn check_genesis(
+    pub(crate) fn verify_genesis(
         &self,
         file: &ClusterGenesis,
         expected: B256,
@@ -158,13 +158,13 @@ impl DataDir {
             recorded.map(|recorded| changed_rules(file, &recorded)).unwrap_or_default();
         changes.truncate(SHOWN_KEY_COUNT_MAX);
         if file.hash() != expected {
-            return Err(self.wrong_genesis(file.hash(), expected, &changes));
+            return Err(self.wrong_genesis_file_error(file.hash(), expected, &changes));
         }
         if changes.is_empty() {
             return Ok(());
         }
         Err(StorageError::GenesisEdited {
-            path: self.root.join(GENESIS),
+            path: self.root.join(GENESIS_FILE),
             changes: changes.join("; "),
         })
     }
@@ -174,31 +174,34 @@ impl DataDir {
         let recorded = self.read_identity_file()?.rules.filter(|entry| entry.genesis_hash == hash);
         recorded
             .map(|entry| {
-                ClusterGenesis::without_accounts(entry.genesis.as_bytes(), entry.state_root)
+                ClusterGenesis::from_stored_json_without_accounts(
+                    entry.genesis.as_bytes(),
+                    entry.state_root,
+                )
             })
             .transpose()
-            .map_err(|error| self.damaged_identity(&error.to_string()))
+            .map_err(|error| self.damaged_identity_error(&error.to_string()))
     }
 
     fn read_identity_file(&self) -> Result<IdentityFile, StorageError> {
         let missing = || {
             if self.has_genesis() {
-                self.damaged_identity("it is missing")
+                self.damaged_identity_error("it is missing")
             } else {
-                StorageError::NotInitialised { datadir: self.root.clone(), missing: IDENTITY }
+                StorageError::NotInitialised { datadir: self.root.clone(), missing: IDENTITY_FILE }
             }
         };
-        let text = read_if_there(&self.root.join(IDENTITY))?.ok_or_else(missing)?;
-        serde_json::from_str(&text).map_err(|error| self.damaged_identity(&error.to_string()))
+        let text = read_text_if_exists(&self.root.join(IDENTITY_FILE))?.ok_or_else(missing)?;
+        serde_json::from_str(&text).map_err(|error| self.damaged_identity_error(&error.to_string()))
     }
 
     fn write_identity_file(&self, file: &IdentityFile) -> Result<(), StorageError> {
         let json = serde_json::to_vec_pretty(file).expect("an identity is plain data");
-        write_file(&self.root.join(IDENTITY), &json)
+        write_file_durably(&self.root.join(IDENTITY_FILE), &json)
     }
 
-    fn damaged_identity(&self, problem: &str) -> StorageError {
-        StorageError::beyond_repair(self.root.join(IDENTITY).display().to_string(), problem)
+    fn damaged_identity_error(&self, problem: &str) -> StorageError {
+        StorageError::unrepairable(self.root.join(IDENTITY_FILE).display().to_string(), problem)
     }
 }
 
@@ -214,7 +217,7 @@ fn changed_rules(file: &ClusterGenesis, recorded: &ClusterGenesis) -> Vec<String
             "ethash" | "parlia" => false,
             // Of other clients' keys, a stored genesis uses only those that describe signers.
             _ if [key, section].iter().any(|key| has_extra_key(key).contains(&true)) => {
-                file.spec.signers() != recorded.spec.signers()
+                file.spec.poa_schedule() != recorded.spec.poa_schedule()
             }
             _ => true,
         }
@@ -223,7 +226,7 @@ fn changed_rules(file: &ClusterGenesis, recorded: &ClusterGenesis) -> Vec<String
     let mut changes: Vec<_> = differences.map(|it| it.to_string()).collect();
     for (key, [is_set, was_set]) in [
         ("config.blockraft", has_extra_key("blockraft")),
-        ("signersRules", [file.has_signers_rules, recorded.has_signers_rules]),
+        ("signersRules", [file.has_poa_rules, recorded.has_poa_rules]),
     ] {
         if is_set != was_set {
             changes.push(format!("{key}: {}", if is_set { "added" } else { "removed" }));

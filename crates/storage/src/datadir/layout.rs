@@ -2,7 +2,8 @@
 //! and is never moved or deleted.
 
 use super::{
-    CURRENT, DATA_FILE, DESCRIPTION, DOWNLOAD, GENESIS, IDENTITY, INIT, LOCK, TEMPORARY, list,
+    CURRENT_GENERATION_FILE, DOWNLOAD_CURSOR_FILE, GENESIS_FILE, IDENTITY_FILE, INIT_FOLDER,
+    LOCK_FILE, MDBX_DATA_FILE, RETIRED_INFO_FILE, TEMPORARY_SUFFIX, list_dir,
 };
 use crate::StorageError;
 use std::{
@@ -12,21 +13,21 @@ use std::{
 
 /// The marker files in a data directory that describe its chain, and become invalid when that chain
 /// is replaced.
-pub(crate) const CHAIN_MARKERS: [&str; 3] = ["HOLD", "INHERITED", "UNLOGGED"];
+pub(crate) const CHAIN_MARKER_FILES: [&str; 3] = ["HOLD", "INHERITED", "UNLOGGED"];
 /// The start of the name of a generation's folder, which the generation's number follows.
 pub(super) const GENERATION_PREFIX: &str = "generation-";
 /// The files of an MDBX environment.
-pub(crate) const MDBX_FILES: [&str; 2] = [DATA_FILE, "mdbx.lck"];
+pub(crate) const MDBX_FILES: [&str; 2] = [MDBX_DATA_FILE, "mdbx.lck"];
 
 /// A kind of folder, which determines the names that the node writes in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Layout {
+pub(crate) enum FolderLayout {
     /// A generation, or a data directory nested in another one.
-    Directory,
+    DataDir,
     /// The chain, a state shard, or a temporary MDBX environment.
-    Environment,
+    MdbxEnv,
     /// The Raft log.
-    Log,
+    RaftLog,
     /// The segments and index runs of a chain.
     Segments,
     /// The snapshots of disk format 3.
@@ -35,48 +36,61 @@ pub(crate) enum Layout {
 
 /// A file or folder that the node has written, and may therefore move or delete.
 #[derive(Debug)]
-pub(crate) struct OwnEntry {
+pub(crate) struct ManagedDirEntry {
     pub(crate) path: PathBuf,
     /// The layout of a folder; `None` for a file.
-    pub(crate) layout: Option<Layout>,
+    pub(crate) layout: Option<FolderLayout>,
 }
 
-impl Layout {
+impl FolderLayout {
     /// Returns the files and folders in `folder` that the node has written, sorted by name. A
     /// missing folder has none.
-    pub(crate) fn entries(self, folder: &Path) -> Result<Vec<OwnEntry>, StorageError> {
+    pub(crate) fn managed_entries(
+        self,
+        folder: &Path,
+    ) -> Result<Vec<ManagedDirEntry>, StorageError> {
         if !folder.is_dir() {
             return Ok(Vec::new());
         }
         let classify = |path: PathBuf| {
             let name = path.file_name()?.to_str()?;
-            let layout = self.subfolder(name).filter(|_| !path.is_file());
-            let is_managed = layout.is_some() || (self.has_file(name) && !path.is_dir());
-            is_managed.then_some(OwnEntry { path, layout })
+            let layout = self.subfolder_layout(name).filter(|_| !path.is_file());
+            let is_managed = layout.is_some() || (self.is_managed_file(name) && !path.is_dir());
+            is_managed.then_some(ManagedDirEntry { path, layout })
         };
-        Ok(list(folder)?.into_iter().filter_map(classify).collect())
+        Ok(list_dir(folder)?.into_iter().filter_map(classify).collect())
     }
 
     /// Returns whether the node has a file in `folder` or below it.
-    pub(crate) fn has_files(self, folder: &Path) -> bool {
-        let entries = self.entries(folder).unwrap_or_default();
-        entries.iter().any(|entry| entry.layout.is_none_or(|layout| layout.has_files(&entry.path)))
+    pub(crate) fn has_managed_files(self, folder: &Path) -> bool {
+        let entries = self.managed_entries(folder).unwrap_or_default();
+        entries
+            .iter()
+            .any(|entry| entry.layout.is_none_or(|layout| layout.has_managed_files(&entry.path)))
     }
 
-    fn has_file(self, name: &str) -> bool {
-        let is_temporary = name.ends_with(TEMPORARY);
-        let name = name.strip_suffix(TEMPORARY).unwrap_or(name);
+    fn is_managed_file(self, name: &str) -> bool {
+        let is_temporary = name.ends_with(TEMPORARY_SUFFIX);
+        let name = name.strip_suffix(TEMPORARY_SUFFIX).unwrap_or(name);
         let is_numbered = |digits, extension| {
-            name.strip_suffix(extension).is_some_and(|stem| is_number(stem, digits))
+            name.strip_suffix(extension).is_some_and(|stem| is_fixed_width_number(stem, digits))
         };
         match self {
-            Self::Directory => {
-                [LOCK, GENESIS, IDENTITY, DOWNLOAD, DESCRIPTION, CURRENT].contains(&name)
-                    || CHAIN_MARKERS.contains(&name)
+            Self::DataDir => {
+                [
+                    LOCK_FILE,
+                    GENESIS_FILE,
+                    IDENTITY_FILE,
+                    DOWNLOAD_CURSOR_FILE,
+                    RETIRED_INFO_FILE,
+                    CURRENT_GENERATION_FILE,
+                ]
+                .contains(&name)
+                    || CHAIN_MARKER_FILES.contains(&name)
                     || (is_temporary && name == "input.snapshot")
             }
-            Self::Environment => MDBX_FILES.contains(&name),
-            Self::Log => {
+            Self::MdbxEnv => MDBX_FILES.contains(&name),
+            Self::RaftLog => {
                 MDBX_FILES.contains(&name)
                     || ["INSTALLING", "QUARANTINE"].contains(&name)
                     || is_numbered(10, ".wal")
@@ -86,28 +100,29 @@ impl Layout {
         }
     }
 
-    fn subfolder(self, name: &str) -> Option<Self> {
-        let is_shard = name.strip_prefix("state-").is_some_and(|index| is_number(index, 2));
+    fn subfolder_layout(self, name: &str) -> Option<Self> {
+        let is_shard =
+            name.strip_prefix("state-").is_some_and(|index| is_fixed_width_number(index, 2));
         match (self, name) {
-            (Self::Directory, "log") => Some(Self::Log),
-            (Self::Directory, INIT) => Some(Self::Directory),
-            (Self::Directory, _) if name == "chain" || is_shard => Some(Self::Environment),
-            (Self::Directory, _) => number_of(Path::new(name)).map(|_| Self::Directory),
-            (Self::Environment, "segments") => Some(Self::Segments),
-            (Self::Environment, "compact.tmp") | (Self::Log, "format.tmp") => {
-                Some(Self::Environment)
-            }
+            (Self::DataDir, "log") => Some(Self::RaftLog),
+            (Self::DataDir, INIT_FOLDER) => Some(Self::DataDir),
+            (Self::DataDir, _) if name == "chain" || is_shard => Some(Self::MdbxEnv),
+            (Self::DataDir, _) => parse_generation_number(Path::new(name)).map(|_| Self::DataDir),
+            (Self::MdbxEnv, "segments") => Some(Self::Segments),
+            (Self::MdbxEnv, "compact.tmp") | (Self::RaftLog, "format.tmp") => Some(Self::MdbxEnv),
             _ => None,
         }
     }
 }
 
-impl OwnEntry {
+impl ManagedDirEntry {
     /// Returns the disk space of the node's files in this entry, in bytes. Holes and unreadable
     /// files do not count.
     pub(crate) fn disk_bytes(&self) -> u64 {
         match self.layout {
-            Some(layout) => layout.entries(&self.path).iter().flatten().map(Self::disk_bytes).sum(),
+            Some(layout) => {
+                layout.managed_entries(&self.path).iter().flatten().map(Self::disk_bytes).sum()
+            }
             None => self.path.metadata().map_or(0, |metadata| metadata.blocks() * 512),
         }
     }
@@ -119,18 +134,18 @@ impl OwnEntry {
 }
 
 /// Returns whether `text` is a decimal number of exactly this many digits.
-pub(crate) fn is_number(text: &str, digits: usize) -> bool {
+pub(crate) fn is_fixed_width_number(text: &str, digits: usize) -> bool {
     text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Returns the positive number that follows `prefix` in a path's name, unless it has a sign or
 /// leading zeros.
-pub(crate) fn number_after(prefix: &str, path: &Path) -> Option<u64> {
+pub(crate) fn parse_number_suffix(prefix: &str, path: &Path) -> Option<u64> {
     let digits = path.file_name()?.to_str()?.strip_prefix(prefix)?;
     digits.parse().ok().filter(|_| !digits.starts_with(['0', '+']))
 }
 
 /// Returns the number in the name of a generation's folder.
-pub(super) fn number_of(path: &Path) -> Option<u64> {
-    number_after(GENERATION_PREFIX, path)
+pub(super) fn parse_generation_number(path: &Path) -> Option<u64> {
+    parse_number_suffix(GENERATION_PREFIX, path)
 }

@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 
 /// Reads a kernel information file, such as one in `/proc`.
 #[cfg(all(target_os = "linux", not(portable)))]
-fn kernel_file(path: impl AsRef<Path>) -> Option<String> {
+fn read_kernel_file(path: impl AsRef<Path>) -> Option<String> {
     std::fs::read_to_string(path).ok()
 }
 
 /// Returns `None`, because only Linux has these files.
 #[cfg(not(all(target_os = "linux", not(portable))))]
-fn kernel_file(_path: impl AsRef<Path>) -> Option<String> {
+fn read_kernel_file(_path: impl AsRef<Path>) -> Option<String> {
     None
 }
 
 /// Parses the number that follows `name` at the beginning of a line.
-fn value(text: &str, name: &str) -> Option<u64> {
+fn parse_named_number(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse().ok()
 }
@@ -26,23 +26,23 @@ fn value(text: &str, name: &str) -> Option<u64> {
 /// Returns the number of bytes that this user can still write to the disk that contains `path`,
 /// which must exist.
 pub fn free_disk_bytes(path: &Path) -> Result<u64, StorageError> {
-    Ok(disk_space(path)?.free)
+    Ok(disk_space(path)?.free_bytes)
 }
 
 /// Returns the number of major page faults of this process so far, or 0 if it is unavailable.
-pub fn page_read_count() -> u64 {
+pub fn major_page_fault_count() -> u64 {
     getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.major_page_faults().unsigned_abs())
 }
 
 /// Returns the memory limit of this process in bytes: the machine's memory, or a lower cgroup limit
 /// such as a container's.
 pub fn memory_limit_bytes() -> Option<u64> {
-    let machine = kernel_file("/proc/meminfo")?;
-    let machine = value(&machine, "MemTotal:")? * 1024;
-    let groups = kernel_file("/proc/self/cgroup").unwrap_or_default();
-    let limits = group_files(&groups).into_iter().filter_map(|file| {
+    let machine = read_kernel_file("/proc/meminfo")?;
+    let machine = parse_named_number(&machine, "MemTotal:")? * 1024;
+    let groups = read_kernel_file("/proc/self/cgroup").unwrap_or_default();
+    let limits = cgroup_limit_files(&groups).into_iter().filter_map(|file| {
         // The value "max", which means no limit, fails to parse.
-        kernel_file(file)?.trim().parse::<u64>().ok()
+        read_kernel_file(file)?.trim().parse::<u64>().ok()
     });
     Some(limits.fold(machine, u64::min))
 }
@@ -50,7 +50,7 @@ pub fn memory_limit_bytes() -> Option<u64> {
 /// Returns the files that may limit the memory of a process in these cgroups: those of its own
 /// group and of its ancestors. In a container the paths may be the host's, of which only the root
 /// of the mount exists.
-fn group_files(groups: &str) -> Vec<PathBuf> {
+fn cgroup_limit_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {
         let mut parts = line.splitn(3, ':').skip(1);
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn memory_limit_lookup_covers_all_ancestor_cgroups() {
         let files = |groups| -> Vec<String> {
-            group_files(groups).iter().map(|file| file.display().to_string()).collect()
+            cgroup_limit_files(groups).iter().map(|file| file.display().to_string()).collect()
         };
         assert_eq!(
             files("0::/a/b\n"),

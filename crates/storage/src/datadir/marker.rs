@@ -1,7 +1,7 @@
 //! Small JSON files in a data directory, whose content the node defines. Earlier releases ignore
 //! them, so each names the Raft id that it was written for.
 
-use super::{remove_file, write_file};
+use super::{remove_file_if_exists, write_file_durably};
 use crate::StorageError;
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
@@ -14,9 +14,9 @@ use std::{
 pub enum MarkerFile {
     /// Describes an unfinished `recover` or `snapshot restore`. It is written before the command's
     /// first change, so that a repetition can finish the command, or recognise that it has ended.
-    Intent,
+    CommandIntent,
     /// Describes the backup that the chain was restored from.
-    Restored,
+    RestoredBackup,
 }
 
 impl MarkerFile {
@@ -28,19 +28,19 @@ impl MarkerFile {
     /// Replaces the content durably.
     pub fn write(self, datadir: &Path, content: &impl Serialize) -> Result<(), StorageError> {
         let json = serde_json::to_vec_pretty(content).expect("a marker is plain data");
-        write_file(&self.path(datadir), &json)
+        write_file_durably(&self.path(datadir), &json)
     }
 
     /// Removes the file. A power cut may bring it back, so readers must check that it still
     /// applies.
     pub fn remove(self, datadir: &Path) -> Result<(), StorageError> {
-        remove_file(&self.path(datadir))
+        remove_file_if_exists(&self.path(datadir))
     }
 
     fn path(self, datadir: &Path) -> PathBuf {
         datadir.join(match self {
-            Self::Intent => "INTENT",
-            Self::Restored => "RESTORED",
+            Self::CommandIntent => "INTENT",
+            Self::RestoredBackup => "RESTORED",
         })
     }
 }

@@ -3,7 +3,7 @@
 //! variant.
 #![expect(clippy::disallowed_methods, reason = "all durable writes go through this module")]
 
-use super::{TEMPORARY, remove_file};
+use super::{TEMPORARY_SUFFIX, remove_file_if_exists};
 use crate::StorageError;
 use parking_lot::Mutex;
 use std::{
@@ -14,17 +14,17 @@ use std::{
 };
 
 /// The mode of a new file, before the umask is applied.
-const DEFAULT_MODE: u32 = 0o666;
+const DEFAULT_FILE_MODE: u32 = 0o666;
 
 /// The temporary files of this process, for [`PendingFile::discard_all`].
-static TEMPORARIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+static TEMPORARY_FILES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// A file that is written under a temporary name that no other process uses. Dropping it deletes
 /// that file.
 #[derive(Debug)]
 pub struct PendingFile {
     path: PathBuf,
-    temporary: PathBuf,
+    temporary_path: PathBuf,
     file: File,
     is_published: bool,
 }
@@ -32,21 +32,21 @@ pub struct PendingFile {
 impl PendingFile {
     /// Creates the temporary file beside `path`.
     pub fn create(path: &Path) -> Result<Self, StorageError> {
-        Self::create_with_mode(path, DEFAULT_MODE)
+        Self::create_with_mode(path, DEFAULT_FILE_MODE)
     }
 
     /// Creates the temporary file with these permission bits, to which the umask applies. A secret
     /// with mode `0o600` is never readable by other users.
     pub fn create_with_mode(path: &Path, mode: u32) -> Result<Self, StorageError> {
-        let mut temporaries = TEMPORARIES.lock();
+        let mut temporaries = TEMPORARY_FILES.lock();
         let mut attempt = 0;
         loop {
-            let temporary = temporary_name(path, attempt);
-            match File::options().write(true).create_new(true).mode(mode).open(&temporary) {
+            let temporary_path = temporary_name(path, attempt);
+            match File::options().write(true).create_new(true).mode(mode).open(&temporary_path) {
                 Ok(file) => {
-                    temporaries.push(temporary.clone());
+                    temporaries.push(temporary_path.clone());
                     let path = path.to_owned();
-                    return Ok(Self { path, temporary, file, is_published: false });
+                    return Ok(Self { path, temporary_path, file, is_published: false });
                 }
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => attempt += 1,
                 Err(error) => return Err(StorageError::io(path, error)),
@@ -65,9 +65,9 @@ impl PendingFile {
     pub(crate) fn create_exclusive(path: &Path) -> Result<Self, StorageError> {
         let leftover = temporary_name(path, 0);
         {
-            let temporaries = TEMPORARIES.lock();
+            let temporaries = TEMPORARY_FILES.lock();
             if !temporaries.contains(&leftover) {
-                remove_file(&leftover)?;
+                remove_file_if_exists(&leftover)?;
             }
         }
         Self::create(path)
@@ -86,7 +86,7 @@ impl PendingFile {
 
     /// The path at which the content can be read before it is published.
     pub fn temporary_path(&self) -> &Path {
-        &self.temporary
+        &self.temporary_path
     }
 
     /// Syncs the temporary file and renames it to its final path, replacing any existing file.
@@ -98,7 +98,7 @@ impl PendingFile {
     /// created that path meanwhile.
     pub fn publish_new(self) -> Result<(), StorageError> {
         self.publish_with(|from, to| match fs::hard_link(from, to) {
-            Ok(()) => remove_file(from).map_err(io::Error::other),
+            Ok(()) => remove_file_if_exists(from).map_err(io::Error::other),
             // Either the name is taken, or the file system has no hard links.
             Err(_) => ensure_absent(to).and_then(|()| fs::rename(from, to)),
         })
@@ -107,10 +107,10 @@ impl PendingFile {
     /// Deletes all temporary files of a process that is about to exit. No file is created or
     /// published while the returned guard exists.
     pub fn discard_all() -> impl Sized {
-        let mut temporaries = TEMPORARIES.lock();
+        let mut temporaries = TEMPORARY_FILES.lock();
         for temporary in temporaries.drain(..) {
             // The process exits either way.
-            let _ = remove_file(&temporary);
+            let _ = remove_file_if_exists(&temporary);
         }
         temporaries
     }
@@ -122,9 +122,9 @@ impl PendingFile {
         let path = std::path::absolute(&self.path).map_err(|e| StorageError::io(&self.path, e))?;
         self.file.sync_all().map_err(|error| StorageError::io(&path, error))?;
         {
-            let mut temporaries = TEMPORARIES.lock();
-            rename(&self.temporary, &path).map_err(|error| StorageError::io(&path, error))?;
-            temporaries.retain(|temporary| *temporary != self.temporary);
+            let mut temporaries = TEMPORARY_FILES.lock();
+            rename(&self.temporary_path, &path).map_err(|error| StorageError::io(&path, error))?;
+            temporaries.retain(|temporary| *temporary != self.temporary_path);
             self.is_published = true;
         }
         sync_dir(path.parent().unwrap_or(&path))
@@ -144,22 +144,22 @@ impl Write for PendingFile {
 impl Drop for PendingFile {
     fn drop(&mut self) {
         if !self.is_published {
-            let mut temporaries = TEMPORARIES.lock();
-            temporaries.retain(|temporary| *temporary != self.temporary);
+            let mut temporaries = TEMPORARY_FILES.lock();
+            temporaries.retain(|temporary| *temporary != self.temporary_path);
             // The caller reports the failure that led here.
-            let _ = remove_file(&self.temporary);
+            let _ = remove_file_if_exists(&self.temporary_path);
         }
     }
 }
 
 /// Replaces a file atomically and durably: after a crash it has either the old or the new content.
 /// No other process may write `path` meanwhile, as in a locked data directory.
-pub fn write_file(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
+pub fn write_file_durably(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
     PendingFile::create_exclusive(path)?.with_content(bytes)?.publish()
 }
 
 /// Creates a directory and its missing parents, and makes their names durable.
-pub fn create_dirs(path: &Path) -> Result<(), StorageError> {
+pub fn create_dirs_durably(path: &Path) -> Result<(), StorageError> {
     let path = std::path::absolute(path).map_err(|error| StorageError::io(path, error))?;
     let missing_count = path.ancestors().take_while(|folder| !folder.exists()).count();
     fs::create_dir_all(&path).map_err(|error| StorageError::io(&path, error))?;
@@ -167,7 +167,7 @@ pub fn create_dirs(path: &Path) -> Result<(), StorageError> {
 }
 
 /// Renames a synced file and syncs the directory.
-pub fn rename(from: &Path, to: &Path) -> Result<(), StorageError> {
+pub fn rename_durably(from: &Path, to: &Path) -> Result<(), StorageError> {
     let to = std::path::absolute(to).map_err(|error| StorageError::io(to, error))?;
     fs::rename(from, &to).map_err(|error| StorageError::io(&to, error))?;
     sync_dir(to.parent().unwrap_or(&to))
@@ -192,7 +192,7 @@ fn temporary_name(path: &Path, attempt: u32) -> PathBuf {
     if attempt > 0 {
         name.push(format!(".{attempt}"));
     }
-    name.push(TEMPORARY);
+    name.push(TEMPORARY_SUFFIX);
     name.into()
 }
 
@@ -217,18 +217,18 @@ mod tests {
         second.publish_new().unwrap();
         assert!(first.publish_new().unwrap_err().to_string().contains("File exists"));
         assert_eq!(fs::read(&path).unwrap(), b"second");
-        assert_eq!(crate::datadir::list(dir.path()).unwrap(), [path]);
+        assert_eq!(crate::datadir::list_dir(dir.path()).unwrap(), [path]);
     }
 
     #[test]
     fn write_replaces_the_leftover_of_an_interrupted_write() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("a/b");
-        create_dirs(&folder).unwrap();
+        create_dirs_durably(&folder).unwrap();
         let path = folder.join("identity");
         fs::write(temporary_name(&path, 0), "incomplete").unwrap();
-        write_file(&path, b"new").unwrap();
+        write_file_durably(&path, b"new").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
-        assert_eq!(crate::datadir::list(&folder).unwrap(), [path]);
+        assert_eq!(crate::datadir::list_dir(&folder).unwrap(), [path]);
     }
 }

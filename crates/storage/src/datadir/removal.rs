@@ -1,13 +1,13 @@
-//! The only module that deletes a node's files. Folders are emptied by the names in [`Layout`],
-//! never as a whole.
+//! The only module that deletes a node's files. Folders are emptied by the names in
+//! [`FolderLayout`], never as a whole.
 #![expect(clippy::disallowed_methods, reason = "all removals go through this module")]
 
-use super::layout::Layout;
+use super::layout::FolderLayout;
 use crate::StorageError;
 use std::{fs, io, path::Path};
 
 /// Deletes one file, link or socket that the caller has written. A missing path is not an error.
-pub fn remove_file(path: &Path) -> Result<(), StorageError> {
+pub fn remove_file_if_exists(path: &Path) -> Result<(), StorageError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(StorageError::io(path, error)),
         _ => Ok(()),
@@ -16,24 +16,24 @@ pub fn remove_file(path: &Path) -> Result<(), StorageError> {
 
 /// Deletes the node's entries in a folder, and then the folder itself unless it has other entries.
 /// A link is removed without being followed.
-pub(crate) fn remove_folder(path: &Path, layout: Layout) -> Result<(), StorageError> {
+pub(crate) fn remove_folder(path: &Path, layout: FolderLayout) -> Result<(), StorageError> {
     if path.is_symlink() {
-        return remove_file(path);
+        return remove_file_if_exists(path);
     }
     clear_folder(path, layout)?;
-    remove_if_empty(path);
+    remove_folder_if_empty(path);
     Ok(())
 }
 
 /// Deletes the node's entries in a folder, which may be a mount point or a link.
-pub(crate) fn clear_folder(path: &Path, layout: Layout) -> Result<(), StorageError> {
-    layout.entries(path)?.iter().try_for_each(|entry| match entry.layout {
+pub(crate) fn clear_folder(path: &Path, layout: FolderLayout) -> Result<(), StorageError> {
+    layout.managed_entries(path)?.iter().try_for_each(|entry| match entry.layout {
         Some(layout) => remove_folder(&entry.path, layout),
-        None => remove_file(&entry.path),
+        None => remove_file_if_exists(&entry.path),
     })
 }
 
 /// Removes a folder, unless it has entries or is a mount point or a link.
-pub(crate) fn remove_if_empty(path: &Path) {
+pub(crate) fn remove_folder_if_empty(path: &Path) {
     let _ = fs::remove_dir(path);
 }

@@ -8,9 +8,10 @@
 //! therefore never finds another chain.
 
 use super::{
-    DESCRIPTION, DataDir, DirLock, GENESIS, IDENTITY, Layout,
-    layout::{CHAIN_MARKERS, OwnEntry, number_after},
-    list, read_if_there, remove_file, remove_folder, sync_dir, volumes, write_file,
+    DataDir, DataDirLock, FolderLayout, GENESIS_FILE, IDENTITY_FILE, RETIRED_INFO_FILE,
+    layout::{CHAIN_MARKER_FILES, ManagedDirEntry, parse_number_suffix},
+    list_dir, read_text_if_exists, remove_file_if_exists, remove_folder, sync_dir, volumes,
+    write_file_durably,
 };
 use crate::{PendingFile, StorageError};
 use alloy_primitives::B256;
@@ -24,25 +25,25 @@ use std::{
 
 /// The file of a data directory that holds the highest number of a retired generation, including
 /// removed ones.
-const LAST_RETIRED: &str = "LAST_RETIRED";
-const GENERATION_PREFIX: &str = "chain-";
-const VOLUME_PREFIX: &str = "retired-";
+const LAST_RETIRED_FILE: &str = "LAST_RETIRED";
+const RETIRED_GENERATION_PREFIX: &str = "chain-";
+const RETIRED_VOLUME_PREFIX: &str = "retired-";
 
 /// A database or file that the node has set aside in the folder `retired/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Retired {
+pub struct RetiredDataEntry {
     /// The name by which commands refer to this entry.
     pub name: String,
     /// The path of the retired folder or file.
     pub path: PathBuf,
     /// The form in which the retired data is stored.
-    pub kind: RetiredKind,
+    pub kind: RetiredDataKind,
 }
 
 /// The form in which retired data is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub enum RetiredKind {
+pub enum RetiredDataKind {
     /// A data directory with a database and a log.
     Generation,
     /// A backup file that an earlier release has saved.
@@ -54,7 +55,7 @@ pub enum RetiredKind {
 /// Describes a chain at the time of its retirement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct RetiredChain {
+pub struct RetiredChainInfo {
     /// The last block in the database. The log may hold later ones.
     pub block: u64,
     /// The hash of the last block in the database.
@@ -66,24 +67,24 @@ pub struct RetiredChain {
 /// A temporary copy of a retired generation. Opening a database writes to it, which a full disk
 /// prevents. Dropping the copy deletes it.
 #[derive(Debug)]
-pub struct RetiredCopy {
+pub struct RetiredGenerationCopy {
     path: PathBuf,
 }
 
-impl RetiredCopy {
+impl RetiredGenerationCopy {
     /// Copies the directory `source` into a folder beside the file `output`. Returns `None` unless
     /// it is a retired generation.
     pub fn create(source: &Path, output: &Path) -> Result<Option<Self>, StorageError> {
-        if !source.join(DESCRIPTION).exists() {
+        if !source.join(RETIRED_INFO_FILE).exists() {
             return Ok(None);
         }
         let mut name = output.as_os_str().to_owned();
         name.push(".retired.tmp");
-        let _lock = DirLock::take(source)?;
+        let _lock = DataDirLock::acquire(source)?;
         let copy = Self { path: name.into() };
         // An interrupted command leaves its copy behind.
-        remove_folder(&copy.path, Layout::Directory)?;
-        copy_folder(source, &copy.path, Layout::Directory)?;
+        remove_folder(&copy.path, FolderLayout::DataDir)?;
+        copy_folder(source, &copy.path, FolderLayout::DataDir)?;
         Ok(Some(copy))
     }
 
@@ -93,34 +94,34 @@ impl RetiredCopy {
     }
 }
 
-impl Drop for RetiredCopy {
+impl Drop for RetiredGenerationCopy {
     fn drop(&mut self) {
-        if let Err(error) = remove_folder(&self.path, Layout::Directory) {
+        if let Err(error) = remove_folder(&self.path, FolderLayout::DataDir) {
             tracing::warn!(%error, "failed to remove the temporary copy of a retired generation");
         }
     }
 }
 
-impl Retired {
+impl RetiredDataEntry {
     /// Returns the description of a generation, unless it is missing or damaged.
-    pub fn chain(&self) -> Option<RetiredChain> {
-        serde_json::from_slice(&fs::read(self.path.join(DESCRIPTION)).ok()?).ok()
+    pub fn chain_info(&self) -> Option<RetiredChainInfo> {
+        serde_json::from_slice(&fs::read(self.path.join(RETIRED_INFO_FILE)).ok()?).ok()
     }
 
     /// Returns the disk space that the entry takes on all volumes, in bytes.
     pub fn disk_bytes(&self) -> u64 {
-        let layout = (self.kind == RetiredKind::Generation).then_some(Layout::Directory);
-        OwnEntry { path: self.path.clone(), layout }.disk_bytes()
+        let layout = (self.kind == RetiredDataKind::Generation).then_some(FolderLayout::DataDir);
+        ManagedDirEntry { path: self.path.clone(), layout }.disk_bytes()
     }
 
     /// Returns whether some of the data lies on other volumes.
-    pub(crate) fn is_linked(&self) -> Result<bool, StorageError> {
-        Ok(!links(&self.path, Layout::Directory)?.is_empty())
+    pub(crate) fn has_data_on_other_volumes(&self) -> Result<bool, StorageError> {
+        Ok(!linked_folders(&self.path, FolderLayout::DataDir)?.is_empty())
     }
 
     /// Returns the number of a retired generation, or `None` if the entry is a file.
-    fn number(&self) -> Option<u64> {
-        number_after(GENERATION_PREFIX, &self.path)
+    fn generation_number(&self) -> Option<u64> {
+        parse_number_suffix(RETIRED_GENERATION_PREFIX, &self.path)
     }
 }
 
@@ -130,7 +131,7 @@ impl DataDir {
     }
 
     pub(crate) fn retired_generation(&self, number: u64) -> Self {
-        Self { root: self.retired_folder().join(format!("{GENERATION_PREFIX}{number}")) }
+        Self { root: self.retired_folder().join(format!("{RETIRED_GENERATION_PREFIX}{number}")) }
     }
 
     /// Creates the folder of a retired generation, with copies of the files that describe the
@@ -140,10 +141,10 @@ impl DataDir {
         fs::create_dir_all(&target.root).map_err(|error| StorageError::io(&target.root, error))?;
         sync_dir(&self.retired_folder())?;
         sync_dir(&self.root)?;
-        for name in CHAIN_MARKERS.into_iter().chain([IDENTITY, GENESIS]) {
+        for name in CHAIN_MARKER_FILES.into_iter().chain([IDENTITY_FILE, GENESIS_FILE]) {
             let path = self.root.join(name);
             match fs::read(&path) {
-                Ok(bytes) => write_file(&target.root.join(name), &bytes)?,
+                Ok(bytes) => write_file_durably(&target.root.join(name), &bytes)?,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(StorageError::io(&path, error)),
             }
@@ -154,22 +155,24 @@ impl DataDir {
     /// Durably reserves a number that no retired generation of this directory has had.
     pub(crate) fn issue_retired_number(&self) -> Result<u64, StorageError> {
         let paths = self.retired_paths()?;
-        let existing = paths.iter().filter_map(|path| number_after(GENERATION_PREFIX, path));
+        let existing =
+            paths.iter().filter_map(|path| parse_number_suffix(RETIRED_GENERATION_PREFIX, path));
         let number = existing.fold(self.last_retired_number()?, u64::max).saturating_add(1);
         self.record_retired_number(number)?;
         Ok(number)
     }
 
     /// Returns whether `name` is that of a generation which this directory has had.
-    pub(crate) fn has_issued(&self, name: &str) -> Result<bool, StorageError> {
-        let number = number_after(GENERATION_PREFIX, Path::new(name));
+    pub(crate) fn has_issued_retired_name(&self, name: &str) -> Result<bool, StorageError> {
+        let number = parse_number_suffix(RETIRED_GENERATION_PREFIX, Path::new(name));
         let last = self.last_retired_number()?;
-        Ok(number
-            .is_some_and(|issued| issued <= last && name == format!("{GENERATION_PREFIX}{issued}")))
+        Ok(number.is_some_and(|issued| {
+            issued <= last && name == format!("{RETIRED_GENERATION_PREFIX}{issued}")
+        }))
     }
 
     fn last_retired_number(&self) -> Result<u64, StorageError> {
-        let text = read_if_there(&self.root.join(LAST_RETIRED))?;
+        let text = read_text_if_exists(&self.root.join(LAST_RETIRED_FILE))?;
         Ok(text.and_then(|text| text.trim().parse().ok()).unwrap_or(0))
     }
 
@@ -177,35 +180,35 @@ impl DataDir {
         if number <= self.last_retired_number()? {
             return Ok(());
         }
-        write_file(&self.root.join(LAST_RETIRED), format!("{number}\n").as_bytes())
+        write_file_durably(&self.root.join(LAST_RETIRED_FILE), format!("{number}\n").as_bytes())
     }
 
     /// Durably deletes a retired generation or file. An interrupted call can be repeated.
-    pub(crate) fn remove_retired(&self, entry: &Retired) -> Result<(), StorageError> {
-        let Some(number) = entry.number() else {
-            remove_file(&entry.path)?;
+    pub(crate) fn remove_retired(&self, entry: &RetiredDataEntry) -> Result<(), StorageError> {
+        let Some(number) = entry.generation_number() else {
+            remove_file_if_exists(&entry.path)?;
             return sync_dir(&self.retired_folder());
         };
         // Earlier releases did not record the number. A full disk must not prevent the removal that
         // frees it.
         let recorded = self.record_retired_number(number);
-        if recorded.as_ref().is_err_and(|error| !error.is_full()) {
+        if recorded.as_ref().is_err_and(|error| !error.is_out_of_space()) {
             return recorded;
         }
-        let _lock = DirLock::take(&entry.path)?;
+        let _lock = DataDirLock::acquire(&entry.path)?;
         // Earlier releases gave the folder of a partly removed generation to a later one.
         let later = self.retired_links(|other| other > number)?;
         let reused: Vec<_> = later.iter().filter_map(|link| link.canonicalize().ok()).collect();
-        for (link, layout) in links(&entry.path, Layout::Directory)? {
+        for (link, layout) in linked_folders(&entry.path, FolderLayout::DataDir)? {
             if let Ok(target) = link.canonicalize()
-                && number_after(VOLUME_PREFIX, &target).is_some()
+                && parse_number_suffix(RETIRED_VOLUME_PREFIX, &target).is_some()
                 && !reused.contains(&target)
             {
                 remove_folder(&target, layout)?;
                 sync_dir(target.parent().unwrap_or(&target))?;
             }
         }
-        remove_folder(&entry.path, Layout::Directory)?;
+        remove_folder(&entry.path, FolderLayout::DataDir)?;
         sync_dir(&self.retired_folder())?;
         recorded.or_else(|_| self.record_retired_number(number))
     }
@@ -215,7 +218,8 @@ impl DataDir {
     pub(crate) fn first_volume_number(&self, number: u64) -> Result<u64, StorageError> {
         let others = self.retired_links(|other| other != number)?;
         let targets = others.iter().filter_map(|link| link.read_link().ok());
-        let taken = targets.filter_map(|target| number_after(VOLUME_PREFIX, &target));
+        let taken =
+            targets.filter_map(|target| parse_number_suffix(RETIRED_VOLUME_PREFIX, &target));
         Ok(taken.map(|taken| taken.saturating_add(1)).fold(number, u64::max))
     }
 
@@ -223,35 +227,39 @@ impl DataDir {
     fn retired_links(&self, is_wanted: impl Fn(u64) -> bool) -> Result<Vec<PathBuf>, StorageError> {
         let mut found = Vec::new();
         for path in self.retired_paths()? {
-            if number_after(GENERATION_PREFIX, &path).is_some_and(&is_wanted) {
-                found.extend(links(&path, Layout::Directory)?.into_iter().map(|link| link.0));
+            if parse_number_suffix(RETIRED_GENERATION_PREFIX, &path).is_some_and(&is_wanted) {
+                found.extend(
+                    linked_folders(&path, FolderLayout::DataDir)?.into_iter().map(|link| link.0),
+                );
             }
         }
         Ok(found)
     }
 
     /// Lists the retired data: first the files by name, then the generations from oldest to newest.
-    pub(crate) fn retired(&self) -> Result<Vec<Retired>, StorageError> {
+    pub(crate) fn retired_entries(&self) -> Result<Vec<RetiredDataEntry>, StorageError> {
         let classify = |path: PathBuf| {
             let name = path.file_name()?.to_str()?.to_owned();
-            let kind = match number_after(GENERATION_PREFIX, &path) {
-                Some(_) if Layout::Directory.has_files(&path) => RetiredKind::Generation,
-                None if name.ends_with(".backup") && path.is_file() => RetiredKind::Backup,
+            let kind = match parse_number_suffix(RETIRED_GENERATION_PREFIX, &path) {
+                Some(_) if FolderLayout::DataDir.has_managed_files(&path) => {
+                    RetiredDataKind::Generation
+                }
+                None if name.ends_with(".backup") && path.is_file() => RetiredDataKind::Backup,
                 None if name.starts_with("blocks-") && name.ends_with(".rlp") && path.is_file() => {
-                    RetiredKind::Blocks
+                    RetiredDataKind::Blocks
                 }
                 _ => return None,
             };
-            Some(Retired { name, path, kind })
+            Some(RetiredDataEntry { name, path, kind })
         };
         let mut paths = self.retired_paths()?;
-        paths.sort_by_key(|path| number_after(GENERATION_PREFIX, path));
+        paths.sort_by_key(|path| parse_number_suffix(RETIRED_GENERATION_PREFIX, path));
         Ok(paths.into_iter().filter_map(classify).collect())
     }
 
     fn retired_paths(&self) -> Result<Vec<PathBuf>, StorageError> {
         let folder = self.retired_folder();
-        if folder.is_dir() { list(&folder) } else { Ok(Vec::new()) }
+        if folder.is_dir() { list_dir(&folder) } else { Ok(Vec::new()) }
     }
 }
 
@@ -259,8 +267,8 @@ impl DataDir {
 /// `excluded`. It only renames, and an interrupted call can be repeated. `first_number` is the
 /// result of [`DataDir::first_volume_number`].
 #[expect(clippy::disallowed_methods, reason = "the caller syncs each folder once")]
-pub(crate) fn move_into(
-    entry: &OwnEntry,
+pub(crate) fn move_retired_entry(
+    entry: &ManagedDirEntry,
     parent: &Path,
     excluded: &[PathBuf],
     first_number: u64,
@@ -272,7 +280,7 @@ pub(crate) fn move_into(
         return fs::rename(from, &to).map_err(|error| StorageError::io(from, error));
     };
     if to.symlink_metadata().is_err() {
-        let created = if from.is_symlink() || !volumes::can_rename(from, parent) {
+        let created = if from.is_symlink() || !volumes::can_rename_between(from, parent) {
             symlink(create_on_volume(entry, parent, first_number)?, &to)
         } else {
             fs::create_dir(&to)
@@ -280,8 +288,10 @@ pub(crate) fn move_into(
         created.map_err(|error| StorageError::io(&to, error))?;
     }
     sync_dir(parent)?;
-    for inner in layout.entries(from)?.iter().filter(|inner| !excluded.contains(&inner.path)) {
-        move_into(inner, &to, excluded, first_number)?;
+    for inner in
+        layout.managed_entries(from)?.iter().filter(|inner| !excluded.contains(&inner.path))
+    {
+        move_retired_entry(inner, &to, excluded, first_number)?;
     }
     sync_dir(&to)?;
     sync_dir(from)
@@ -291,7 +301,7 @@ pub(crate) fn move_into(
 /// path is relative if possible, so that it stays valid when the data directory or the volume is
 /// moved.
 fn create_on_volume(
-    folder: &OwnEntry,
+    folder: &ManagedDirEntry,
     parent: &Path,
     first_number: u64,
 ) -> Result<PathBuf, StorageError> {
@@ -299,15 +309,15 @@ fn create_on_volume(
         folder.path.canonicalize().map_err(|error| StorageError::io(&folder.path, error))?;
     let relative = folder.path_in(Path::new("../.."));
     let is_same_volume = |volume: PathBuf| {
-        canonical.starts_with(&volume) && volumes::can_rename(&canonical, &volume)
+        canonical.starts_with(&volume) && volumes::can_rename_between(&canonical, &volume)
     };
     let volume = if parent.join(&relative).canonicalize().is_ok_and(is_same_volume) {
         relative
     } else {
         canonical
     };
-    let mut candidates =
-        (first_number..=u64::MAX).map(|number| volume.join(format!("{VOLUME_PREFIX}{number}")));
+    let mut candidates = (first_number..=u64::MAX)
+        .map(|number| volume.join(format!("{RETIRED_VOLUME_PREFIX}{number}")));
     let target = candidates
         .find(|path| parent.join(path).symlink_metadata().is_err())
         .expect("a folder has fewer entries");
@@ -318,9 +328,9 @@ fn create_on_volume(
 }
 
 /// Copies the node's files in a folder, following links.
-fn copy_folder(from: &Path, to: &Path, layout: Layout) -> Result<(), StorageError> {
+fn copy_folder(from: &Path, to: &Path, layout: FolderLayout) -> Result<(), StorageError> {
     fs::create_dir_all(to).map_err(|error| StorageError::io(to, error))?;
-    for entry in layout.entries(from)? {
+    for entry in layout.managed_entries(from)? {
         let target = entry.path_in(to);
         if let Some(layout) = entry.layout {
             copy_folder(&entry.path, &target, layout)?;
@@ -336,11 +346,14 @@ fn copy_folder(from: &Path, to: &Path, layout: Layout) -> Result<(), StorageErro
 }
 
 /// Returns the node's folders below `folder` that are links, innermost first.
-fn links(folder: &Path, layout: Layout) -> Result<Vec<(PathBuf, Layout)>, StorageError> {
+fn linked_folders(
+    folder: &Path,
+    layout: FolderLayout,
+) -> Result<Vec<(PathBuf, FolderLayout)>, StorageError> {
     let mut found = Vec::new();
-    for OwnEntry { path, layout } in layout.entries(folder)? {
+    for ManagedDirEntry { path, layout } in layout.managed_entries(folder)? {
         let Some(layout) = layout else { continue };
-        found.extend(links(&path, layout)?);
+        found.extend(linked_folders(&path, layout)?);
         if path.is_symlink() {
             found.push((path, layout));
         }

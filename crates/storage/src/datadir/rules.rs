@@ -5,35 +5,39 @@ use blockraft_primitives::{ClusterGenesis, GenesisError};
 use std::{fs::File, os::unix::fs::FileExt};
 
 /// Number of bytes at each end of the file that are searched for the boundaries of the allocation.
-const END_BYTES: u64 = 64 << 10;
+const SEARCH_WINDOW_BYTES: u64 = 64 << 10;
 /// The start of the configuration in a stored genesis. Every release writes the configuration
 /// first, then the allocation, and then only numbers and hashes.
-const CONFIG: &str = "\n  \"config\": {";
+const CONFIG_START: &str = "\n  \"config\": {";
 const ALLOCATION_START: &str = "\n  \"alloc\": {";
 const ALLOCATION_END: &str = "\n  }";
 
 /// Reads the rules from the two ends of a large file. A file in another layout is parsed whole.
-pub(super) fn read(file: File, state_root: B256) -> Result<ClusterGenesis, GenesisError> {
-    let stripped = without_allocation(&file);
-    match stripped
-        .and_then(|text| ClusterGenesis::without_accounts(text.as_bytes(), state_root).ok())
-    {
+pub(super) fn read_genesis_without_accounts(
+    file: File,
+    state_root: B256,
+) -> Result<ClusterGenesis, GenesisError> {
+    let stripped = read_text_without_allocation(&file);
+    match stripped.and_then(|text| {
+        ClusterGenesis::from_stored_json_without_accounts(text.as_bytes(), state_root).ok()
+    }) {
         Some(genesis) => Ok(genesis),
-        None => ClusterGenesis::without_accounts(file, state_root),
+        None => ClusterGenesis::from_stored_json_without_accounts(file, state_root),
     }
 }
 
-fn without_allocation(file: &File) -> Option<String> {
-    let tail_start = file.metadata().ok()?.len().checked_sub(2 * END_BYTES)? + END_BYTES;
+fn read_text_without_allocation(file: &File) -> Option<String> {
+    let tail_start =
+        file.metadata().ok()?.len().checked_sub(2 * SEARCH_WINDOW_BYTES)? + SEARCH_WINDOW_BYTES;
     let read = |offset| {
-        let mut bytes = vec![0; END_BYTES as usize];
+        let mut bytes = vec![0; SEARCH_WINDOW_BYTES as usize];
         file.read_exact_at(&mut bytes, offset).ok()?;
         String::from_utf8(bytes).ok()
     };
     let head = read(0)?;
     let tail = read(tail_start)?;
     let (before, _) =
-        head.split_once(ALLOCATION_START).filter(|(before, _)| before.contains(CONFIG))?;
+        head.split_once(ALLOCATION_START).filter(|(before, _)| before.contains(CONFIG_START))?;
     let (_, after) = tail.split_once(ALLOCATION_END)?;
     Some(format!("{before}{ALLOCATION_START}}}{after}"))
 }
@@ -63,7 +67,7 @@ mod tests {
         for bytes in [&stored[..], text.as_bytes()] {
             std::fs::write(dir.path().join("genesis.json"), bytes).unwrap();
             let file = File::open(dir.path().join("genesis.json")).unwrap();
-            let rules = read(file, genesis.header.state_root).unwrap();
+            let rules = read_genesis_without_accounts(file, genesis.header.state_root).unwrap();
             assert_eq!((rules.hash(), &rules.genesis), (genesis.hash(), &genesis.genesis));
         }
     }

@@ -6,7 +6,7 @@
 use super::RaftLog;
 use crate::{
     StorageError,
-    datadir::{self, DataDir, layout::number_after},
+    datadir::{self, DataDir, layout::parse_number_suffix},
 };
 use alloy_eips::Encodable2718;
 use alloy_primitives::hex;
@@ -20,32 +20,32 @@ use std::{
 /// follow.
 pub(crate) const LOG_TAIL_PREFIX: &str = "log-tail-";
 /// The minimum size in bytes that an evidence file counts for. It bounds the number of files.
-const FILE_BYTES_MIN: u64 = 4096;
+const EVIDENCE_FILE_BYTES_MIN: u64 = 4096;
 
 impl RaftLog {
     /// Durably writes raw transactions to a new file, one per line, and evicts the oldest such
     /// files beyond their limit. It writes nothing if there are none.
-    pub fn keep_discarded(
+    pub fn save_discarded_transactions(
         &self,
         transactions: impl Iterator<Item = Transaction>,
     ) -> Result<(), StorageError> {
         let root = self.inner.folder.path.parent().expect("the log is in a data directory");
         let lines = transactions.map(|tx| hex::encode_prefixed(tx.encoded_2718()) + "\n");
-        save(&DataDir::new(root), lines, LOG_TAIL_EVIDENCE_BYTES_MAX)
+        save_log_tail(&DataDir::new(root), lines, LOG_TAIL_EVIDENCE_BYTES_MAX)
     }
 }
 
 impl DataDir {
     /// Durably creates the folder of the evidence, and returns its path.
     pub(crate) fn create_evidence_folder(&self) -> Result<PathBuf, StorageError> {
-        let folder = self.evidence();
+        let folder = self.evidence_folder();
         fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;
         datadir::sync_dir(self.root())?;
         Ok(folder)
     }
 }
 
-fn save(
+fn save_log_tail(
     dir: &DataDir,
     lines: impl Iterator<Item = String>,
     bytes_max: u64,
@@ -67,8 +67,9 @@ fn save(
         return Ok(());
     }
     let folder = dir.create_evidence_folder()?;
-    let paths = datadir::list(&folder)?;
-    let mut numbers: Vec<u64> = paths.iter().filter_map(|path| number_of(path)).collect();
+    let paths = datadir::list_dir(&folder)?;
+    let mut numbers: Vec<u64> =
+        paths.iter().filter_map(|path| parse_log_tail_number(path)).collect();
     numbers.sort_unstable();
     let path_of = |number: u64| folder.join(format!("{LOG_TAIL_PREFIX}{number}.txt"));
     let last = numbers.last().copied().unwrap_or(0);
@@ -77,25 +78,25 @@ fn save(
         return datadir::sync_dir(&folder);
     }
     let path = path_of(last + 1);
-    datadir::write_file(&path, text.as_bytes())?;
+    datadir::write_file_durably(&path, text.as_bytes())?;
     tracing::info!(
         transactions = text.lines().count(),
         "discarding Raft log entries that the cluster may lack, as is normal after an election; their transactions are in {}",
         path.display()
     );
-    let mut bytes = (text.len() as u64).max(FILE_BYTES_MIN);
+    let mut bytes = (text.len() as u64).max(EVIDENCE_FILE_BYTES_MIN);
     for older in numbers.into_iter().rev().map(path_of) {
-        bytes += older.metadata().map_or(0, |file| file.len()).max(FILE_BYTES_MIN);
+        bytes += older.metadata().map_or(0, |file| file.len()).max(EVIDENCE_FILE_BYTES_MIN);
         if bytes > bytes_max {
-            datadir::remove_file(&older)?;
+            datadir::remove_file_if_exists(&older)?;
             tracing::info!("evicted {} to stay within the limit of the evidence", older.display());
         }
     }
     Ok(())
 }
 
-fn number_of(path: &Path) -> Option<u64> {
-    number_after(LOG_TAIL_PREFIX, Path::new(path.to_str()?.strip_suffix(".txt")?))
+fn parse_log_tail_number(path: &Path) -> Option<u64> {
+    parse_number_suffix(LOG_TAIL_PREFIX, Path::new(path.to_str()?.strip_suffix(".txt")?))
 }
 
 #[cfg(test)]
@@ -108,16 +109,20 @@ mod tests {
         let dir = DataDir::new(root.path());
         let save_and_list = |letters: &str| {
             let lines = letters.chars().map(|letter| letter.to_string().repeat(4095) + "\n");
-            save(&dir, lines, 3 * 4096).unwrap();
+            save_log_tail(&dir, lines, 3 * 4096).unwrap();
             let describe = |path: &PathBuf| {
                 let text = fs::read_to_string(path).unwrap();
                 let letters: String = text.lines().map(|line| &line[..1]).collect();
                 format!("{} {letters}", path.file_stem().unwrap().display())
             };
-            datadir::list(&dir.evidence()).unwrap().iter().map(describe).collect::<Vec<_>>()
+            datadir::list_dir(&dir.evidence_folder())
+                .unwrap()
+                .iter()
+                .map(describe)
+                .collect::<Vec<_>>()
         };
         let other = dir.create_evidence_folder().unwrap().join("other-chain-1.txt");
-        datadir::write_file(&other, b"x").unwrap();
+        datadir::write_file_durably(&other, b"x").unwrap();
         for (letters, expected) in [
             ("", &[][..]),
             ("ab", &["log-tail-1 ab"]),

@@ -3,11 +3,11 @@
 //! Every release reads the number from the MDBX environment in the log's folder before it uses the
 //! directory, and refuses a format that it does not know. The environment holds nothing else.
 
-use super::files::Folder;
+use super::files::RaftLogFolder;
 use crate::{
     StorageError, StoreOptions,
-    datadir::{self, DATA_FILE},
-    mdbx::env::Env,
+    datadir::{self, MDBX_DATA_FILE},
+    mdbx::env::MdbxEnv,
     tables::{LOG_META, LOG_TABLES},
 };
 use signet_libmdbx::SyncMode;
@@ -20,89 +20,93 @@ use std::{
 const DIRECTORY_FORMAT: u32 = 4;
 /// The number that marks a directory of format 4 with retired data, which earlier releases would
 /// delete.
-const FENCED_FORMAT: u32 = 5;
+const DOWNGRADE_FENCE_FORMAT: u32 = 5;
 
-const VERSION: &[u8] = b"version";
+const VERSION_KEY: &[u8] = b"version";
 /// The folder in which a new MDBX environment is built before it replaces the old one.
-const UNFINISHED: &str = "format.tmp";
+const TEMPORARY_FOLDER: &str = "format.tmp";
 /// The address space, and so the largest size, of an environment that holds only the format.
 const FORMAT_MAP_BYTES: usize = 1 << 20;
 
 /// Checks the format of the log's folder, or writes it if the folder has none.
 ///
 /// # Errors
-/// [`StorageError::Version`] for another format.
-pub(super) fn prepare(folder: &Folder, map_bytes_max: usize) -> Result<(), StorageError> {
+/// [`StorageError::UnsupportedVersion`] for another format.
+pub(super) fn verify_or_write_format(
+    folder: &RaftLogFolder,
+    map_bytes_max: usize,
+) -> Result<(), StorageError> {
     match read_version(folder, map_bytes_max)? {
-        Some(DIRECTORY_FORMAT | FENCED_FORMAT) => {
-            datadir::remove_folder(&folder.path.join(UNFINISHED), datadir::Layout::Environment)
-        }
+        Some(DIRECTORY_FORMAT | DOWNGRADE_FENCE_FORMAT) => datadir::remove_folder(
+            &folder.path.join(TEMPORARY_FOLDER),
+            datadir::FolderLayout::MdbxEnv,
+        ),
         Some(got) => {
             let location = folder.path.display().to_string();
-            Err(StorageError::Version { place: location, got, expected: DIRECTORY_FORMAT })
+            Err(StorageError::UnsupportedVersion { location, got, expected: DIRECTORY_FORMAT })
         }
         None => write_format(folder),
     }
 }
 
-/// Switches between [`DIRECTORY_FORMAT`] and [`FENCED_FORMAT`], which earlier releases refuse to
-/// open. Any other format is left unchanged.
-pub(crate) fn set_fenced(
+/// Switches between [`DIRECTORY_FORMAT`] and [`DOWNGRADE_FENCE_FORMAT`], which earlier releases
+/// refuse to open. Any other format is left unchanged.
+pub(crate) fn set_downgrade_fence(
     path: &Path,
     options: StoreOptions,
     is_fenced: bool,
 ) -> Result<(), StorageError> {
-    let folder = &super::folder(path, options);
+    let folder = &super::new_log_folder(path, options);
     match (read_version(folder, options.map_bytes_max)?, is_fenced) {
-        (None | Some(DIRECTORY_FORMAT), true) => write_version(folder, FENCED_FORMAT),
-        (Some(FENCED_FORMAT), false) => write_format(folder),
+        (None | Some(DIRECTORY_FORMAT), true) => write_version(folder, DOWNGRADE_FENCE_FORMAT),
+        (Some(DOWNGRADE_FENCE_FORMAT), false) => write_format(folder),
         _ => Ok(()),
     }
 }
 
 /// Reads the directory's format number. Returns `None` for a new folder, and if an earlier release
 /// was killed while it created the environment.
-fn read_version(folder: &Folder, map_bytes_max: usize) -> Result<Option<u32>, StorageError> {
-    if !folder.path.join(DATA_FILE).exists() {
+fn read_version(folder: &RaftLogFolder, map_bytes_max: usize) -> Result<Option<u32>, StorageError> {
+    if !folder.path.join(MDBX_DATA_FILE).exists() {
         return Ok(None);
     }
-    let env = open_env(folder, &folder.path, map_bytes_max)?;
-    let tx = env.read()?;
-    let version = tx.get(LOG_META, VERSION)?;
+    let env = open_format_env(folder, &folder.path, map_bytes_max)?;
+    let tx = env.begin_read()?;
+    let version = tx.get(LOG_META, VERSION_KEY)?;
     Ok(version.map(|bytes| bytes[..].try_into().map_or(0, u32::from_be_bytes)))
 }
 
-pub(crate) fn open_env(
-    folder: &Folder,
+pub(crate) fn open_format_env(
+    folder: &RaftLogFolder,
     path: &Path,
     map_bytes_max: usize,
-) -> Result<Env, StorageError> {
+) -> Result<MdbxEnv, StorageError> {
     let sync = if folder.is_durable { SyncMode::Durable } else { SyncMode::UtterlyNoSync };
-    Env::open(path, LOG_TABLES, sync, map_bytes_max).map_err(StorageError::of_unrepairable_env)
+    MdbxEnv::open(path, LOG_TABLES, sync, map_bytes_max).map_err(StorageError::into_unrepairable)
 }
 
 /// Replaces the existing environment with one that holds only the current format version.
-pub(crate) fn write_format(folder: &Folder) -> Result<(), StorageError> {
+pub(crate) fn write_format(folder: &RaftLogFolder) -> Result<(), StorageError> {
     write_version(folder, DIRECTORY_FORMAT)
 }
 
-fn write_version(folder: &Folder, version: u32) -> Result<(), StorageError> {
-    let temporary = folder.path.join(UNFINISHED);
-    datadir::remove_folder(&temporary, datadir::Layout::Environment)?;
+fn write_version(folder: &RaftLogFolder, version: u32) -> Result<(), StorageError> {
+    let temporary = folder.path.join(TEMPORARY_FOLDER);
+    datadir::remove_folder(&temporary, datadir::FolderLayout::MdbxEnv)?;
     {
-        let env = open_env(folder, &temporary, FORMAT_MAP_BYTES)?;
-        let tx = env.write()?;
-        tx.put(LOG_META, VERSION, &version.to_be_bytes())?;
+        let env = open_format_env(folder, &temporary, FORMAT_MAP_BYTES)?;
+        let tx = env.begin_write()?;
+        tx.put(LOG_META, VERSION_KEY, &version.to_be_bytes())?;
         tx.commit()?;
     }
     // A command that runs as root must leave the file to the node's user, also on a linked volume.
     // Other users cannot change the owner, and need not.
-    if let Ok(old) = folder.path.join(DATA_FILE).metadata() {
-        let _ = chown(temporary.join(DATA_FILE), Some(old.uid()), Some(old.gid()));
+    if let Ok(old) = folder.path.join(MDBX_DATA_FILE).metadata() {
+        let _ = chown(temporary.join(MDBX_DATA_FILE), Some(old.uid()), Some(old.gid()));
     }
     fail::fail_point!("log-format-built");
-    datadir::rename(&temporary.join(DATA_FILE), &folder.path.join(DATA_FILE))?;
+    datadir::rename_durably(&temporary.join(MDBX_DATA_FILE), &folder.path.join(MDBX_DATA_FILE))?;
     fail::fail_point!("log-format-replaced");
-    datadir::remove_folder(&temporary, datadir::Layout::Environment)?;
+    datadir::remove_folder(&temporary, datadir::FolderLayout::MdbxEnv)?;
     datadir::sync_dir(folder.path.parent().unwrap_or(&folder.path))
 }

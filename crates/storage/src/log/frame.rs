@@ -3,7 +3,7 @@
 //! ```text
 //! header    magic (4), length of the record (4), crc32c (4); big-endian. The checksum covers
 //!           the file number, the offset and the record
-//! record    postcard of `Frame`
+//! record    postcard of `LogFrame`
 //! entries   one after another; the record has their lengths and checksums
 //! ```
 //!
@@ -14,22 +14,22 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// The magic bytes at the start of every log frame.
-pub(super) const MAGIC: [u8; 4] = *b"\xb7log";
+pub(super) const FRAME_MAGIC: [u8; 4] = *b"\xb7log";
 /// The size in bytes of a frame's header, which precedes the record.
-pub(super) const HEADER_BYTES: usize = 12;
+pub(super) const FRAME_HEADER_BYTES: usize = 12;
 
 /// The record that describes one write to the Raft log. The bytes of its entries follow it in the
 /// file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Frame {
-    pub(crate) action: Action,
-    pub(crate) marks: Marks,
-    pub(crate) entries: Vec<EntryInfo>,
+pub(crate) struct LogFrame {
+    pub(crate) action: LogFrameAction,
+    pub(crate) marks: RaftLogMetadata,
+    pub(crate) entries: Vec<LogEntryInfo>,
 }
 
 /// The effect of a frame on the entries before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Action {
+pub(crate) enum LogFrameAction {
     /// The entries are unchanged; only the metadata is updated.
     #[default]
     Keep,
@@ -41,7 +41,7 @@ pub(crate) enum Action {
 
 /// The metadata that the log stores along with its entries. The raft crate defines the encoding.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Marks {
+pub(crate) struct RaftLogMetadata {
     pub(crate) vote: Option<Bytes>,
     pub(crate) committed: Option<Bytes>,
     /// Index and id of the last purged entry.
@@ -55,41 +55,45 @@ pub(crate) struct Marks {
 
 /// The length and checksum of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct EntryInfo {
+pub(crate) struct LogEntryInfo {
     pub(crate) length: u32,
     pub(crate) checksum: u32,
 }
 
 /// A byte position in one of the Raft log's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
-    pub(crate) file: u32,
+pub(crate) struct LogFilePosition {
+    pub(crate) file_number: u32,
     pub(crate) offset: u64,
 }
 
 /// The parsed header of a log frame.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Header {
+pub(super) struct LogFrameHeader {
     pub(super) record_bytes: usize,
     checksum: u32,
 }
 
-impl Frame {
+impl LogFrame {
     /// Replaces the content of `buffer` with the header and the record of this frame, for writing
     /// at `position`.
-    pub(super) fn encode(&self, position: Place, buffer: &mut Vec<u8>) {
+    pub(super) fn encode(&self, position: LogFilePosition, buffer: &mut Vec<u8>) {
         buffer.clear();
-        buffer.resize(HEADER_BYTES, 0);
+        buffer.resize(FRAME_HEADER_BYTES, 0);
         postcard::to_io(self, &mut *buffer).expect("a vector takes all bytes");
-        let (header, record) = buffer.split_at_mut(HEADER_BYTES);
-        header[..4].copy_from_slice(&MAGIC);
+        let (header, record) = buffer.split_at_mut(FRAME_HEADER_BYTES);
+        header[..4].copy_from_slice(&FRAME_MAGIC);
         header[4..8].copy_from_slice(&(record.len() as u32).to_be_bytes());
         header[8..].copy_from_slice(&record_checksum(position, record).to_be_bytes());
     }
 
     /// Decodes the record that follows `header`. Returns `None` unless it is intact and was written
     /// at `position`.
-    pub(super) fn decode(position: Place, header: Header, record: &[u8]) -> Option<Self> {
+    pub(super) fn decode(
+        position: LogFilePosition,
+        header: LogFrameHeader,
+        record: &[u8],
+    ) -> Option<Self> {
         let is_intact = record_checksum(position, record) == header.checksum;
         is_intact.then(|| postcard::from_bytes(record).ok())?
     }
@@ -100,11 +104,11 @@ impl Frame {
     }
 }
 
-impl Header {
+impl LogFrameHeader {
     /// Parses a frame header, or returns `None` if the magic bytes do not match.
-    pub(super) fn decode(bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
+    pub(super) fn decode(bytes: &[u8; FRAME_HEADER_BYTES]) -> Option<Self> {
         let (&[magic, length, checksum], _) = bytes.as_chunks::<4>() else { return None };
-        (magic == MAGIC).then(|| Self {
+        (magic == FRAME_MAGIC).then(|| Self {
             record_bytes: u32::from_be_bytes(length) as usize,
             checksum: u32::from_be_bytes(checksum),
         })
@@ -117,8 +121,8 @@ pub(crate) fn entry_checksum(index: u64, entry: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&index.to_be_bytes()), entry)
 }
 
-fn record_checksum(position: Place, record: &[u8]) -> u32 {
-    let file_checksum = crc32c::crc32c(&position.file.to_be_bytes());
+fn record_checksum(position: LogFilePosition, record: &[u8]) -> u32 {
+    let file_checksum = crc32c::crc32c(&position.file_number.to_be_bytes());
     crc32c::crc32c_append(
         crc32c::crc32c_append(file_checksum, &position.offset.to_be_bytes()),
         record,

@@ -1,92 +1,95 @@
 //! The in-memory index of the Raft log: its metadata and the file position of each entry.
 
-use super::frame::{Action, EntryInfo, Frame, Marks, Place};
-use crate::LogBounds;
+use super::frame::{LogEntryInfo, LogFilePosition, LogFrame, LogFrameAction, RaftLogMetadata};
+use crate::RaftLogBounds;
 use std::{collections::VecDeque, ops::Range};
 
 /// The log's state in memory: the result of applying all frames so far.
 #[derive(Debug, Default)]
-pub(crate) struct Index {
-    pub(super) marks: Marks,
+pub(crate) struct LogEntryIndex {
+    pub(super) metadata: RaftLogMetadata,
     /// The index of the first of `entries`.
-    first: u64,
-    entries: VecDeque<Location>,
+    first_index: u64,
+    entries: VecDeque<LogEntryLocation>,
 }
 
 /// The file position, length and checksum of a log entry.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Location {
-    pub(super) place: Place,
-    pub(super) info: EntryInfo,
+pub(super) struct LogEntryLocation {
+    pub(super) position: LogFilePosition,
+    pub(super) info: LogEntryInfo,
     /// The total size of all entries up to and including this one, counted from an arbitrary
     /// origin.
-    total: u64,
+    cumulative_bytes: u64,
 }
 
-impl Index {
+impl LogEntryIndex {
     /// Applies a frame whose first entry is at `position`. Its entries must follow the log: see
     /// [`Self::next_index`].
-    pub(super) fn apply(&mut self, frame: Frame, mut position: Place) {
-        if frame.action == Action::Seal {
+    pub(super) fn apply(&mut self, frame: LogFrame, mut position: LogFilePosition) {
+        if frame.action == LogFrameAction::Seal {
             return;
         }
-        self.marks = frame.marks;
-        if let Some((purged, _)) = self.marks.purged {
+        self.metadata = frame.marks;
+        if let Some((purged, _)) = self.metadata.purged {
             let count = self.count_below(purged + 1);
             self.entries.drain(..count);
-            self.first += count as u64;
+            self.first_index += count as u64;
         }
-        let Action::WriteFrom(from) = frame.action else { return };
+        let LogFrameAction::WriteFrom(from) = frame.action else { return };
         self.entries.truncate(self.count_below(from));
         if self.entries.is_empty() {
-            self.first = from;
+            self.first_index = from;
         }
         for info in frame.entries {
-            let cumulative_bytes =
-                self.entries.back().map_or(0, |last| last.total) + u64::from(info.length);
-            self.entries.push_back(Location { place: position, info, total: cumulative_bytes });
+            let cumulative_bytes = self.entries.back().map_or(0, |last| last.cumulative_bytes)
+                + u64::from(info.length);
+            self.entries.push_back(LogEntryLocation { position, info, cumulative_bytes });
             position.offset += u64::from(info.length);
         }
     }
 
     /// Returns the range of the indices of the entries in the log.
     pub(super) fn range(&self) -> Range<u64> {
-        self.first..self.first + self.entries.len() as u64
+        self.first_index..self.first_index + self.entries.len() as u64
     }
 
-    pub(super) fn bounds(&self) -> LogBounds {
-        LogBounds { first: self.range().next(), last: self.range().next_back() }
+    pub(super) fn bounds(&self) -> RaftLogBounds {
+        RaftLogBounds { first: self.range().next(), last: self.range().next_back() }
     }
 
     /// Returns the index at which the next append must begin, or `None` if any is allowed.
     pub(super) fn next_index(&self) -> Option<u64> {
-        let purged = self.marks.purged.as_ref().map(|(index, _)| *index);
+        let purged = self.metadata.purged.as_ref().map(|(index, _)| *index);
         self.bounds().last.or(purged).map(|index| index + 1)
     }
 
-    pub(super) fn get(&self, index: u64) -> Option<Location> {
-        self.entries.get(usize::try_from(index.checked_sub(self.first)?).ok()?).copied()
+    pub(super) fn get(&self, index: u64) -> Option<LogEntryLocation> {
+        self.entries.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?).copied()
     }
 
     /// Returns the total size of all entries in bytes.
     pub(super) fn size_bytes(&self) -> u64 {
         let ends = self.entries.front().zip(self.entries.back());
-        ends.map_or(0, |(first, last)| last.total - first.before())
+        ends.map_or(0, |(first, last)| last.cumulative_bytes - first.bytes_before())
     }
 
-    /// See [`super::RaftLog::start_of_last`].
-    pub(super) fn start_of_last(&self, bytes: u64) -> Option<u64> {
-        let end = self.entries.back()?.total;
-        Some(self.first + self.entries.partition_point(|entry| end - entry.before() > bytes) as u64)
+    /// See [`super::RaftLog::first_index_within_bytes`].
+    pub(super) fn first_index_within_bytes(&self, bytes: u64) -> Option<u64> {
+        let end = self.entries.back()?.cumulative_bytes;
+        Some(
+            self.first_index
+                + self.entries.partition_point(|entry| end - entry.bytes_before() > bytes) as u64,
+        )
     }
 
     fn count_below(&self, index: u64) -> usize {
-        index.saturating_sub(self.first).min(self.entries.len() as u64) as usize
+        index.saturating_sub(self.first_index).min(self.entries.len() as u64) as usize
     }
 }
 
-impl Location {
-    fn before(&self) -> u64 {
-        self.total - u64::from(self.info.length)
+impl LogEntryLocation {
+    fn bytes_before(&self) -> u64 {
+        self.cumulative_bytes - u64::from(self.info.length)
     }
 }

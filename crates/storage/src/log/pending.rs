@@ -12,17 +12,17 @@ use std::io;
 /// The progress of the log's writer, for threads that wait for a flush.
 #[derive(Debug, Default)]
 pub(super) struct PendingAppends {
-    state: Mutex<State>,
+    state: Mutex<PendingAppendsState>,
     changed: Condvar,
 }
 
 /// The submitted entries and the condition of the log's writer.
 #[derive(Debug, Default)]
-struct State {
+struct PendingAppendsState {
     /// The index after the last submitted entry.
-    end: u64,
+    submitted_end: u64,
     /// Whether the last write failed because the disk was full.
-    is_full: bool,
+    is_disk_full: bool,
     /// Whether the log's writer has stopped.
     is_abandoned: bool,
 }
@@ -30,15 +30,15 @@ struct State {
 impl PendingAppends {
     /// Records the result of a write, and wakes the waiting threads.
     pub(super) fn record_write(&self, is_full: bool) {
-        self.update(|state| state.is_full = is_full);
+        self.update(|state| state.is_disk_full = is_full);
     }
 
     /// Forgets the submitted entries from `index` on.
     pub(super) fn truncate_from(&self, index: u64) {
-        self.update(|state| state.end = state.end.min(index));
+        self.update(|state| state.submitted_end = state.submitted_end.min(index));
     }
 
-    fn update(&self, change: impl FnOnce(&mut State)) {
+    fn update(&self, change: impl FnOnce(&mut PendingAppendsState)) {
         change(&mut self.state.lock());
         self.changed.notify_all();
     }
@@ -48,13 +48,13 @@ impl RaftLog {
     /// Announces that the entries up to `last` will be appended. The store persists none of them
     /// before that.
     pub fn announce_append(&self, last: u64) {
-        self.inner.pending.state.lock().end = last + 1;
+        self.inner.pending_appends.state.lock().submitted_end = last + 1;
     }
 
     /// Reports that announced entries will not be appended any more. Persisting them fails from now
     /// on.
     pub fn abandon_appends(&self) {
-        self.inner.pending.update(|state| state.is_abandoned = true);
+        self.inner.pending_appends.update(|state| state.is_abandoned = true);
     }
 
     /// Blocks until all announced entries up to `index` are durable.
@@ -62,11 +62,12 @@ impl RaftLog {
     /// # Errors
     /// The log's disk is full, or its writer has stopped.
     pub(crate) fn wait_until_durable(&self, index: u64) -> Result<(), StorageError> {
-        let pending = &self.inner.pending;
+        let pending = &self.inner.pending_appends;
         let path = &self.inner.folder.path;
         let mut state = pending.state.lock();
-        while self.inner.index.read().next_index().unwrap_or(0) < state.end.min(index + 1) {
-            if state.is_full {
+        while self.inner.index.read().next_index().unwrap_or(0) < state.submitted_end.min(index + 1)
+        {
+            if state.is_disk_full {
                 return Err(StorageError::DiskFull { path: path.clone() });
             }
             if state.is_abandoned {

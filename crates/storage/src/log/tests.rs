@@ -5,46 +5,46 @@ use tempfile::TempDir;
 /// A file size that a few frames fill.
 const SMALL_FILE_BYTES: u64 = 200;
 
-pub(super) fn small_files(dir: &Path) -> Folder {
-    Folder { path: dir.to_owned(), is_durable: false, file_bytes: SMALL_FILE_BYTES }
+pub(super) fn small_file_folder(dir: &Path) -> RaftLogFolder {
+    RaftLogFolder { path: dir.to_owned(), is_durable: false, file_bytes: SMALL_FILE_BYTES }
 }
 
-pub(super) fn try_open(folder: &Folder) -> Result<RaftLog, StorageError> {
-    RaftLog::recover(folder.clone(), None, Arc::new(DirLock::take(&folder.path).unwrap()))
+pub(super) fn try_open(folder: &RaftLogFolder) -> Result<RaftLog, StorageError> {
+    RaftLog::recover(folder.clone(), None, Arc::new(DataDirLock::acquire(&folder.path).unwrap()))
 }
 
 fn open(dir: &TempDir) -> RaftLog {
-    try_open(&small_files(dir.path())).unwrap()
+    try_open(&small_file_folder(dir.path())).unwrap()
 }
 
-pub(super) fn record(index: u64) -> LogRecord {
-    LogRecord { index, bytes: Bytes::from(format!("entry {index}")) }
+pub(super) fn record(index: u64) -> RaftLogRecord {
+    RaftLogRecord { index, bytes: Bytes::from(format!("entry {index}")) }
 }
 
-pub(super) fn records(range: Range<u64>) -> Vec<LogRecord> {
+pub(super) fn records(range: Range<u64>) -> Vec<RaftLogRecord> {
     range.map(record).collect()
 }
 
-fn bounds(first: u64, last: u64) -> LogBounds {
-    LogBounds { first: Some(first), last: Some(last) }
+fn bounds(first: u64, last: u64) -> RaftLogBounds {
+    RaftLogBounds { first: Some(first), last: Some(last) }
 }
 
 /// A log's bounds, its entries, and its vote, committed id and purged id.
-pub(super) type State = (LogBounds, Vec<LogRecord>, [Option<Vec<u8>>; 3]);
+pub(super) type LogContents = (RaftLogBounds, Vec<RaftLogRecord>, [Option<Vec<u8>>; 3]);
 
-pub(super) fn state(log: &RaftLog) -> State {
+pub(super) fn log_contents(log: &RaftLog) -> LogContents {
     let all = log.read(0..u64::MAX, usize::MAX).unwrap();
-    (log.bounds().unwrap(), all, [log.read_vote(), log.read_committed(), log.purged()])
+    (log.bounds().unwrap(), all, [log.read_vote(), log.read_committed(), log.last_purged_id()])
 }
 
 #[test]
 fn new_log_is_empty() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
-    assert_eq!(state(&log), (LogBounds::default(), vec![], [None, None, None]));
+    assert_eq!(log_contents(&log), (RaftLogBounds::default(), vec![], [None, None, None]));
     log.append(&[]).unwrap();
     log.truncate_from(0).unwrap();
-    assert_eq!(log.bounds().unwrap(), LogBounds::default());
+    assert_eq!(log.bounds().unwrap(), RaftLogBounds::default());
 }
 
 #[test]
@@ -57,17 +57,17 @@ fn log_contents_survive_reopening() {
     log.append(&records(5..10)).unwrap();
     log.truncate_from(8).unwrap();
     log.purge_to(2, b"purged 2").unwrap();
-    log.save_needed(6).unwrap();
+    log.save_catch_up_index(6).unwrap();
     log.save_vote(b"vote 1").unwrap();
     let expected = (
         bounds(3, 7),
         records(3..8),
         [b"vote 1".as_slice(), b"committed 3", b"purged 2"].map(|bytes| Some(bytes.to_vec())),
     );
-    assert_eq!(state(&log), expected);
+    assert_eq!(log_contents(&log), expected);
     drop(log);
     let log = open(&dir);
-    assert_eq!((state(&log), log.read_needed()), (expected, Some(6)));
+    assert_eq!((log_contents(&log), log.read_catch_up_index()), (expected, Some(6)));
 }
 
 #[test]
@@ -110,11 +110,11 @@ fn truncated_entries_may_be_replaced() {
     let log = open(&dir);
     log.append(&records(0..6)).unwrap();
     log.truncate_from(3).unwrap();
-    let replacement = LogRecord { index: 3, bytes: Bytes::from_static(b"another leader's") };
+    let replacement = RaftLogRecord { index: 3, bytes: Bytes::from_static(b"another leader's") };
     log.append(std::slice::from_ref(&replacement)).unwrap();
     assert_eq!(log.read(3..9, usize::MAX).unwrap(), vec![replacement]);
     log.truncate_from(0).unwrap();
-    assert_eq!(log.bounds().unwrap(), LogBounds::default());
+    assert_eq!(log.bounds().unwrap(), RaftLogBounds::default());
 }
 
 #[test]
@@ -124,9 +124,12 @@ fn purging_an_already_purged_index_is_a_no_op() {
     log.append(&records(0..6)).unwrap();
     log.purge_to(4, b"4").unwrap();
     log.purge_to(2, b"2").unwrap();
-    assert_eq!(log.purged(), Some(b"4".to_vec()));
+    assert_eq!(log.last_purged_id(), Some(b"4".to_vec()));
     log.purge_to(5, b"5").unwrap();
-    assert_eq!((log.bounds().unwrap(), log.purged()), (LogBounds::default(), Some(b"5".to_vec())));
+    assert_eq!(
+        (log.bounds().unwrap(), log.last_purged_id()),
+        (RaftLogBounds::default(), Some(b"5".to_vec()))
+    );
 }
 
 #[test]
@@ -147,10 +150,10 @@ fn log_read_respects_the_byte_limit_but_returns_at_least_one_entry() {
 fn large_log_entries_round_trip() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
-    let entries: Vec<LogRecord> = [0, 1, 4096, 1 << 20, 9 << 20]
+    let entries: Vec<RaftLogRecord> = [0, 1, 4096, 1 << 20, 9 << 20]
         .into_iter()
         .enumerate()
-        .map(|(index, length)| LogRecord {
+        .map(|(index, length)| RaftLogRecord {
             index: index as u64,
             bytes: Bytes::from(vec![index as u8; length]),
         })
@@ -163,31 +166,31 @@ fn large_log_entries_round_trip() {
 fn purge_deletes_whole_log_files() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
-    let folder = small_files(dir.path());
+    let folder = small_file_folder(dir.path());
     (0..40).for_each(|index| log.append(&[record(index)]).unwrap());
-    let before = folder.numbers().unwrap();
+    let before = folder.file_numbers().unwrap();
     log.purge_to(29, b"29").unwrap();
-    assert!(folder.numbers().unwrap().starts_with(&before), "a purge waits for no deletion");
-    log.remove_purged().unwrap();
-    let first_retained = log.inner.index.read().get(30).unwrap().place.file;
+    assert!(folder.file_numbers().unwrap().starts_with(&before), "a purge waits for no deletion");
+    log.remove_purged_files().unwrap();
+    let first_retained = log.inner.index.read().get(30).unwrap().position.file_number;
     assert!(first_retained > 3);
-    assert_eq!(folder.numbers().unwrap()[0], first_retained);
+    assert_eq!(folder.file_numbers().unwrap()[0], first_retained);
     drop(log);
     // A deletion that a power loss has undone.
-    fs::write(folder.file(1), b"purged").unwrap();
-    assert_eq!(state(&open(&dir)).1, records(30..40));
-    assert_eq!(folder.numbers().unwrap()[0], first_retained);
+    fs::write(folder.file_path(1), b"purged").unwrap();
+    assert_eq!(log_contents(&open(&dir)).1, records(30..40));
+    assert_eq!(folder.file_numbers().unwrap()[0], first_retained);
 }
 
 #[test]
 fn small_appends_do_not_change_the_length_of_the_file() {
     let dir = TempDir::new().unwrap();
-    let folder = folder(dir.path(), StoreOptions::default());
+    let folder = new_log_folder(dir.path(), StoreOptions::default());
     let log = try_open(&folder).unwrap();
     log.append(&[record(0)]).unwrap();
-    let length = log.usage().1;
+    let length = log.entry_count_and_file_bytes().1;
     (1..20).for_each(|index| log.append(&[record(index)]).unwrap());
-    assert_eq!(log.usage(), (20, length));
+    assert_eq!(log.entry_count_and_file_bytes(), (20, length));
 }
 
 #[test]
@@ -195,7 +198,8 @@ fn reverse_log_scan_returns_the_newest_matching_entries() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
     (0..40).for_each(|index| log.append(&[record(index)]).unwrap());
-    let read = |last, count_max| log.read_back(last, count_max, |e| e.ends_with(b"3")).unwrap();
+    let read =
+        |last, count_max| log.read_newest_matching(last, count_max, |e| e.ends_with(b"3")).unwrap();
     assert_eq!(read(u64::MAX, 2), [33, 23].map(record));
     assert_eq!(read(23, 9), [23, 13, 3].map(record));
 }
@@ -206,7 +210,7 @@ fn random_log_operations_match_a_list_model() {
         let mut rng = StdRng::seed_from_u64(seed);
         let dir = TempDir::new().unwrap();
         let mut log = open(&dir);
-        let mut list = Vec::<LogRecord>::new();
+        let mut list = Vec::<RaftLogRecord>::new();
         let mut first = 0;
         let mut vote = None;
         for step in 0..100_u8 {
@@ -222,7 +226,7 @@ fn random_log_operations_match_a_list_model() {
                     log.purge_to(first - 1, &[step]).unwrap();
                     list.retain(|record| record.index >= first);
                 }
-                2 => log.remove_purged().unwrap(),
+                2 => log.remove_purged_files().unwrap(),
                 3 => log.save_vote(vote.insert(vec![step])).unwrap(),
                 4 => {
                     drop(log);
@@ -230,7 +234,7 @@ fn random_log_operations_match_a_list_model() {
                 }
                 _ => {
                     let added: Vec<_> = (next..next + rng.random_range(1..4))
-                        .map(|index| LogRecord {
+                        .map(|index| RaftLogRecord {
                             index,
                             bytes: vec![step; rng.random_range(0..90)].into(),
                         })
@@ -240,16 +244,17 @@ fn random_log_operations_match_a_list_model() {
                 }
             }
             assert_eq!(
-                (state(&log).1, log.read_vote()),
+                (log_contents(&log).1, log.read_vote()),
                 (list.clone(), vote.clone()),
                 "seed {seed}"
             );
-            let size = |tail: &[LogRecord]| tail.iter().map(|r| r.bytes.len() as u64).sum::<u64>();
+            let size =
+                |tail: &[RaftLogRecord]| tail.iter().map(|r| r.bytes.len() as u64).sum::<u64>();
             let bytes = rng.random_range(0..300);
             let skipped = (0..=list.len()).find(|at| size(&list[*at..]) <= bytes).unwrap();
             let start = (!list.is_empty()).then_some(first + skipped as u64);
             assert_eq!(
-                (log.size_bytes(), log.start_of_last(bytes)),
+                (log.size_bytes(), log.first_index_within_bytes(bytes)),
                 (size(&list), start),
                 "seed {seed}"
             );
@@ -264,7 +269,7 @@ fn log_file_format_is_stable() {
     log.save_vote(b"v").unwrap();
     log.purge_to(257, b"p").unwrap();
     log.save_committed(b"c").unwrap();
-    log.append(&[LogRecord { index: 258, bytes: Bytes::from_static(b"123456789") }]).unwrap();
+    log.append(&[RaftLogRecord { index: 258, bytes: Bytes::from_static(b"123456789") }]).unwrap();
     let file = fs::read(dir.path().join("0000000001.wal")).unwrap();
     let golden = concat!(
         "b76c6f6700000009c289d9b9000101760000000000",

@@ -15,9 +15,9 @@ pub(crate) fn slot_key(address: &B256, slot: &B256) -> [u8; 64] {
 
 /// A decoded record of the flat state, from the table `ACCOUNTS` or `STORAGE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FlatRecord<'a, Name, Value> {
+pub(crate) struct FlatStateRecord<'a, Name, Value> {
     /// The preimage of the hashed key.
-    pub(crate) name: Name,
+    pub(crate) preimage: Name,
     /// The stored value, which is empty or zero in a tombstone.
     pub(crate) value: Value,
     /// The encoded list of the blocks at which the value changed. See `history_index.rs`.
@@ -25,9 +25,9 @@ pub(crate) struct FlatRecord<'a, Name, Value> {
 }
 
 /// A decoded record of the table `ACCOUNTS`.
-pub(crate) type FlatAccount<'a> = FlatRecord<'a, Address, Option<Account>>;
+pub(crate) type FlatAccountRecord<'a> = FlatStateRecord<'a, Address, Option<Account>>;
 /// A decoded record of the table `STORAGE`.
-pub(crate) type FlatSlot<'a> = FlatRecord<'a, U256, U256>;
+pub(crate) type FlatSlotRecord<'a> = FlatStateRecord<'a, U256, U256>;
 
 /// Appends the encoding of an `ACCOUNTS` value to `out`. The caller appends the history index.
 pub(crate) fn encode_account(address: &Address, account: Option<&Account>, out: &mut Vec<u8>) {
@@ -36,7 +36,7 @@ pub(crate) fn encode_account(address: &Address, account: Option<&Account>, out: 
 }
 
 /// Decodes a value of the table `ACCOUNTS`.
-pub(crate) fn decode_account(bytes: &[u8]) -> Result<FlatAccount<'_>, StorageError> {
+pub(crate) fn decode_account(bytes: &[u8]) -> Result<FlatAccountRecord<'_>, StorageError> {
     let (address, mut rest) = bytes
         .split_at_checked(20)
         .ok_or_else(|| corrupt_error("accounts", "value is too short"))?;
@@ -48,7 +48,7 @@ pub(crate) fn decode_account(bytes: &[u8]) -> Result<FlatAccount<'_>, StorageErr
         }
         Err(error) => return Err(corrupt_error("accounts", &error.to_string())),
     };
-    Ok(FlatRecord { name: Address::from_slice(address), value, history_index: rest })
+    Ok(FlatStateRecord { preimage: Address::from_slice(address), value, history_index: rest })
 }
 
 /// Appends an account in the encoding of reverse diffs, in which a missing account has no bytes.
@@ -74,33 +74,33 @@ pub(crate) fn decode_previous_account(mut bytes: &[u8]) -> Result<Option<Account
 pub(crate) fn encode_slot(slot: U256, value: U256, out: &mut Vec<u8>) {
     for number in [slot, value] {
         out.push(number.byte_len() as u8);
-        put_trimmed(number, out);
+        encode_trimmed_u256(number, out);
     }
 }
 
 /// Decodes a value of the table `STORAGE`.
-pub(crate) fn decode_slot(bytes: &[u8]) -> Result<FlatSlot<'_>, StorageError> {
+pub(crate) fn decode_slot(bytes: &[u8]) -> Result<FlatSlotRecord<'_>, StorageError> {
     let take = |bytes: &mut &[u8]| {
         let (length, rest) = bytes.split_first()?;
         let (taken, rest) = rest.split_at_checked(usize::from(*length))?;
         *bytes = rest;
-        number(taken)
+        decode_trimmed_u256(taken)
     };
     let mut rest = bytes;
     let parts = take(&mut rest).and_then(|slot| Some((slot, take(&mut rest)?)));
     let (preimage, value) = parts.ok_or_else(|| corrupt_error("storage", "not a slot"))?;
-    Ok(FlatRecord { name: preimage, value, history_index: rest })
+    Ok(FlatStateRecord { preimage, value, history_index: rest })
 }
 
 /// Appends a number in big-endian without leading zeros, which is how reverse diffs store a slot's
 /// value.
-pub(crate) fn put_trimmed(value: U256, out: &mut Vec<u8>) {
+pub(crate) fn encode_trimmed_u256(value: U256, out: &mut Vec<u8>) {
     out.extend_from_slice(&value.to_be_bytes::<32>()[32 - value.byte_len()..]);
 }
 
-/// Decodes a slot's value of a reverse diff, as written by [`put_trimmed`].
+/// Decodes a slot's value of a reverse diff, as written by [`encode_trimmed_u256`].
 pub(crate) fn decode_previous_slot(bytes: &[u8]) -> Result<U256, StorageError> {
-    number(bytes).ok_or_else(|| corrupt_error("reverse_diffs", "not a value"))
+    decode_trimmed_u256(bytes).ok_or_else(|| corrupt_error("reverse_diffs", "not a value"))
 }
 
 /// Decodes a big-endian `u64` from exactly eight bytes.
@@ -110,7 +110,7 @@ pub(crate) fn decode_u64(location: &str, bytes: &[u8]) -> Result<u64, StorageErr
     Ok(u64::from_be_bytes(bytes))
 }
 
-fn number(bytes: &[u8]) -> Option<U256> {
+fn decode_trimmed_u256(bytes: &[u8]) -> Option<U256> {
     U256::try_from_be_slice(bytes)
 }
 
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
     use alloy_primitives::{KECCAK256_EMPTY, hex};
 
-    fn added(add: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
+    fn encoded_by(add: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
         let mut out = Vec::new();
         add(&mut out);
         out
@@ -134,19 +134,19 @@ mod tests {
         let account = Account { nonce: 3, balance: U256::from(256), code_hash: KECCAK256_EMPTY };
         let address = Address::repeat_byte(0x11);
         for (value, expected) in [(Some(account), "c403820100"), (None, "c180")] {
-            let mut bytes = added(|out| encode_account(&address, value.as_ref(), out));
+            let mut bytes = encoded_by(|out| encode_account(&address, value.as_ref(), out));
             assert_eq!(hex::encode(&bytes), format!("{}{expected}", "11".repeat(20)));
             bytes.extend_from_slice(&[1, 9]);
-            let expected = FlatRecord { name: address, value, history_index: &[1, 9][..] };
+            let expected = FlatStateRecord { preimage: address, value, history_index: &[1, 9][..] };
             assert_eq!(decode_account(&bytes).unwrap(), expected);
         }
 
         let code_hash = B256::repeat_byte(0x22);
         let contract = Account { nonce: 1, balance: U256::ZERO, code_hash };
-        let bytes = added(|out| encode_previous_account(Some(&contract), out));
+        let bytes = encoded_by(|out| encode_previous_account(Some(&contract), out));
         assert_eq!(hex::encode(&bytes), format!("e30180a0{}", "22".repeat(32)));
         assert_eq!(decode_previous_account(&bytes).unwrap(), Some(contract));
-        assert_eq!(added(|out| encode_previous_account(None, out)), Vec::<u8>::new());
+        assert_eq!(encoded_by(|out| encode_previous_account(None, out)), Vec::<u8>::new());
         assert_eq!(decode_previous_account(&[]).unwrap(), None);
 
         for (preimage, value, expected) in [
@@ -155,14 +155,14 @@ mod tests {
             (U256::from(7), U256::ZERO, "010700"),
             (U256::MAX, U256::MAX, &format!("20{0}20{0}", "ff".repeat(32))),
         ] {
-            let mut bytes = added(|out| encode_slot(preimage, value, out));
+            let mut bytes = encoded_by(|out| encode_slot(preimage, value, out));
             assert_eq!(hex::encode(&bytes), expected);
             bytes.push(7);
             assert_eq!(
                 decode_slot(&bytes).unwrap(),
-                FlatRecord { name: preimage, value, history_index: &[7][..] }
+                FlatStateRecord { preimage, value, history_index: &[7][..] }
             );
-            let bytes = added(|out| put_trimmed(value, out));
+            let bytes = encoded_by(|out| encode_trimmed_u256(value, out));
             assert_eq!(decode_previous_slot(&bytes).unwrap(), value);
         }
     }

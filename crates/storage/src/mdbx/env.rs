@@ -1,19 +1,19 @@
 //! One MDBX environment: the only file that calls MDBX.
 //!
 //! The binding does not check sizes in release builds and the C code aborts on a bad one, so every
-//! key and value passes [`check`]. Read transactions are pooled, because beginning one costs as
-//! much as a lookup; an MDBX commit of this process empties the pool, so none pins old pages for
-//! long.
+//! key and value passes [`check_record_size`]. Read transactions are pooled, because beginning one
+//! costs as much as a lookup; an MDBX commit of this process empties the pool, so none pins old
+//! pages for long.
 
-use super::{PAGE_BYTES, meta_pages::distrust_unsynced_commits};
+use super::{PAGE_BYTES, meta_pages::force_rollback_of_unsynced_commits};
 use crate::{
     StorageError,
     datadir::{
-        DATA_FILE,
-        disk::{allocate, disk_space},
+        MDBX_DATA_FILE,
+        disk::{disk_space, preallocate_file},
         sync_dir,
     },
-    tables::Table,
+    tables::TableDefinition,
 };
 use blockraft_primitives::limits::MDBX_MAP_BYTES_MIN;
 use parking_lot::{Mutex, MutexGuard};
@@ -36,12 +36,12 @@ const KEY_BYTES_MAX: usize = 512;
 /// Maximum value length. MDBX allows 2 GiB, but a value above this limit indicates a bug.
 const VALUE_BYTES_MAX: usize = 1 << 30;
 /// The number of bytes by which MDBX grows a data file.
-const GROWTH_BYTES: isize = 16 << 20;
+const GROWTH_STEP_BYTES: isize = 16 << 20;
 /// Maximum number of concurrent read transactions. It exceeds the thread count of any
 /// configuration.
 const READERS_MAX: u64 = 2048;
 /// The file in which MDBX lists readers. It is written through a memory map.
-const LOCK_FILE: &str = "mdbx.lck";
+const MDBX_LOCK_FILE: &str = "mdbx.lck";
 /// The preallocated size of the lock file. It is at least what MDBX needs for [`READERS_MAX`]
 /// readers.
 const LOCK_FILE_BYTES: u64 = 256 << 10;
@@ -52,62 +52,62 @@ const DIRTY_PAGES_MAX: u64 = 2048;
 /// Maximum number of idle read transactions in the pool.
 const IDLE_READERS_MAX: usize = 64;
 /// The handle of MDBX's main table, which has a record for each named table.
-const MAIN_TABLE: u32 = 1;
+const MAIN_TABLE_HANDLE: u32 = 1;
 
 /// The raw key and value of a record in an MDBX table.
-pub(crate) type Record<'tx> = (Cow<'tx, [u8]>, Cow<'tx, [u8]>);
+pub(crate) type TableRecord<'tx> = (Cow<'tx, [u8]>, Cow<'tx, [u8]>);
 
 /// An open MDBX environment with its tables.
-pub(crate) struct Env {
+pub(crate) struct MdbxEnv {
     path: PathBuf,
     databases: Vec<Database>,
-    sync: SyncMode,
-    readers: Mutex<Readers>,
+    sync_mode: SyncMode,
+    read_tx_pool: Mutex<ReadTxPool>,
     /// Held by the write transaction until it is dropped. MDBX has one object for all write
     /// transactions and unlocks it when a commit fails; the binding aborts it after that, when the
     /// next writer could own it.
-    writer: Mutex<()>,
+    write_lock: Mutex<()>,
     /// The MDBX environment. It is declared after the pooled transactions, so that it is dropped
     /// after them.
     environment: Environment,
     /// The data file, for read-ahead. It is closed after the environment, because closing it can
     /// release MDBX's file locks.
-    file: OnceLock<Option<fs::File>>,
+    data_file: OnceLock<Option<fs::File>>,
 }
 
 /// The idle read transactions of an environment.
 #[derive(Default)]
-struct Readers {
+struct ReadTxPool {
     /// The number of MDBX commits so far. A transaction that started before the last one is not
     /// returned to the pool.
     epoch: u64,
-    idle: Vec<Reader>,
+    idle: Vec<PooledReadTx>,
 }
 
 /// A reusable read transaction, with the epoch of the pool in which it started.
-struct Reader {
+struct PooledReadTx {
     tx: TxUnsync<Ro>,
     epoch: u64,
-    note: Cell<Option<(u64, u64)>>,
+    memoized: Cell<Option<(u64, u64)>>,
 }
 
 /// An MDBX transaction that holds the environment's write lock.
-pub(crate) struct Tx<'e, K: TransactionKind<Access = PtrUnsync>> {
-    env: &'e Env,
+pub(crate) struct MdbxTx<'e, K: TransactionKind<Access = PtrUnsync>> {
+    env: &'e MdbxEnv,
     tx: TxUnsync<K>,
     /// The writer lock. It is declared after the transaction, so that it is released after it.
     _writer: MutexGuard<'e, ()>,
 }
 
 /// An MDBX read transaction, which returns to the environment's pool when it is dropped.
-pub(crate) struct ReadTx<'e> {
-    env: &'e Env,
-    reader: Option<Reader>,
+pub(crate) struct MdbxReadTx<'e> {
+    env: &'e MdbxEnv,
+    reader: Option<PooledReadTx>,
 }
 
 /// The number of records and the size of an MDBX table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TableSize {
+pub(crate) struct MdbxTableSize {
     /// The number of records in the table.
     pub(crate) entries: u64,
     /// The total size of the table's pages in bytes.
@@ -115,32 +115,34 @@ pub(crate) struct TableSize {
 }
 
 /// The write transaction of an environment.
-pub(crate) type WriteTx<'e> = Tx<'e, Rw>;
+pub(crate) type MdbxWriteTx<'e> = MdbxTx<'e, Rw>;
 
-impl Env {
+impl MdbxEnv {
     /// Opens an environment and its tables, creating any that are missing. With
     /// [`SyncMode::SafeNoSync`], commits that an earlier process did not sync are rolled back.
     pub(crate) fn open(
         path: &Path,
-        tables: &[Table],
-        sync: SyncMode,
+        tables: &[TableDefinition],
+        sync_mode: SyncMode,
         map_bytes_max: usize,
     ) -> Result<Self, StorageError> {
         fs::create_dir_all(path).map_err(|error| StorageError::io(path, error))?;
-        allocate(&path.join(LOCK_FILE), LOCK_FILE_BYTES)?;
-        if sync == SyncMode::SafeNoSync {
-            let file = path.join(DATA_FILE);
-            distrust_unsynced_commits(&file).map_err(|error| StorageError::io(&file, error))?;
+        preallocate_file(&path.join(MDBX_LOCK_FILE), LOCK_FILE_BYTES)?;
+        if sync_mode == SyncMode::SafeNoSync {
+            let file = path.join(MDBX_DATA_FILE);
+            force_rollback_of_unsynced_commits(&file)
+                .map_err(|error| StorageError::io(&file, error))?;
         }
-        let error = |source| mdbx_error(&path.join(DATA_FILE), "open", source);
-        let map_bytes = map_bytes(disk_space(path)?.total).min(map_bytes_max);
-        let environment = open_mapped(path, tables.len(), sync, map_bytes).map_err(error)?;
+        let error = |source| mdbx_error(&path.join(MDBX_DATA_FILE), "open", source);
+        let map_bytes = map_bytes_for_disk(disk_space(path)?.total_bytes).min(map_bytes_max);
+        let environment =
+            open_with_map_size(path, tables.len(), sync_mode, map_bytes).map_err(error)?;
         let tx = environment.begin_rw_unsync().map_err(error)?;
         let databases = tables
             .iter()
             .enumerate()
             .map(|(index, table)| {
-                assert_eq!(index, table.slot, "table {} is listed in its slot", table.name);
+                assert_eq!(index, table.index, "table {} is listed in its slot", table.name);
                 tx.create_db(Some(table.name), DatabaseFlags::empty()).map_err(error)
             })
             .collect::<Result<_, _>>()?;
@@ -149,11 +151,11 @@ impl Env {
         Ok(Self {
             path: path.to_owned(),
             databases,
-            sync,
-            readers: Mutex::default(),
-            writer: Mutex::default(),
+            sync_mode,
+            read_tx_pool: Mutex::default(),
+            write_lock: Mutex::default(),
             environment,
-            file: OnceLock::new(),
+            data_file: OnceLock::new(),
         })
     }
 
@@ -163,28 +165,31 @@ impl Env {
     }
 
     /// Begins a read transaction, or takes an idle one that sees the newest data.
-    pub(crate) fn read(&self) -> Result<ReadTx<'_>, StorageError> {
+    pub(crate) fn begin_read(&self) -> Result<MdbxReadTx<'_>, StorageError> {
         let epoch = {
-            let mut pool = self.readers.lock();
+            let mut pool = self.read_tx_pool.lock();
             if let Some(reader) = pool.idle.pop() {
-                return Ok(ReadTx { env: self, reader: Some(reader) });
+                return Ok(MdbxReadTx { env: self, reader: Some(reader) });
             }
             pool.epoch
         };
         let tx = self.environment.begin_ro_unsync().map_err(|e| self.error("begin read", e))?;
-        Ok(ReadTx { env: self, reader: Some(Reader { tx, epoch, note: Cell::new(None) }) })
+        Ok(MdbxReadTx {
+            env: self,
+            reader: Some(PooledReadTx { tx, epoch, memoized: Cell::new(None) }),
+        })
     }
 
     /// Begins a write transaction, after waiting for the current one to end.
-    pub(crate) fn write(&self) -> Result<WriteTx<'_>, StorageError> {
-        let writer = self.writer.lock();
+    pub(crate) fn begin_write(&self) -> Result<MdbxWriteTx<'_>, StorageError> {
+        let writer = self.write_lock.lock();
         let tx = self.environment.begin_rw_unsync().map_err(|e| self.error("begin write", e))?;
-        Ok(Tx { env: self, tx, _writer: writer })
+        Ok(MdbxTx { env: self, tx, _writer: writer })
     }
 
     /// Flushes all MDBX commits to disk, unless the environment was opened as non-durable.
     pub(crate) fn sync(&self) -> Result<(), StorageError> {
-        if self.sync == SyncMode::UtterlyNoSync {
+        if self.sync_mode == SyncMode::UtterlyNoSync {
             return Ok(());
         }
         self.environment.sync(true).map(drop).map_err(|e| self.error("sync", e))
@@ -204,62 +209,68 @@ impl Env {
         }
     }
 
-    fn database(&self, table: Table) -> Database {
-        self.databases[table.slot]
+    fn database(&self, table: TableDefinition) -> Database {
+        self.databases[table.index]
     }
 }
 
-impl fmt::Debug for Env {
+impl fmt::Debug for MdbxEnv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Env").field("path", &self.path).finish_non_exhaustive()
+        f.debug_struct("MdbxEnv").field("path", &self.path).finish_non_exhaustive()
     }
 }
 
-impl ReadTx<'_> {
+impl MdbxReadTx<'_> {
     /// Returns the value of a key in a table.
     pub(crate) fn get(
         &self,
-        table: Table,
+        table: TableDefinition,
         key: &[u8],
     ) -> Result<Option<Cow<'_, [u8]>>, StorageError> {
-        get(self.env, &self.reader().tx, table, key)
+        get_value(self.env, &self.reader().tx, table, key)
     }
 
     /// A cursor over a table.
-    pub(crate) fn cursor(&self, table: Table) -> Result<TableCursor<'_, Ro>, StorageError> {
-        cursor(self.env, &self.reader().tx, table)
+    pub(crate) fn cursor(
+        &self,
+        table: TableDefinition,
+    ) -> Result<TableCursor<'_, Ro>, StorageError> {
+        open_cursor(self.env, &self.reader().tx, table)
     }
 
     /// Returns the number of records and the size of a table.
-    pub(crate) fn table_size(&self, table: Table) -> Result<TableSize, StorageError> {
+    pub(crate) fn table_size(&self, table: TableDefinition) -> Result<MdbxTableSize, StorageError> {
         let stat = self.reader().tx.db_stat(&self.env.database(table));
         let stat = stat.map_err(|e| self.env.error("stat", e))?;
         let pages = stat.branch_pages() + stat.leaf_pages() + stat.overflow_pages();
-        Ok(TableSize { entries: stat.entries() as u64, bytes: (pages * PAGE_BYTES) as u64 })
+        Ok(MdbxTableSize { entries: stat.entries() as u64, bytes: (pages * PAGE_BYTES) as u64 })
     }
 
     /// Returns the two numbers that `derive` computes from this snapshot. The result is cached for
     /// as long as the pool reuses the transaction.
-    pub(crate) fn note(
+    pub(crate) fn memoize(
         &self,
         derive: impl FnOnce(&Self) -> Result<(u64, u64), StorageError>,
     ) -> Result<(u64, u64), StorageError> {
-        if let Some(memoized) = self.reader().note.get() {
+        if let Some(memoized) = self.reader().memoized.get() {
             return Ok(memoized);
         }
         let memoized = derive(self)?;
-        self.reader().note.set(Some(memoized));
+        self.reader().memoized.set(Some(memoized));
         Ok(memoized)
     }
 
     /// Returns MDBX's own record of a table's B-tree in this snapshot.
-    pub(super) fn tree_record(&self, table: Table) -> Option<Cow<'_, [u8]>> {
-        self.reader().tx.get(MAIN_TABLE, table.name.as_bytes()).ok()?
+    pub(super) fn tree_record(&self, table: TableDefinition) -> Option<Cow<'_, [u8]>> {
+        self.reader().tx.get(MAIN_TABLE_HANDLE, table.name.as_bytes()).ok()?
     }
 
     /// Returns the environment's data file, unless it cannot be opened.
-    pub(super) fn file(&self) -> Option<&fs::File> {
-        self.env.file.get_or_init(|| fs::File::open(self.env.path.join(DATA_FILE)).ok()).as_ref()
+    pub(super) fn data_file(&self) -> Option<&fs::File> {
+        self.env
+            .data_file
+            .get_or_init(|| fs::File::open(self.env.path.join(MDBX_DATA_FILE)).ok())
+            .as_ref()
     }
 
     /// Returns a number that identifies the environment among the open ones.
@@ -267,15 +278,15 @@ impl ReadTx<'_> {
         std::ptr::from_ref(self.env).addr()
     }
 
-    fn reader(&self) -> &Reader {
+    fn reader(&self) -> &PooledReadTx {
         self.reader.as_ref().expect("taken only when dropped")
     }
 }
 
-impl Drop for ReadTx<'_> {
+impl Drop for MdbxReadTx<'_> {
     fn drop(&mut self) {
         let Some(reader) = self.reader.take() else { return };
-        let mut pool = self.env.readers.lock();
+        let mut pool = self.env.read_tx_pool.lock();
         if reader.epoch == pool.epoch && pool.idle.len() < IDLE_READERS_MAX {
             pool.idle.push(reader);
         } else {
@@ -286,32 +297,40 @@ impl Drop for ReadTx<'_> {
     }
 }
 
-impl Tx<'_, Rw> {
+impl MdbxTx<'_, Rw> {
     /// Returns the value of a key in a table.
     pub(crate) fn get(
         &self,
-        table: Table,
+        table: TableDefinition,
         key: &[u8],
     ) -> Result<Option<Cow<'_, [u8]>>, StorageError> {
-        get(self.env, &self.tx, table, key)
+        get_value(self.env, &self.tx, table, key)
     }
 
     /// A cursor over a table.
-    pub(crate) fn cursor(&self, table: Table) -> Result<TableCursor<'_, Rw>, StorageError> {
-        cursor(self.env, &self.tx, table)
+    pub(crate) fn cursor(
+        &self,
+        table: TableDefinition,
+    ) -> Result<TableCursor<'_, Rw>, StorageError> {
+        open_cursor(self.env, &self.tx, table)
     }
 
     /// Inserts or replaces the value of a key in a table.
-    pub(crate) fn put(&self, table: Table, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        check(table, key, value)?;
+    pub(crate) fn put(
+        &self,
+        table: TableDefinition,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), StorageError> {
+        check_record_size(table, key, value)?;
         self.tx
             .put(self.env.database(table), key, value, WriteFlags::empty())
             .map_err(|e| self.env.error("put", e))
     }
 
     /// Deletes a key from a table, and returns whether it existed.
-    pub(crate) fn delete(&self, table: Table, key: &[u8]) -> Result<bool, StorageError> {
-        check(table, key, &[])?;
+    pub(crate) fn delete(&self, table: TableDefinition, key: &[u8]) -> Result<bool, StorageError> {
+        check_record_size(table, key, &[])?;
         self.tx.del(self.env.database(table), key, None).map_err(|e| self.env.error("delete", e))
     }
 
@@ -321,7 +340,7 @@ impl Tx<'_, Rw> {
         let env = self.env;
         self.tx.commit().map_err(|e| env.error("commit", e))?;
         let idle = {
-            let mut pool = env.readers.lock();
+            let mut pool = env.read_tx_pool.lock();
             pool.epoch += 1;
             std::mem::take(&mut pool.idle)
         };
@@ -330,20 +349,20 @@ impl Tx<'_, Rw> {
     }
 }
 
-fn get<'tx, K: TransactionKind<Access = PtrUnsync>>(
-    env: &Env,
+fn get_value<'tx, K: TransactionKind<Access = PtrUnsync>>(
+    env: &MdbxEnv,
     tx: &'tx TxUnsync<K>,
-    table: Table,
+    table: TableDefinition,
     key: &[u8],
 ) -> Result<Option<Cow<'tx, [u8]>>, StorageError> {
-    check(table, key, &[])?;
+    check_record_size(table, key, &[])?;
     tx.get(env.database(table).dbi(), key).map_err(|e| env.read_error("get", e))
 }
 
-fn cursor<'tx, K: TransactionKind<Access = PtrUnsync>>(
-    env: &'tx Env,
+fn open_cursor<'tx, K: TransactionKind<Access = PtrUnsync>>(
+    env: &'tx MdbxEnv,
     tx: &'tx TxUnsync<K>,
-    table: Table,
+    table: TableDefinition,
 ) -> Result<TableCursor<'tx, K>, StorageError> {
     let cursor = tx.cursor(env.database(table)).map_err(|e| env.error("cursor", e))?;
     Ok(TableCursor { env, table, cursor })
@@ -352,41 +371,41 @@ fn cursor<'tx, K: TransactionKind<Access = PtrUnsync>>(
 /// A cursor over an MDBX table. It finds nearby keys without descending from the root, so access in
 /// key order is cheap.
 pub(crate) struct TableCursor<'tx, K: TransactionKind> {
-    env: &'tx Env,
-    table: Table,
+    env: &'tx MdbxEnv,
+    table: TableDefinition,
     cursor: Cursor<'tx, K>,
 }
 
 impl<'tx, K: TransactionKind> TableCursor<'tx, K> {
     /// Moves to exactly this key and returns its value.
     pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<Cow<'tx, [u8]>>, StorageError> {
-        check(self.table, key, &[])?;
+        check_record_size(self.table, key, &[])?;
         self.cursor.set(key).map_err(|e| self.env.read_error("get", e))
     }
 
     /// Moves to the first record at or after this key and returns it.
-    pub(crate) fn seek(&mut self, key: &[u8]) -> Result<Option<Record<'tx>>, StorageError> {
-        check(self.table, key, &[])?;
+    pub(crate) fn seek(&mut self, key: &[u8]) -> Result<Option<TableRecord<'tx>>, StorageError> {
+        check_record_size(self.table, key, &[])?;
         self.cursor.set_range(key).map_err(|e| self.env.read_error("seek", e))
     }
 
     /// The first record of the table.
-    pub(crate) fn first(&mut self) -> Result<Option<Record<'tx>>, StorageError> {
+    pub(crate) fn first(&mut self) -> Result<Option<TableRecord<'tx>>, StorageError> {
         self.cursor.first().map_err(|e| self.env.read_error("first", e))
     }
 
     /// The last record of the table.
-    pub(crate) fn last(&mut self) -> Result<Option<Record<'tx>>, StorageError> {
+    pub(crate) fn last(&mut self) -> Result<Option<TableRecord<'tx>>, StorageError> {
         self.cursor.last().map_err(|e| self.env.read_error("last", e))
     }
 
     /// Moves to the previous record and returns it.
-    pub(crate) fn previous(&mut self) -> Result<Option<Record<'tx>>, StorageError> {
+    pub(crate) fn previous(&mut self) -> Result<Option<TableRecord<'tx>>, StorageError> {
         self.cursor.prev().map_err(|e| self.env.read_error("previous", e))
     }
 
     /// Moves to the next record and returns it.
-    pub(crate) fn next(&mut self) -> Result<Option<Record<'tx>>, StorageError> {
+    pub(crate) fn next(&mut self) -> Result<Option<TableRecord<'tx>>, StorageError> {
         self.cursor.next().map_err(|e| self.env.read_error("next", e))
     }
 }
@@ -394,48 +413,48 @@ impl<'tx, K: TransactionKind> TableCursor<'tx, K> {
 impl TableCursor<'_, Rw> {
     /// Inserts or replaces the value of a key.
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        check(self.table, key, value)?;
+        check_record_size(self.table, key, value)?;
         self.cursor.put(key, value, WriteFlags::UPSERT).map_err(|e| self.env.error("put", e))
     }
 
     /// Replaces the value of the record at the cursor. `key` must be that record's key.
-    pub(crate) fn put_here(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        check(self.table, key, value)?;
+    pub(crate) fn put_current(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+        check_record_size(self.table, key, value)?;
         self.cursor.put(key, value, WriteFlags::CURRENT).map_err(|e| self.env.error("put", e))
     }
 
     /// Deletes the record that the cursor is at.
-    pub(crate) fn delete_here(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn delete_current(&mut self) -> Result<(), StorageError> {
         self.cursor.del().map_err(|e| self.env.error("delete", e))
     }
 
     /// Appends a record at the end of the table. Its key must be higher than all existing keys.
     pub(crate) fn append(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        check(self.table, key, value)?;
+        check_record_size(self.table, key, value)?;
         self.cursor.append(key, value).map_err(|e| self.env.error("append", e))
     }
 
     /// Deletes a key, and returns whether it existed.
     pub(crate) fn delete(&mut self, key: &[u8]) -> Result<bool, StorageError> {
-        check(self.table, key, &[])?;
+        check_record_size(self.table, key, &[])?;
         let found: Option<()> =
             self.cursor.set(key).map_err(|e| self.env.read_error("delete", e))?;
         if found.is_none() {
             return Ok(false);
         }
-        self.delete_here()?;
+        self.delete_current()?;
         Ok(true)
     }
 }
 
 /// Returns the size of the memory map for an environment on a disk of this size.
-fn map_bytes(disk_bytes: u64) -> usize {
+fn map_bytes_for_disk(disk_bytes: u64) -> usize {
     usize::try_from(disk_bytes).unwrap_or(usize::MAX).max(MDBX_MAP_BYTES_MIN)
 }
 
-/// Opens an environment with a memory map of `map_bytes`, or with a smaller one if the process
-/// cannot get that much address space.
-fn open_mapped(
+/// Opens an environment with a memory map of `map_bytes_for_disk`, or with a smaller one if the
+/// process cannot get that much address space.
+fn open_with_map_size(
     path: &Path,
     table_count: usize,
     sync: SyncMode,
@@ -448,7 +467,7 @@ fn open_mapped(
         .set_spill_min_denominator(2)
         .set_geometry(Geometry {
             size: Some(0..map_bytes),
-            growth_step: Some(GROWTH_BYTES),
+            growth_step: Some(GROWTH_STEP_BYTES),
             shrink_threshold: None,
             page_size: Some(PageSize::Set(PAGE_BYTES)),
         })
@@ -461,17 +480,15 @@ fn open_mapped(
         })
         .open(path);
     match opened {
-        Err(MdbxError::Other(NO_MEMORY) | MdbxError::TooLarge)
-            if map_bytes > MDBX_MAP_BYTES_MIN =>
-        {
+        Err(MdbxError::Other(ENOMEM) | MdbxError::TooLarge) if map_bytes > MDBX_MAP_BYTES_MIN => {
             let smaller_bytes = (map_bytes / 2 / PAGE_BYTES * PAGE_BYTES).max(MDBX_MAP_BYTES_MIN);
-            open_mapped(path, table_count, sync, smaller_bytes)
+            open_with_map_size(path, table_count, sync, smaller_bytes)
         }
         opened => opened,
     }
 }
 
-fn check(table: Table, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+fn check_record_size(table: TableDefinition, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
     let too_large =
         |what, got, limit| StorageError::TooLarge { table: table.name, what, got, limit };
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
@@ -484,24 +501,24 @@ fn check(table: Table, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
 }
 
 /// The error code for a lack of memory. MDBX passes the operating system's codes through.
-const NO_MEMORY: i32 = 12;
+const ENOMEM: i32 = 12;
 /// The error code for a full disk.
-const NO_SPACE: i32 = 28;
+const ENOSPC: i32 = 28;
 /// The error code for an exceeded disk quota.
-const QUOTA_EXCEEDED: i32 = 122;
+const EDQUOT: i32 = 122;
 /// The error code for a failed I/O operation. MDBX also reports it for a write of several pages of
 /// which the disk took only some.
-const IO_ERROR: i32 = 5;
+const EIO: i32 = 5;
 /// The error code for a missing permission.
-const ACCESS_DENIED: i32 = 13;
+const EACCES: i32 = 13;
 
 fn mdbx_error(path: &Path, action: &'static str, source: MdbxError) -> StorageError {
     let path = path.to_owned();
     match source {
         MdbxError::MapFull => StorageError::MapFull { path },
-        MdbxError::Other(NO_SPACE | QUOTA_EXCEEDED) => StorageError::DiskFull { path },
+        MdbxError::Other(ENOSPC | EDQUOT) => StorageError::DiskFull { path },
         // A failed sync is never repeated: the kernel may have dropped its pages.
-        MdbxError::Other(IO_ERROR) if action != "sync" && is_disk_full(&path) => {
+        MdbxError::Other(EIO) if action != "sync" && is_disk_full(&path) => {
             StorageError::DiskFull { path }
         }
         MdbxError::Invalid | MdbxError::Corrupted | MdbxError::PageNotFound => {
@@ -509,7 +526,7 @@ fn mdbx_error(path: &Path, action: &'static str, source: MdbxError) -> StorageEr
         }
         // The binding describes `EACCES` as a read-only environment. It does not indicate damage.
         MdbxError::Access => {
-            StorageError::Io { path, source: std::io::Error::from_raw_os_error(ACCESS_DENIED) }
+            StorageError::Io { path, source: std::io::Error::from_raw_os_error(EACCES) }
         }
         // Operating system errors have descriptions, which the binding drops.
         MdbxError::Other(code @ 1..) => {
@@ -521,7 +538,7 @@ fn mdbx_error(path: &Path, action: &'static str, source: MdbxError) -> StorageEr
 
 /// Whether the disk has less space left than a file grows by.
 fn is_disk_full(path: &Path) -> bool {
-    disk_space(path).is_ok_and(|space| space.free < GROWTH_BYTES as u64)
+    disk_space(path).is_ok_and(|space| space.free_bytes < GROWTH_STEP_BYTES as u64)
 }
 
 #[cfg(test)]
@@ -532,8 +549,8 @@ mod tests {
 
     #[test]
     fn missing_permission_is_not_reported_as_damage() {
-        let error = mdbx_error(Path::new("chain"), "open", MdbxError::from_err_code(ACCESS_DENIED));
-        let StorageError::Io { source, .. } = error.of_unrepairable_env() else {
+        let error = mdbx_error(Path::new("chain"), "open", MdbxError::from_err_code(EACCES));
+        let StorageError::Io { source, .. } = error.into_unrepairable() else {
             panic!("expected an I/O error")
         };
         assert_eq!(source.kind(), std::io::ErrorKind::PermissionDenied);
@@ -543,27 +560,27 @@ mod tests {
     fn mdbx_map_size_is_derived_from_disk_size() {
         const GIB: u64 = 1 << 30;
         for (disk_gib, map_gib) in [(1, 256), (256, 256), (900, 900), (20_000, 20_000)] {
-            assert_eq!(map_bytes(disk_gib * GIB) as u64, map_gib * GIB);
+            assert_eq!(map_bytes_for_disk(disk_gib * GIB) as u64, map_gib * GIB);
         }
     }
 
     #[test]
     fn an_io_error_on_a_disk_with_space_is_fatal() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(!mdbx_error(dir.path(), "commit", MdbxError::Other(IO_ERROR)).is_full());
+        assert!(!mdbx_error(dir.path(), "commit", MdbxError::Other(EIO)).is_out_of_space());
     }
 
     #[test]
     fn large_mdbx_transaction_spills_pages_and_stays_atomic() {
         let dir = tempfile::tempdir().unwrap();
-        let env = Env::open(dir.path(), LOG_TABLES, SyncMode::SafeNoSync, MDBX_MAP_BYTES_MIN);
+        let env = MdbxEnv::open(dir.path(), LOG_TABLES, SyncMode::SafeNoSync, MDBX_MAP_BYTES_MIN);
         let env = env.unwrap();
         let table = LOG_TABLES[0];
         let count = 8 * DIRTY_PAGES_MAX;
         // The first value alone exceeds the limit of dirty pages.
         let len = |key| if key == 0 { 2 * DIRTY_PAGES_MAX as usize * PAGE_BYTES } else { 1_500 };
         let write = |round: u8| {
-            let tx = env.write().unwrap();
+            let tx = env.begin_write().unwrap();
             for (key, byte) in (0..count).map(|key| (key, 0)).chain((0..count).map(|k| (k, round)))
             {
                 tx.put(table, &key.to_be_bytes(), &vec![byte; len(key)]).unwrap();
@@ -573,7 +590,7 @@ mod tests {
         write(1).commit().unwrap();
         assert!(env.environment.info().unwrap().page_ops().spill > count / 2);
         drop(write(2));
-        let tx = env.read().unwrap();
+        let tx = env.begin_read().unwrap();
         for key in 0..count {
             assert!(tx.get(table, &key.to_be_bytes()).unwrap().unwrap() == vec![1; len(key)]);
         }
@@ -583,7 +600,8 @@ mod tests {
     fn mdbx_opens_at_maximum_map_size_and_grows_smaller_maps() {
         let dir = tempfile::tempdir().unwrap();
         let limit = |map_bytes| {
-            let opened = open_mapped(dir.path(), LOG_TABLES.len(), SyncMode::SafeNoSync, map_bytes);
+            let opened =
+                open_with_map_size(dir.path(), LOG_TABLES.len(), SyncMode::SafeNoSync, map_bytes);
             opened.unwrap().info().unwrap().map_size()
         };
         let smaller = limit(MDBX_MAP_BYTES_MIN);

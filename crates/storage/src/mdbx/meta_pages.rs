@@ -15,15 +15,15 @@ const MAGIC_AND_VERSION: u64 = 0x5965_9dbd_ef4c_1103;
 /// the page header.
 const MAGIC_OFFSET: usize = 20;
 const TXN_ID_OFFSET: usize = 28;
-const SIGN_OFFSET: usize = 188;
+const SIGNATURE_OFFSET: usize = 188;
 const BOOT_ID_OFFSET: usize = 212;
 /// The highest signature of a commit that has not been synced.
-const SIGN_WEAK: u64 = 1;
+const UNSYNCED_SIGNATURE_MAX: u64 = 1;
 
 /// Clears the boot ids of a closed environment's file if its newest commit is unsynced and a synced
 /// one exists. Missing and unrecognised files are left to MDBX.
 #[expect(clippy::disallowed_methods, reason = "this changes a file of MDBX in place")]
-pub(super) fn distrust_unsynced_commits(path: &Path) -> io::Result<()> {
+pub(super) fn force_rollback_of_unsynced_commits(path: &Path) -> io::Result<()> {
     let file = match File::options().read(true).write(true).open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         opened => opened?,
@@ -41,8 +41,9 @@ pub(super) fn distrust_unsynced_commits(path: &Path) -> io::Result<()> {
         .filter(|page| field(*page, MAGIC_OFFSET) == MAGIC_AND_VERSION)
         .collect();
     let newest = |is_synced: bool| {
-        let pages =
-            valid.iter().filter(|page| (field(**page, SIGN_OFFSET) > SIGN_WEAK) == is_synced);
+        let pages = valid
+            .iter()
+            .filter(|page| (field(**page, SIGNATURE_OFFSET) > UNSYNCED_SIGNATURE_MAX) == is_synced);
         pages.map(|page| field(*page, TXN_ID_OFFSET)).max()
     };
     let synced = newest(true);
@@ -58,16 +59,16 @@ pub(super) fn distrust_unsynced_commits(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use crate::{datadir::DATA_FILE, mdbx::env::Env, tables::LOG_TABLES};
+    use crate::{datadir::MDBX_DATA_FILE, mdbx::env::MdbxEnv, tables::LOG_TABLES};
     use signet_libmdbx::SyncMode;
     use std::{fs, path::Path};
 
-    fn open(path: &Path) -> Env {
-        Env::open(path, LOG_TABLES, SyncMode::SafeNoSync, 1 << 30).unwrap()
+    fn open(path: &Path) -> MdbxEnv {
+        MdbxEnv::open(path, LOG_TABLES, SyncMode::SafeNoSync, 1 << 30).unwrap()
     }
 
-    fn put(env: &Env, value: u8) {
-        let tx = env.write().unwrap();
+    fn put(env: &MdbxEnv, value: u8) {
+        let tx = env.begin_write().unwrap();
         tx.put(LOG_TABLES[0], b"key", &[value]).unwrap();
         tx.commit().unwrap();
     }
@@ -85,9 +86,10 @@ mod tests {
                     env.sync().unwrap();
                 }
                 (0..unsynced_count).for_each(|_| put(&env, u8::MAX));
-                fs::copy(original.path().join(DATA_FILE), copy.path().join(DATA_FILE)).unwrap();
+                fs::copy(original.path().join(MDBX_DATA_FILE), copy.path().join(MDBX_DATA_FILE))
+                    .unwrap();
                 let reopened = open(copy.path());
-                let tx = reopened.read().unwrap();
+                let tx = reopened.begin_read().unwrap();
                 let value = tx.get(LOG_TABLES[0], b"key").unwrap().unwrap();
                 assert_eq!(*value, [synced_count], "{unsynced_count} unsynced commits");
             }

@@ -1,23 +1,23 @@
 //! Bare MDBX tables, which benchmarks use as the baseline for the cost of storing state.
 
-use crate::{StorageError, mdbx::env::Env, tables::Table};
+use crate::{StorageError, mdbx::env::MdbxEnv, tables::TableDefinition};
 use signet_libmdbx::SyncMode;
 use std::path::Path;
 
-const ACCOUNTS: Table = Table { name: "accounts", slot: 0 };
-const STORAGE: Table = Table { name: "storage", slot: 1 };
+const ACCOUNTS: TableDefinition = TableDefinition { name: "accounts", index: 0 };
+const STORAGE: TableDefinition = TableDefinition { name: "storage", index: 1 };
 
 /// An account table and a storage table without history, markers or chain, as a baseline for
 /// benchmarks. Their environment has the settings of a state shard.
 #[derive(Debug)]
-pub struct PlainTables {
-    env: Env,
+pub struct MdbxBaselineTables {
+    env: MdbxEnv,
 }
 
-impl PlainTables {
+impl MdbxBaselineTables {
     /// Opens the tables in a separate MDBX environment at `path`, and creates it if it is missing.
     pub fn open(path: &Path, map_bytes_max: usize) -> Result<Self, StorageError> {
-        let env = Env::open(path, &[ACCOUNTS, STORAGE], SyncMode::SafeNoSync, map_bytes_max)?;
+        let env = MdbxEnv::open(path, &[ACCOUNTS, STORAGE], SyncMode::SafeNoSync, map_bytes_max)?;
         Ok(Self { env })
     }
 
@@ -28,7 +28,7 @@ impl PlainTables {
         accounts: &[(K, V)],
         slots: &[(L, V)],
     ) -> Result<(), StorageError> {
-        let tx = self.env.write()?;
+        let tx = self.env.begin_write()?;
         {
             let mut table = tx.cursor(ACCOUNTS)?;
             accounts.iter().try_for_each(|(key, value)| table.put(key.as_ref(), value.as_ref()))?;
@@ -40,8 +40,8 @@ impl PlainTables {
     }
 
     /// Returns the value of a key in the account table.
-    pub fn read(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        let tx = self.env.read()?;
+    pub fn read_account(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        let tx = self.env.begin_read()?;
         Ok(tx.get(ACCOUNTS, key)?.map(|value| value.to_vec()))
     }
 }

@@ -7,9 +7,9 @@
 
 use super::{
     PAGE_BYTES,
-    env::{ReadTx, Record, TableCursor},
+    env::{MdbxReadTx, TableCursor, TableRecord},
 };
-use crate::{StorageError, memory_limit_bytes, tables::Table};
+use crate::{StorageError, memory_limit_bytes, tables::TableDefinition};
 use parking_lot::Mutex;
 use signet_libmdbx::Ro;
 use std::{collections::BTreeMap, fs::File, ops::Bound, os::unix::fs::FileExt};
@@ -19,8 +19,8 @@ const WINDOW_PAGES_MIN: usize = 128;
 /// The maximum number of pages in a read-ahead window of a scan at full speed (64 MiB).
 const WINDOW_PAGES_MAX: usize = 16_384;
 /// The divisor of the available memory that gives the maximum size of a read-ahead window.
-const MEMORY_DIVISOR: u64 = 256;
-/// The maximum number of windows that [`Prefetcher::load`] requests.
+const WINDOW_MEMORY_DIVISOR: u64 = 256;
+/// The maximum number of windows that [`Prefetcher::prefetch_from`] requests.
 const LOADED_WINDOWS_MAX: usize = 16;
 /// The maximum number of pages in one read-ahead request. The kernel cuts longer requests to the
 /// read-ahead size of the device, 128 KiB by default.
@@ -30,34 +30,34 @@ const GAP_PAGES_MAX: u32 = 2;
 /// The size of MDBX's page header in bytes. The offsets of the page's nodes follow it.
 const PAGE_HEADER_BYTES: usize = 20;
 /// The page type that marks a branch page in MDBX's page header.
-const BRANCH_PAGE: usize = 1;
+const BRANCH_PAGE_TYPE: usize = 1;
 
 /// The exclusive end of a range of keys; `None` at the end of a table.
-type End = Option<Vec<u8>>;
+type KeyRangeEnd = Option<Vec<u8>>;
 /// The ranges of a table that were requested, by their first key.
-type Windows = BTreeMap<Vec<u8>, End>;
+type PrefetchedKeyRanges = BTreeMap<Vec<u8>, KeyRangeEnd>;
 
 /// Prefetches MDBX pages into the page cache during one pass over the tables, a window of keys at a
 /// time. Each window is requested once, even if the pass spans several transactions and threads.
 #[derive(Debug)]
-pub struct Prefetcher {
+pub struct PagePrefetcher {
     window_pages: usize,
     /// The key ranges that were requested, by environment and table.
-    windows: Mutex<BTreeMap<(usize, usize), Windows>>,
+    windows: Mutex<BTreeMap<(usize, usize), PrefetchedKeyRanges>>,
 }
 
-impl Prefetcher {
+impl PagePrefetcher {
     /// Creates a prefetcher for a pass at full speed. Its windows are a small fraction of the
     /// available memory.
-    pub fn bulk() -> Self {
-        let pages =
-            memory_limit_bytes().map_or(0, |bytes| bytes / MEMORY_DIVISOR / PAGE_BYTES as u64);
+    pub fn for_bulk_scan() -> Self {
+        let pages = memory_limit_bytes()
+            .map_or(0, |bytes| bytes / WINDOW_MEMORY_DIVISOR / PAGE_BYTES as u64);
         Self::new((pages as usize).clamp(WINDOW_PAGES_MIN, WINDOW_PAGES_MAX))
     }
 
     /// Creates a prefetcher with small windows, for a pass that must leave the disk and the page
     /// cache to other work.
-    pub(crate) fn background() -> Self {
+    pub(crate) fn for_background_scan() -> Self {
         Self::new(WINDOW_PAGES_MIN)
     }
 
@@ -71,87 +71,99 @@ impl Prefetcher {
     }
 
     /// Requests a bounded part of a table from `from` on, for lookups in no particular order.
-    pub(crate) fn load(&self, tx: &ReadTx<'_>, table: Table, from: &[u8]) {
-        (0..LOADED_WINDOWS_MAX).try_fold(from.to_vec(), |from, _| self.cover(tx, table, &from));
+    pub(crate) fn prefetch_from(&self, tx: &MdbxReadTx<'_>, table: TableDefinition, from: &[u8]) {
+        (0..LOADED_WINDOWS_MAX)
+            .try_fold(from.to_vec(), |from, _| self.prefetch_window(tx, table, &from));
     }
 
     /// Requests a window that starts at `key`, unless an earlier window contains the key. Returns
     /// the end of the window.
-    fn cover(&self, tx: &ReadTx<'_>, table: Table, key: &[u8]) -> End {
+    fn prefetch_window(
+        &self,
+        tx: &MdbxReadTx<'_>,
+        table: TableDefinition,
+        key: &[u8],
+    ) -> KeyRangeEnd {
         let mut windows = self.windows.lock();
-        let windows = windows.entry((tx.env_id(), table.slot)).or_default();
+        let windows = windows.entry((tx.env_id(), table.index)).or_default();
         let mut earlier = windows.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
-        if let Some((_, end)) = earlier.next_back().filter(|(_, end)| is_below(key, end.as_deref()))
+        if let Some((_, end)) =
+            earlier.next_back().filter(|(_, end)| is_before_end(key, end.as_deref()))
         {
             return end.clone();
         }
-        let end = request(tx, table, &[key], self.window_pages).filter(|end| key < &end[..]);
+        let end = prefetch_keys(tx, table, &[key], self.window_pages).filter(|end| key < &end[..]);
         windows.insert(key.to_vec(), end.clone());
         end
     }
 }
 
 /// A cursor that moves forward, and reads ahead if it has a prefetcher.
-pub(crate) struct Scan<'tx> {
+pub(crate) struct PrefetchingCursor<'tx> {
     cursor: TableCursor<'tx, Ro>,
-    tx: &'tx ReadTx<'tx>,
-    table: Table,
-    prefetcher: Option<&'tx Prefetcher>,
+    tx: &'tx MdbxReadTx<'tx>,
+    table: TableDefinition,
+    prefetcher: Option<&'tx PagePrefetcher>,
     /// The end of the current window.
-    end: End,
+    window_end: KeyRangeEnd,
 }
 
-impl<'tx> Scan<'tx> {
+impl<'tx> PrefetchingCursor<'tx> {
     pub(crate) fn new(
-        tx: &'tx ReadTx<'_>,
-        table: Table,
-        prefetcher: Option<&'tx Prefetcher>,
+        tx: &'tx MdbxReadTx<'_>,
+        table: TableDefinition,
+        prefetcher: Option<&'tx PagePrefetcher>,
     ) -> Result<Self, StorageError> {
-        Ok(Self { cursor: tx.cursor(table)?, tx, table, prefetcher, end: Some(Vec::new()) })
+        Ok(Self { cursor: tx.cursor(table)?, tx, table, prefetcher, window_end: Some(Vec::new()) })
     }
 
     /// Returns the first record of the table.
-    pub(crate) fn first(&mut self) -> Result<Option<Record<'tx>>, StorageError> {
-        self.reach(&[]);
+    pub(crate) fn first(&mut self) -> Result<Option<TableRecord<'tx>>, StorageError> {
+        self.ensure_prefetched(&[]);
         self.cursor.first()
     }
 
     /// Returns the first record at or after `key`.
-    pub(crate) fn seek(&mut self, key: &[u8]) -> Result<Option<Record<'tx>>, StorageError> {
-        self.reach(key);
+    pub(crate) fn seek(&mut self, key: &[u8]) -> Result<Option<TableRecord<'tx>>, StorageError> {
+        self.ensure_prefetched(key);
         self.cursor.seek(key)
     }
 
     /// Returns the next record.
-    pub(crate) fn next(&mut self) -> Result<Option<Record<'tx>>, StorageError> {
-        Ok(self.cursor.next()?.inspect(|(key, _)| self.reach(key)))
+    pub(crate) fn next(&mut self) -> Result<Option<TableRecord<'tx>>, StorageError> {
+        Ok(self.cursor.next()?.inspect(|(key, _)| self.ensure_prefetched(key)))
     }
 
-    fn reach(&mut self, key: &[u8]) {
+    fn ensure_prefetched(&mut self, key: &[u8]) {
         if let Some(prefetcher) = self.prefetcher
-            && !is_below(key, self.end.as_deref())
+            && !is_before_end(key, self.window_end.as_deref())
         {
-            self.end = prefetcher.cover(self.tx, self.table, key);
+            self.window_end = prefetcher.prefetch_window(self.tx, self.table, key);
         }
     }
 }
 
 /// Requests the leaves that hold the sorted `keys`, and up to `following` leaves after them.
 /// Returns the end of the last leaf.
-pub(crate) fn request(tx: &ReadTx<'_>, table: Table, keys: &[&[u8]], following: usize) -> End {
-    request_leaves(tx, table, keys, following)?.pop()?.1
+pub(crate) fn prefetch_keys(
+    tx: &MdbxReadTx<'_>,
+    table: TableDefinition,
+    keys: &[&[u8]],
+    following: usize,
+) -> KeyRangeEnd {
+    prefetch_leaves(tx, table, keys, following)?.pop()?.1
 }
 
 /// Requests the leaves for `keys`, and returns each leaf's page number and the end of its key
 /// range. It descends one level at a time, so that branch pages are requested together too.
-fn request_leaves(
-    tx: &ReadTx<'_>,
-    table: Table,
+fn prefetch_leaves(
+    tx: &MdbxReadTx<'_>,
+    table: TableDefinition,
     keys: &[&[u8]],
     following: usize,
-) -> Option<Vec<(u32, End)>> {
+) -> Option<Vec<(u32, KeyRangeEnd)>> {
     // MDBX's record of a tree: flags (2), height (2), unused here (4), root page (4).
-    let file = tx.file()?;
+    let file = tx.data_file()?;
     let tree = tx.tree_record(table)?;
     let height = read_u16(&tree, 2).filter(|height| *height > 0 && !keys.is_empty())?;
     let mut level = vec![(read_u32(&tree, 8)?, None)];
@@ -159,7 +171,7 @@ fn request_leaves(
         // A branch has more than 16 children on average.
         let following = following.div_ceil(16_usize.saturating_pow(levels_below));
         level = select_children(file, &level, keys, following)?;
-        request_pages(file, level.iter().map(|(page, _)| *page).collect());
+        prefetch_pages(file, level.iter().map(|(page, _)| *page).collect());
     }
     Some(level)
 }
@@ -168,17 +180,17 @@ fn request_leaves(
 /// them.
 fn select_children(
     file: &File,
-    branches: &[(u32, End)],
+    branches: &[(u32, KeyRangeEnd)],
     mut keys: &[&[u8]],
     mut following: usize,
-) -> Option<Vec<(u32, End)>> {
+) -> Option<Vec<(u32, KeyRangeEnd)>> {
     let mut selected = Vec::new();
     let mut page = [0; PAGE_BYTES];
     for (number, branch_end) in branches {
         file.read_exact_at(&mut page, u64::from(*number) * PAGE_BYTES as u64).ok()?;
         // The header has the page's type at byte 10, and the length of the list of nodes at
         // byte 12.
-        read_u16(&page, 10).filter(|kind| *kind == BRANCH_PAGE)?;
+        read_u16(&page, 10).filter(|kind| *kind == BRANCH_PAGE_TYPE)?;
         let count = read_u16(&page, 12)? / 2;
         for index in 0..count {
             let end = if index + 1 < count {
@@ -186,7 +198,7 @@ fn select_children(
             } else {
                 branch_end.as_deref()
             };
-            match keys.iter().take_while(|key| is_below(key, end)).count() {
+            match keys.iter().take_while(|key| is_before_end(key, end)).count() {
                 0 if !keys.is_empty() => continue,
                 0 if following == 0 => return Some(selected),
                 0 => following -= 1,
@@ -206,20 +218,24 @@ fn branch_node(page: &[u8], index: usize) -> Option<(u32, &[u8])> {
 }
 
 /// Requests pages in file order, adjacent ones together.
-fn request_pages(file: &File, mut pages: Vec<u32>) {
+fn prefetch_pages(file: &File, mut pages: Vec<u32>) {
     pages.sort_unstable();
     for run in pages.chunk_by(|a, b| {
         b - a <= GAP_PAGES_MAX + 1 && a / REQUEST_PAGES_MAX == b / REQUEST_PAGES_MAX
     }) {
         let first = run[0];
         let count = run[run.len() - 1] - run[0] + 1;
-        will_need(file, i64::from(first) * PAGE_BYTES as i64, i64::from(count) * PAGE_BYTES as i64);
+        advise_will_need(
+            file,
+            i64::from(first) * PAGE_BYTES as i64,
+            i64::from(count) * PAGE_BYTES as i64,
+        );
     }
 }
 
 /// Advises the kernel to read a range of a file into the page cache, without waiting for it.
 #[cfg(all(target_os = "linux", not(portable)))]
-fn will_need(file: &File, offset: i64, len: i64) {
+fn advise_will_need(file: &File, offset: i64, len: i64) {
     use nix::fcntl::{PosixFadviseAdvice::POSIX_FADV_WILLNEED, posix_fadvise};
     // The read that needs the page reports any error.
     let _ = posix_fadvise(file, offset, len, POSIX_FADV_WILLNEED);
@@ -227,9 +243,9 @@ fn will_need(file: &File, offset: i64, len: i64) {
 
 /// Does nothing: other systems read each page when it is needed.
 #[cfg(not(all(target_os = "linux", not(portable))))]
-fn will_need(_file: &File, _offset: i64, _len: i64) {}
+fn advise_will_need(_file: &File, _offset: i64, _len: i64) {}
 
-fn is_below(key: &[u8], end: Option<&[u8]>) -> bool {
+fn is_before_end(key: &[u8], end: Option<&[u8]>) -> bool {
     end.is_none_or(|end| key < end)
 }
 
@@ -244,22 +260,22 @@ fn read_u32(bytes: &[u8], offset: usize) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{mdbx::env::Env, tables::LOG_TABLES};
+    use crate::{mdbx::env::MdbxEnv, tables::LOG_TABLES};
     use rand::{Rng, SeedableRng, rngs::SmallRng};
     use signet_libmdbx::SyncMode;
     use std::collections::BTreeSet;
 
-    const TABLE: Table = LOG_TABLES[0];
+    const TABLE: TableDefinition = LOG_TABLES[0];
     const VALUE: [u8; 300] = [0xee; 300];
 
     /// Returns a table of random keys that was written in several transactions, and its keys in
     /// order.
-    fn table(rng: &mut SmallRng, count: usize) -> (tempfile::TempDir, Env, Vec<[u8; 32]>) {
+    fn table(rng: &mut SmallRng, count: usize) -> (tempfile::TempDir, MdbxEnv, Vec<[u8; 32]>) {
         let dir = tempfile::tempdir().unwrap();
-        let env = Env::open(dir.path(), LOG_TABLES, SyncMode::UtterlyNoSync, 1 << 30).unwrap();
+        let env = MdbxEnv::open(dir.path(), LOG_TABLES, SyncMode::UtterlyNoSync, 1 << 30).unwrap();
         let mut keys: Vec<[u8; 32]> = (0..count).map(|_| rng.random()).collect();
         for keys in keys.chunks(1_000) {
-            let tx = env.write().unwrap();
+            let tx = env.begin_write().unwrap();
             keys.iter().for_each(|key| tx.put(TABLE, key, &VALUE).unwrap());
             tx.commit().unwrap();
         }
@@ -268,11 +284,11 @@ mod tests {
     }
 
     /// Returns the keys in these pages of the file, page by page.
-    fn keys_in(tx: &ReadTx<'_>, leaves: &[(u32, End)]) -> Vec<Vec<Vec<u8>>> {
-        let keys = |(number, _): &(u32, End)| {
+    fn keys_in(tx: &MdbxReadTx<'_>, leaves: &[(u32, KeyRangeEnd)]) -> Vec<Vec<Vec<u8>>> {
+        let keys = |(number, _): &(u32, KeyRangeEnd)| {
             let mut page = [0; PAGE_BYTES];
             let offset = u64::from(*number) * PAGE_BYTES as u64;
-            tx.file().unwrap().read_exact_at(&mut page, offset).unwrap();
+            tx.data_file().unwrap().read_exact_at(&mut page, offset).unwrap();
             let count = read_u16(&page, 12).unwrap() / 2;
             (0..count).map(|index| branch_node(&page, index).unwrap().1.to_vec()).collect()
         };
@@ -284,11 +300,11 @@ mod tests {
     fn mdbx_read_ahead_ranges_are_bounded_and_cover_every_record_once() {
         for (count, window) in [(1, 4), (100, 0), (5_000, 7), (5_000, 200)] {
             let (_dir, env, keys) = table(&mut SmallRng::seed_from_u64(1), count);
-            let tx = env.read().unwrap();
+            let tx = env.begin_read().unwrap();
             let mut from = Some(Vec::new());
             let mut found = Vec::new();
             while let Some(key) = from {
-                let leaves = request_leaves(&tx, TABLE, &[&key[..]], window).unwrap();
+                let leaves = prefetch_leaves(&tx, TABLE, &[&key[..]], window).unwrap();
                 from = leaves.last().unwrap().1.clone();
                 assert!(leaves.len() == window + 1 || (from.is_none() && leaves.len() <= window));
                 found.extend(keys_in(&tx, &leaves).concat());
@@ -301,11 +317,11 @@ mod tests {
     fn key_prefetch_selects_exactly_the_matching_leaf_pages() {
         let mut rng = SmallRng::seed_from_u64(2);
         let (_dir, env, keys) = table(&mut rng, 5_000);
-        let tx = env.read().unwrap();
+        let tx = env.begin_read().unwrap();
         for share in [0.002, 0.05, 1.0] {
             let wanted: Vec<&[u8]> =
                 keys.iter().filter(|_| rng.random_bool(share)).map(|key| &key[..]).collect();
-            let leaves = keys_in(&tx, &request_leaves(&tx, TABLE, &wanted, 0).unwrap());
+            let leaves = keys_in(&tx, &prefetch_leaves(&tx, TABLE, &wanted, 0).unwrap());
             let is_wanted = |key: &Vec<u8>| wanted.binary_search(&&key[..]).is_ok();
             assert!(leaves.iter().all(|keys| keys.iter().any(is_wanted)), "{share}");
             let found: BTreeSet<_> = leaves.concat().into_iter().filter(is_wanted).collect();
@@ -316,19 +332,19 @@ mod tests {
     #[test]
     fn mdbx_table_scan_prefetches_each_range_of_leaf_pages_once_as_it_advances() {
         let (_dir, env, keys) = table(&mut SmallRng::seed_from_u64(3), 5_000);
-        let tx = env.read().unwrap();
-        let prefetcher = Prefetcher::new(49);
+        let tx = env.begin_read().unwrap();
+        let prefetcher = PagePrefetcher::new(49);
         let windows = || prefetcher.windows.lock().values().map(BTreeMap::len).sum::<usize>();
-        let leaves = request_leaves(&tx, TABLE, &[&[]], keys.len()).unwrap().len();
+        let leaves = prefetch_leaves(&tx, TABLE, &[&[]], keys.len()).unwrap().len();
         for after_first_record in [1, leaves.div_ceil(50)] {
-            let mut scan = Scan::new(&tx, TABLE, Some(&prefetcher)).unwrap();
+            let mut scan = PrefetchingCursor::new(&tx, TABLE, Some(&prefetcher)).unwrap();
             let first = scan.first().unwrap();
             assert_eq!(windows(), after_first_record);
             let records = first.into_iter().chain(std::iter::from_fn(|| scan.next().unwrap()));
             assert!(records.map(|(key, _)| key.to_vec()).eq(keys.iter().map(|key| key.to_vec())));
             assert_eq!(windows(), leaves.div_ceil(50));
         }
-        assert_eq!(request(&tx, LOG_TABLES[1], &[&[]], 9), None, "an empty table");
+        assert_eq!(prefetch_keys(&tx, LOG_TABLES[1], &[&[]], 9), None, "an empty table");
     }
 
     #[test]

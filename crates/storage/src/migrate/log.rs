@@ -4,53 +4,53 @@
 //! holds only the new format number. Until that rename the old log is untouched, and an interrupted
 //! migration starts over.
 
-use super::{Progress, explain_full_disk};
+use super::{MigrationProgress, explain_full_disk};
 use crate::{
     RaftLog, StorageError, StoreOptions,
-    datadir::{DirLock, disk},
+    datadir::{DataDirLock, disk},
     log::{
-        files::{Appender, FIRST_FILE, Folder},
-        folder, format,
-        frame::{Action, EntryInfo, Frame, Marks, Place},
-        recovery,
+        files::{FIRST_FILE_NUMBER, LogFileAppender, RaftLogFolder},
+        format,
+        frame::{LogEntryInfo, LogFilePosition, LogFrame, LogFrameAction, RaftLogMetadata},
+        new_log_folder, recovery,
     },
-    mdbx::{codec::decode_u64, env::ReadTx},
+    mdbx::{codec::decode_u64, env::MdbxReadTx},
     tables::{LOG_ENTRIES, LOG_META},
 };
-use blockraft_primitives::limits::START_DISK_BYTES_MIN;
+use blockraft_primitives::limits::STARTUP_FREE_DISK_BYTES_MIN;
 use bytes::Bytes;
 use std::{fs::File, os::unix::fs::FileExt, path::Path, sync::Arc};
 
 /// Bytes of entries that the migration writes at a time.
-const BATCH_BYTES: usize = 4 << 20;
+const LOG_MIGRATION_BATCH_BYTES: usize = 4 << 20;
 
 /// Opens the log, after migrating it if it has format 3.
-pub(crate) fn open(
+pub(crate) fn open_or_migrate_log(
     path: &Path,
     options: StoreOptions,
-    lock: &Arc<DirLock>,
+    lock: &Arc<DataDirLock>,
 ) -> Result<RaftLog, StorageError> {
-    with_migration(path, options, || RaftLog::open(path, options, lock.clone()))
+    with_log_migration(path, options, || RaftLog::open(path, options, lock.clone()))
 }
 
 /// Runs `open` on the log's folder. If it reports format 3, migrates the log and runs it again.
-pub(crate) fn with_migration<T>(
+pub(crate) fn with_log_migration<T>(
     path: &Path,
     options: StoreOptions,
     open: impl Fn() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {
     match open() {
-        Err(StorageError::Version { got: 3, .. }) => {}
+        Err(StorageError::UnsupportedVersion { got: 3, .. }) => {}
         result => return result,
     }
-    let folder = folder(path, options);
+    let folder = new_log_folder(path, options);
     {
-        let env = format::open_env(&folder, path, options.map_bytes_max)?;
-        let tx = env.read()?;
-        let needed = tx.table_size(LOG_ENTRIES)?.bytes + START_DISK_BYTES_MIN;
-        folder.remove_below(u32::MAX)?;
-        disk::require(path, needed)
-            .and_then(|()| copy_log(&tx, &folder))
+        let env = format::open_format_env(&folder, path, options.map_bytes_max)?;
+        let tx = env.begin_read()?;
+        let needed = tx.table_size(LOG_ENTRIES)?.bytes + STARTUP_FREE_DISK_BYTES_MIN;
+        folder.remove_files_below(u32::MAX)?;
+        disk::require_free_space(path, needed)
+            .and_then(|()| copy_legacy_log(&tx, &folder))
             .map_err(|error| explain_full_disk(error, needed))?;
     }
     format::write_format(&folder)?;
@@ -58,53 +58,53 @@ pub(crate) fn with_migration<T>(
 }
 
 /// Copies the log into files. Entries keep their checksums, so a damaged one is still detected.
-fn copy_log(tx: &ReadTx<'_>, folder: &Folder) -> Result<(), StorageError> {
+fn copy_legacy_log(tx: &MdbxReadTx<'_>, folder: &RaftLogFolder) -> Result<(), StorageError> {
     let total = tx.table_size(LOG_ENTRIES)?.entries;
     tracing::info!(
         "migrating the data directory to format 4; releases that use format 3 will no longer be able to open it"
     );
-    let mut progress = Progress::start("log entries copied", total);
-    let marks = read_marks(tx)?;
-    let mut appender =
-        Appender::open(folder.clone(), Place { file: FIRST_FILE, offset: 0 }, false)?;
+    let mut progress = MigrationProgress::start("log entries copied", total);
+    let marks = read_legacy_log_metadata(tx)?;
+    let mut appender = LogFileAppender::open(
+        folder.clone(),
+        LogFilePosition { file_number: FIRST_FILE_NUMBER, offset: 0 },
+        false,
+    )?;
     let mut table = tx.cursor(LOG_ENTRIES)?;
     let mut next = table.first()?;
     let first = next.as_ref().map(|(key, _)| decode_u64("log entry key", key)).transpose()?;
     let first = first.unwrap_or(0);
     let mut copied = 0;
     while next.is_some() {
-        let action = Action::WriteFrom(first + copied);
+        let action = LogFrameAction::WriteFrom(first + copied);
         let mut entries = Vec::new();
         let mut bytes = Vec::new();
-        while bytes.len() < BATCH_BYTES
+        while bytes.len() < LOG_MIGRATION_BATCH_BYTES
             && let Some((key, value)) = next.take()
         {
             let index = first + copied;
             let stored = value.split_first_chunk().filter(|_| key[..] == index.to_be_bytes());
             let (checksum, entry) = stored.ok_or_else(|| {
-                StorageError::beyond_repair(
-                    format!("log entry {index}"),
-                    "the log entry is missing",
-                )
+                StorageError::unrepairable(format!("log entry {index}"), "the log entry is missing")
             })?;
             let checksum = u32::from_be_bytes(*checksum);
-            entries.push(EntryInfo { length: entry.len() as u32, checksum });
+            entries.push(LogEntryInfo { length: entry.len() as u32, checksum });
             bytes.extend_from_slice(entry);
             copied += 1;
             next = table.next()?;
         }
-        let frame = Frame { action, marks: marks.clone(), entries };
+        let frame = LogFrame { action, marks: marks.clone(), entries };
         let place = appender.append(&frame, [&bytes[..]].into_iter())?;
-        verify_batch(&folder.file(place.file), place.offset, &bytes)?;
+        verify_batch(&folder.file_path(place.file_number), place.offset, &bytes)?;
         fail::fail_point!("log-migration-batch-copied");
         progress.report(copied);
     }
     // Write the metadata even if the log has no entries.
-    appender.append(&Frame { marks, ..Frame::default() }, [].into_iter())?;
+    appender.append(&LogFrame { marks, ..LogFrame::default() }, [].into_iter())?;
     drop(appender);
     // Recovery verifies the frames. The last one has no entries, so none of them can pass for a
     // torn write.
-    recovery::recover(folder).map(drop)
+    recovery::recover_log(folder).map(drop)
 }
 
 /// Fails unless the file has `expected` at `offset`.
@@ -121,7 +121,7 @@ fn verify_batch(path: &Path, offset: u64, expected: &[u8]) -> Result<(), Storage
     Ok(())
 }
 
-fn read_marks(tx: &ReadTx<'_>) -> Result<Marks, StorageError> {
+fn read_legacy_log_metadata(tx: &MdbxReadTx<'_>) -> Result<RaftLogMetadata, StorageError> {
     let value = |key: &str| {
         let value = tx.get(LOG_META, key.as_bytes())?;
         Ok::<_, StorageError>(value.map(|value| Bytes::copy_from_slice(&value)))
@@ -131,11 +131,11 @@ fn read_marks(tx: &ReadTx<'_>) -> Result<Marks, StorageError> {
         Ok::<_, StorageError>((index, bytes.slice(8..)))
     });
     let needed = value("needed")?.map(|index| decode_u64("log meta needed", &index));
-    Ok(Marks {
+    Ok(RaftLogMetadata {
         vote: value("vote")?,
         committed: value("committed")?,
         purged: purged.transpose()?,
         needed: needed.transpose()?,
-        first_file: FIRST_FILE,
+        first_file: FIRST_FILE_NUMBER,
     })
 }

@@ -32,23 +32,24 @@ const LISTS_MAX: usize = 12;
 pub(crate) struct HistoryIndex {
     /// The blocks of all lists, newest first.
     blocks: Vec<u64>,
-    lens: [usize; LISTS_MAX],
+    list_lens: [usize; LISTS_MAX],
 }
 
 impl HistoryIndex {
     /// Replaces this value with the decoded history index of a flat record.
-    pub(crate) fn read(&mut self, mut bytes: &[u8]) -> Result<(), StorageError> {
+    pub(crate) fn decode_from(&mut self, mut bytes: &[u8]) -> Result<(), StorageError> {
         self.blocks.clear();
-        self.lens = [0; LISTS_MAX];
+        self.list_lens = [0; LISTS_MAX];
         let mut from = None;
         for list in 0.. {
             if bytes.is_empty() {
                 break;
             }
-            let len = list_len(&mut bytes)?;
-            *self.lens.get_mut(list).ok_or_else(|| corrupt("too many lists"))? = len;
+            let len = read_list_len(&mut bytes)?;
+            *self.list_lens.get_mut(list).ok_or_else(|| corrupt_index_error("too many lists"))? =
+                len;
             for _ in 0..len {
-                let block = block(&mut bytes, from)?;
+                let block = read_block_number(&mut bytes, from)?;
                 from = Some(block);
                 self.blocks.push(block);
             }
@@ -57,10 +58,10 @@ impl HistoryIndex {
     }
 
     /// Appends the encoded history index to `out`, which holds the flat record.
-    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
         let mut from = None;
         let mut rest = &self.blocks[..];
-        for len in self.lens.iter().take_while(|len| **len > 0) {
+        for len in self.list_lens.iter().take_while(|len| **len > 0) {
             let list;
             (list, rest) = rest.split_at(*len);
             write_list(list, from, out);
@@ -69,24 +70,25 @@ impl HistoryIndex {
     }
 
     /// Returns the block of the key's latest change.
-    pub(crate) fn newest(&self) -> Option<u64> {
+    pub(crate) fn last_change(&self) -> Option<u64> {
         self.blocks.first().copied()
     }
 
     /// Records a change at `block`. Full lists are moved to `spilled_lists`, to be stored in that
     /// block's reverse diff.
     pub(crate) fn push(&mut self, block: u64, spilled_lists: &mut Vec<u8>) {
-        let full_count = (0..).take_while(|list| self.lens[*list] == len_max(*list)).count();
+        let full_count =
+            (0..).take_while(|list| self.list_lens[*list] == list_len_max(*list)).count();
         assert!(full_count + 1 < LISTS_MAX, "no chain is so long");
         spilled_lists.push(full_count as u8);
         let mut start = 0;
-        for len in &self.lens[..full_count] {
+        for len in &self.list_lens[..full_count] {
             write_list(&self.blocks[start..start + len], Some(block), spilled_lists);
             start += len;
         }
         self.blocks.splice(..start, std::iter::repeat_n(block, full_count + 1));
-        self.lens[..full_count].fill(1);
-        self.lens[full_count] += 1;
+        self.list_lens[..full_count].fill(1);
+        self.list_lens[full_count] += 1;
     }
 
     /// Undoes the last change, restoring the lists that its reverse diff stores in `spilled_lists`.
@@ -95,25 +97,25 @@ impl HistoryIndex {
         number: u64,
         mut spilled_lists: &[u8],
     ) -> Result<(), StorageError> {
-        let full_count = usize::from(byte(&mut spilled_lists)?);
+        let full_count = usize::from(read_byte(&mut spilled_lists)?);
         let is_last = |count: usize| self.blocks.get(..count) == Some(&vec![number; count][..]);
         if full_count + 1 >= LISTS_MAX
-            || self.lens[..full_count].iter().any(|len| *len != 1)
+            || self.list_lens[..full_count].iter().any(|len| *len != 1)
             || !is_last(full_count + 1)
         {
-            return Err(corrupt("does not end with the change that is unwound"));
+            return Err(corrupt_index_error("does not end with the change that is unwound"));
         }
         let mut lists = Vec::new();
         for list in 0..full_count {
-            let len = list_len(&mut spilled_lists)?;
+            let len = read_list_len(&mut spilled_lists)?;
             let mut from = Some(number);
-            self.lens[list] = len;
+            self.list_lens[list] = len;
             for _ in 0..len {
-                from = Some(block(&mut spilled_lists, from)?);
+                from = Some(read_block_number(&mut spilled_lists, from)?);
                 lists.extend(from);
             }
         }
-        self.lens[full_count] -= 1;
+        self.list_lens[full_count] -= 1;
         self.blocks.splice(..=full_count, lists);
         Ok(())
     }
@@ -126,7 +128,7 @@ impl HistoryIndex {
         }
         let mut start = 0;
         let mut retained = Vec::with_capacity(self.blocks.len());
-        for len in &mut self.lens {
+        for len in &mut self.list_lens {
             let list = &self.blocks[start..start + *len];
             start += *len;
             *len = list.partition_point(|block| *block > oldest);
@@ -138,55 +140,55 @@ impl HistoryIndex {
 
 /// The reverse diff that leads to the first change after a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HistoryPointer {
+pub(crate) struct ReverseDiffPointer {
     /// The block whose reverse diff is to be read next.
     pub(crate) block: u64,
     /// The number of levels of spilled lists that remain to be searched. With 0, `block` is the
     /// change itself.
-    pub(crate) below: usize,
+    pub(crate) levels_below: usize,
 }
 
 /// Looks up the first change after `number` in a flat record's history index; `None` if there is
 /// none.
-pub(crate) fn first_after(
+pub(crate) fn first_change_after(
     mut history_index: &[u8],
     number: u64,
-) -> Result<Option<HistoryPointer>, StorageError> {
+) -> Result<Option<ReverseDiffPointer>, StorageError> {
     let mut pointer = None;
     let mut from = None;
     for levels_below in 0.. {
         if history_index.is_empty() {
             break;
         }
-        for _ in 0..list_len(&mut history_index)? {
-            let block = block(&mut history_index, from)?;
+        for _ in 0..read_list_len(&mut history_index)? {
+            let block = read_block_number(&mut history_index, from)?;
             if block <= number {
                 return Ok(pointer);
             }
-            pointer = Some(HistoryPointer { block, below: levels_below });
+            pointer = Some(ReverseDiffPointer { block, levels_below });
             from = Some(block);
         }
     }
     Ok(pointer)
 }
 
-/// Continues the search of [`first_after`] in the lists that are stored in the reverse diff of
-/// `pointer.block`.
-pub(crate) fn narrow(
-    pointer: HistoryPointer,
+/// Continues the search of [`first_change_after`] in the lists that are stored in the reverse diff
+/// of `pointer.block`.
+pub(crate) fn descend_history_index(
+    pointer: ReverseDiffPointer,
     mut spilled_lists: &[u8],
     number: u64,
-) -> Result<HistoryPointer, StorageError> {
-    let levels_below = pointer.below - 1;
-    let lists = usize::from(byte(&mut spilled_lists)?);
+) -> Result<ReverseDiffPointer, StorageError> {
+    let levels_below = pointer.levels_below - 1;
+    let lists = usize::from(read_byte(&mut spilled_lists)?);
     if levels_below >= lists {
-        return Err(corrupt("carries no list where one begins"));
+        return Err(corrupt_index_error("carries no list where one begins"));
     }
     for list in 0..=levels_below {
-        let mut narrowed = HistoryPointer { block: pointer.block, below: levels_below };
+        let mut narrowed = ReverseDiffPointer { block: pointer.block, levels_below };
         let mut from = pointer.block;
-        for _ in 0..list_len(&mut spilled_lists)? {
-            from = block(&mut spilled_lists, Some(from))?;
+        for _ in 0..read_list_len(&mut spilled_lists)? {
+            from = read_block_number(&mut spilled_lists, Some(from))?;
             if list == levels_below && from <= number {
                 return Ok(narrowed);
             }
@@ -201,16 +203,16 @@ pub(crate) fn narrow(
 
 /// Skips the spilled lists at the start of a reverse diff's record, and returns the remaining
 /// bytes.
-pub(crate) fn skip_carried(mut spilled_lists: &[u8]) -> Result<&[u8], StorageError> {
-    for _ in 0..byte(&mut spilled_lists)? {
-        for _ in 0..list_len(&mut spilled_lists)? {
-            while byte(&mut spilled_lists)? & 0x80 != 0 {}
+pub(crate) fn skip_spilled_lists(mut spilled_lists: &[u8]) -> Result<&[u8], StorageError> {
+    for _ in 0..read_byte(&mut spilled_lists)? {
+        for _ in 0..read_list_len(&mut spilled_lists)? {
+            while read_byte(&mut spilled_lists)? & 0x80 != 0 {}
         }
     }
     Ok(spilled_lists)
 }
 
-fn len_max(list: usize) -> usize {
+fn list_len_max(list: usize) -> usize {
     if list == 0 { FIRST_LIST_LEN_MAX } else { LIST_LEN_MAX }
 }
 
@@ -227,20 +229,20 @@ fn write_list(list: &[u64], mut from: Option<u64>, out: &mut Vec<u8>) {
     }
 }
 
-fn list_len(bytes: &mut &[u8]) -> Result<usize, StorageError> {
-    match usize::from(byte(bytes)?) {
+fn read_list_len(bytes: &mut &[u8]) -> Result<usize, StorageError> {
+    match usize::from(read_byte(bytes)?) {
         len @ 1..=LIST_LEN_MAX => Ok(len),
-        _ => Err(corrupt("a list has a wrong length")),
+        _ => Err(corrupt_index_error("a list has a wrong length")),
     }
 }
 
-fn block(bytes: &mut &[u8], from: Option<u64>) -> Result<u64, StorageError> {
+fn read_block_number(bytes: &mut &[u8], from: Option<u64>) -> Result<u64, StorageError> {
     let mut difference = 0;
     let mut shift = 0;
     loop {
-        let next = byte(bytes)?;
+        let next = read_byte(bytes)?;
         if shift > 56 {
-            return Err(corrupt("a block number is too long"));
+            return Err(corrupt_index_error("a block number is too long"));
         }
         difference |= u64::from(next & 0x7f) << shift;
         shift += 7;
@@ -249,16 +251,16 @@ fn block(bytes: &mut &[u8], from: Option<u64>) -> Result<u64, StorageError> {
         }
     }
     let block = from.map_or(Some(difference), |from| from.checked_sub(difference));
-    block.ok_or_else(|| corrupt("a block number is below zero"))
+    block.ok_or_else(|| corrupt_index_error("a block number is below zero"))
 }
 
-fn byte(bytes: &mut &[u8]) -> Result<u8, StorageError> {
-    let (first, rest) = bytes.split_first().ok_or_else(|| corrupt("ends too early"))?;
+fn read_byte(bytes: &mut &[u8]) -> Result<u8, StorageError> {
+    let (first, rest) = bytes.split_first().ok_or_else(|| corrupt_index_error("ends too early"))?;
     *bytes = rest;
     Ok(*first)
 }
 
-fn corrupt(problem: &str) -> StorageError {
+fn corrupt_index_error(problem: &str) -> StorageError {
     StorageError::corrupt("a key's history index", problem)
 }
 
@@ -268,15 +270,15 @@ mod tests {
     use alloy_primitives::hex;
     use std::collections::BTreeMap;
 
-    fn bytes_of(history_index: &HistoryIndex) -> Vec<u8> {
+    fn encode_index(history_index: &HistoryIndex) -> Vec<u8> {
         let mut bytes = Vec::new();
-        history_index.write(&mut bytes);
+        history_index.encode_into(&mut bytes);
         bytes
     }
 
     /// Builds the history index of a key that changes at `blocks`, and the lists that each reverse
     /// diff stores.
-    fn grow(blocks: impl Iterator<Item = u64>) -> (HistoryIndex, BTreeMap<u64, Vec<u8>>) {
+    fn build_index(blocks: impl Iterator<Item = u64>) -> (HistoryIndex, BTreeMap<u64, Vec<u8>>) {
         let mut history_index = HistoryIndex::default();
         let mut diffs = BTreeMap::new();
         for block in blocks {
@@ -291,12 +293,12 @@ mod tests {
         diffs: &BTreeMap<u64, Vec<u8>>,
         number: u64,
     ) -> (Option<u64>, usize) {
-        let Some(mut pointer) = first_after(history_index, number).unwrap() else {
+        let Some(mut pointer) = first_change_after(history_index, number).unwrap() else {
             return (None, 0);
         };
         let mut steps = 0;
-        while pointer.below > 0 {
-            pointer = narrow(pointer, &diffs[&pointer.block], number).unwrap();
+        while pointer.levels_below > 0 {
+            pointer = descend_history_index(pointer, &diffs[&pointer.block], number).unwrap();
             steps += 1;
         }
         (Some(pointer.block), steps)
@@ -304,15 +306,15 @@ mod tests {
 
     #[test]
     fn history_index_encoding_is_stable() {
-        let (history_index, diffs) = grow([5, 300, 301].into_iter());
-        assert_eq!(hex::encode(bytes_of(&history_index)), "03ad0201a702");
+        let (history_index, diffs) = build_index([5, 300, 301].into_iter());
+        assert_eq!(hex::encode(encode_index(&history_index)), "03ad0201a702");
         assert_eq!(diffs.values().map(hex::encode).collect::<Vec<_>>(), ["00"; 3]);
-        let (history_index, diffs) = grow(1..=34);
-        assert_eq!(hex::encode(bytes_of(&history_index)), "0222010100");
+        let (history_index, diffs) = build_index(1..=34);
+        assert_eq!(hex::encode(encode_index(&history_index)), "0222010100");
         assert_eq!(hex::encode(&diffs[&33]), format!("0120{}", "01".repeat(32)));
-        assert_eq!(bytes_of(&HistoryIndex::default()), Vec::<u8>::new());
+        assert_eq!(encode_index(&HistoryIndex::default()), Vec::<u8>::new());
         let mut read = HistoryIndex::default();
-        read.read(&bytes_of(&history_index)).unwrap();
+        read.decode_from(&encode_index(&history_index)).unwrap();
         assert_eq!(read, history_index);
     }
 
@@ -320,8 +322,8 @@ mod tests {
     fn history_index_finds_every_change_in_few_steps() {
         for (stride, count) in [(1u64, 5000u64), (7, 300), (130, 33), (3, 1)] {
             let blocks = || (1..=count).map(|n| n * stride);
-            let (history_index, diffs) = grow(blocks());
-            let bytes = bytes_of(&history_index);
+            let (history_index, diffs) = build_index(blocks());
+            let bytes = encode_index(&history_index);
             for number in 0..=count * stride + 1 {
                 let expected = blocks().nth((number / stride) as usize);
                 let (found, steps) = find(&bytes, &diffs, number);
@@ -350,17 +352,17 @@ mod tests {
 
     #[test]
     fn trimmed_history_index_still_resolves_retained_blocks() {
-        let (whole, diffs) = grow((1..=700).map(|n| n * 2));
+        let (whole, diffs) = build_index((1..=700).map(|n| n * 2));
         for oldest in [0, 1, 2, 63, 64, 65, 500, 1399, 1400, 1401] {
             let mut history_index = whole.clone();
             history_index.trim(oldest);
-            let bytes = bytes_of(&history_index);
+            let bytes = encode_index(&history_index);
             for number in oldest..1402 {
                 let expected = Some((number / 2 + 1) * 2).filter(|block| *block <= 1400);
                 assert_eq!(find(&bytes, &diffs, number).0, expected, "{oldest} {number}");
             }
             let mut read = HistoryIndex::default();
-            read.read(&bytes).unwrap();
+            read.decode_from(&bytes).unwrap();
             assert_eq!(read, history_index);
         }
     }
@@ -369,11 +371,14 @@ mod tests {
     fn corrupt_history_indexes_return_errors_without_panicking() {
         for bytes in ["00", "41", "01", "0180", "01ffffffffffffffffffff01", "020102"] {
             let bytes = hex::decode(bytes).unwrap();
-            assert!(HistoryIndex::default().read(&bytes).is_err(), "{bytes:?}");
+            assert!(HistoryIndex::default().decode_from(&bytes).is_err(), "{bytes:?}");
         }
-        let pointer = HistoryPointer { block: 9, below: 1 };
+        let pointer = ReverseDiffPointer { block: 9, levels_below: 1 };
         for bytes in ["", "00", "0100", "0101"] {
-            assert!(narrow(pointer, &hex::decode(bytes).unwrap(), 3).is_err(), "{bytes}");
+            assert!(
+                descend_history_index(pointer, &hex::decode(bytes).unwrap(), 3).is_err(),
+                "{bytes}"
+            );
         }
     }
 }

@@ -14,39 +14,39 @@ use parking_lot::RwLock;
 
 /// The number of separately locked maps, so that inserting a block's changes does not block all
 /// readers.
-const PART_COUNT: usize = 16;
+const LOCK_STRIPE_COUNT: usize = 16;
 
 /// State changes that are applied and not yet on disk.
 #[derive(Debug, Default)]
-pub(crate) struct Overlay {
-    parts: [RwLock<AddressMap<Versions>>; PART_COUNT],
+pub(crate) struct StateOverlay {
+    stripes: [RwLock<AddressMap<AccountVersions>>; LOCK_STRIPE_COUNT],
     codes: RwLock<B256Map<(u64, Bytes)>>,
 }
 
 /// The overlay's versions of one account. Each list is in block order.
 #[derive(Debug, Default)]
-struct Versions {
-    account: Values<Option<Account>>,
+struct AccountVersions {
+    account: VersionedValue<Option<Account>>,
     /// The blocks that cleared the account's whole storage, before applying their own slot changes.
-    wipes: Vec<u64>,
-    slots: U256Map<Values<U256>>,
+    storage_wipes: Vec<u64>,
+    slots: U256Map<VersionedValue<U256>>,
 }
 
 /// The values of one key, each with its block. Most keys have only one, which needs no allocation.
 #[derive(Debug, Default)]
-struct Values<T> {
+struct VersionedValue<T> {
     last: Option<(u64, T)>,
     earlier: Vec<(u64, T)>,
 }
 
-impl Overlay {
+impl StateOverlay {
     /// Adds a block's changes. Readers below that block do not see them.
     pub(crate) fn insert(&self, number: u64, diff: &StateDiff) {
         for code in &diff.codes {
             self.codes.write().insert(keccak256(code), (number, code.clone()));
         }
         for account in &diff.accounts {
-            let mut stripe = self.part(&account.address).write();
+            let mut stripe = self.stripe(&account.address).write();
             let versions = stripe.entry(account.address).or_default();
             match account.change {
                 AccountChange::Unchanged => {}
@@ -54,7 +54,7 @@ impl Overlay {
                 AccountChange::Set(value) => versions.account.push((number, Some(value))),
             }
             if account.storage_wiped || account.change == AccountChange::Deleted {
-                versions.wipes.push(number);
+                versions.storage_wipes.push(number);
             }
             for change in &account.storage {
                 versions.slots.entry(change.slot).or_default().push((number, change.value));
@@ -65,16 +65,16 @@ impl Overlay {
     /// Drops a block's changes and all older versions of the same keys. A wipe is dropped together
     /// with the slots that it cleared, because a remaining slot would be read as if it had never
     /// been wiped.
-    pub(crate) fn remove(&self, number: u64, diff: &StateDiff) {
+    pub(crate) fn evict(&self, number: u64, diff: &StateDiff) {
         if !diff.codes.is_empty() {
             self.codes.write().retain(|_, (added, _)| *added > number);
         }
         for account in &diff.accounts {
-            let mut stripe = self.part(&account.address).write();
+            let mut stripe = self.stripe(&account.address).write();
             let Some(versions) = stripe.get_mut(&account.address) else { continue };
             versions.account.retain(|(block, _)| *block > number);
-            if versions.wipes.iter().any(|block| *block <= number) {
-                versions.wipes.retain(|block| *block > number);
+            if versions.storage_wipes.iter().any(|block| *block <= number) {
+                versions.storage_wipes.retain(|block| *block > number);
                 versions.slots.retain(|_, values| {
                     values.retain(|(block, _)| *block > number);
                     !values.is_empty()
@@ -97,10 +97,10 @@ impl Overlay {
     /// Removes the changes of an unwound block. `new_head` is the last block that remains.
     pub(crate) fn unwind(&self, new_head: u64, diff: &StateDiff) {
         for account in &diff.accounts {
-            let mut stripe = self.part(&account.address).write();
+            let mut stripe = self.stripe(&account.address).write();
             let Some(versions) = stripe.get_mut(&account.address) else { continue };
             versions.account.retain(|(block, _)| *block <= new_head);
-            versions.wipes.retain(|block| *block <= new_head);
+            versions.storage_wipes.retain(|block| *block <= new_head);
             for change in &account.storage {
                 if let Some(values) = versions.slots.get_mut(&change.slot) {
                     values.retain(|(block, _)| *block <= new_head);
@@ -118,8 +118,8 @@ impl Overlay {
     /// Returns the account after block `number`. The outer `None` means that the overlay has no
     /// entry.
     pub(crate) fn account(&self, address: &Address, number: u64) -> Option<Option<Account>> {
-        let stripe = self.part(address).read();
-        stripe.get(address)?.account.last_until(number).map(|(_, account)| account)
+        let stripe = self.stripe(address).read();
+        stripe.get(address)?.account.latest_at(number).map(|(_, account)| account)
     }
 
     /// Returns [`Self::account`] for each address. Without a lock between them, the lookups' cache
@@ -129,20 +129,20 @@ impl Overlay {
         addresses: &[Address],
         number: u64,
     ) -> Vec<Option<Option<Account>>> {
-        let stripes = self.parts.each_ref().map(RwLock::read);
+        let stripes = self.stripes.each_ref().map(RwLock::read);
         let account = |address: &Address| {
-            let versions = stripes[part_index(address)].get(address)?;
-            versions.account.last_until(number).map(|(_, account)| account)
+            let versions = stripes[stripe_index(address)].get(address)?;
+            versions.account.latest_at(number).map(|(_, account)| account)
         };
         addresses.iter().map(account).collect()
     }
 
     /// Returns the slot after block `number`, or `None` if the overlay has no entry.
     pub(crate) fn storage(&self, address: &Address, slot: &U256, number: u64) -> Option<U256> {
-        let stripe = self.part(address).read();
+        let stripe = self.stripe(address).read();
         let versions = stripe.get(address)?;
-        let written = versions.slots.get(slot).and_then(|values| values.last_until(number));
-        let wiped = versions.wipes.iter().rev().find(|block| **block <= number);
+        let written = versions.slots.get(slot).and_then(|values| values.latest_at(number));
+        let wiped = versions.storage_wipes.iter().rev().find(|block| **block <= number);
         match (written, wiped) {
             (Some((block, _)), Some(wiped)) if block < *wiped => Some(U256::ZERO),
             (Some((_, value)), _) => Some(value),
@@ -154,11 +154,11 @@ impl Overlay {
     /// Returns whether the account has storage after block `number`, or `None` if the overlay
     /// cannot determine it.
     pub(crate) fn has_storage(&self, address: &Address, number: u64) -> Option<bool> {
-        let stripe = self.part(address).read();
+        let stripe = self.stripe(address).read();
         let versions = stripe.get(address)?;
-        let wiped = versions.wipes.iter().rev().find(|block| **block <= number);
+        let wiped = versions.storage_wipes.iter().rev().find(|block| **block <= number);
         let has_nonzero_slot = versions.slots.values().any(|values| {
-            values.last_until(number).is_some_and(|(block, value)| {
+            values.latest_at(number).is_some_and(|(block, value)| {
                 !value.is_zero() && wiped.is_none_or(|wiped| block >= *wiped)
             })
         });
@@ -170,18 +170,18 @@ impl Overlay {
         self.codes.read().get(hash).map(|(_, code)| code.clone())
     }
 
-    fn part(&self, address: &Address) -> &RwLock<AddressMap<Versions>> {
-        &self.parts[part_index(address)]
+    fn stripe(&self, address: &Address) -> &RwLock<AddressMap<AccountVersions>> {
+        &self.stripes[stripe_index(address)]
     }
 }
 
-impl Versions {
+impl AccountVersions {
     fn is_empty(&self) -> bool {
-        self.account.is_empty() && self.wipes.is_empty() && self.slots.is_empty()
+        self.account.is_empty() && self.storage_wipes.is_empty() && self.slots.is_empty()
     }
 }
 
-impl<T: Copy> Values<T> {
+impl<T: Copy> VersionedValue<T> {
     fn push(&mut self, value: (u64, T)) {
         self.earlier.extend(self.last.replace(value));
     }
@@ -196,7 +196,7 @@ impl<T: Copy> Values<T> {
     }
 
     /// Returns the last value at or below block `number`.
-    fn last_until(&self, number: u64) -> Option<(u64, T)> {
+    fn latest_at(&self, number: u64) -> Option<(u64, T)> {
         self.last
             .iter()
             .chain(self.earlier.iter().rev())
@@ -205,8 +205,8 @@ impl<T: Copy> Values<T> {
     }
 }
 
-fn part_index(address: &Address) -> usize {
-    usize::from(address[19]) % PART_COUNT
+fn stripe_index(address: &Address) -> usize {
+    usize::from(address[19]) % LOCK_STRIPE_COUNT
 }
 
 #[cfg(test)]
@@ -231,13 +231,13 @@ mod tests {
             (2, diff(AccountChange::Unchanged, false, &[U256::MAX])),
             (3, diff(AccountChange::Unchanged, true, &[])),
         ];
-        let overlay = Overlay::default();
+        let overlay = StateOverlay::default();
         for (number, diff) in &blocks {
             overlay.insert(*number, diff);
         }
         assert_eq!(overlay.storage(&CONTRACT, &SLOT, 3), Some(U256::ZERO));
         for (number, diff) in &blocks {
-            overlay.remove(3, diff);
+            overlay.evict(3, diff);
             assert_eq!(overlay.storage(&CONTRACT, &SLOT, 3), None, "block {number} let go");
             assert_eq!(overlay.has_storage(&CONTRACT, 3), None, "block {number} let go");
         }

@@ -7,8 +7,8 @@
 //! slot:     2, hashed slot (32), length (2), history index, value; of the last named account
 //! ```
 //! `history_index` is the data that
-//! [`HistoryIndex::push`](crate::state::history_index::HistoryIndex::push) moves out of the index.
-//! `value` is the value before the block: account RLP or a number, empty if there was none.
+//! [`HistoryIndex::push`](crate::log_contents::history_index::HistoryIndex::push) moves out of the
+//! index. `value` is the value before the block: account RLP or a number, empty if there was none.
 //! Accounts are sorted by key, and each precedes its slots. The keys of a block are therefore in
 //! order, and so are its chunks, which are stored under their highest key.
 
@@ -16,9 +16,9 @@ use crate::{
     StorageError,
     mdbx::{
         codec::decode_u64,
-        env::{ReadTx, TableCursor, WriteTx},
+        env::{MdbxReadTx, MdbxWriteTx, TableCursor},
     },
-    state::history_index::skip_carried,
+    state::history_index::skip_spilled_lists,
     tables::REVERSE_DIFFS,
 };
 use alloy_primitives::B256;
@@ -26,69 +26,69 @@ use signet_libmdbx::Ro;
 use std::{borrow::Cow, collections::BTreeMap};
 
 /// Maximum size of a chunk, chosen so that three chunks fill a page.
-const CHUNK_BYTES: usize = 1240;
+const CHUNK_BYTES_MAX: usize = 1240;
 const CRC_BYTES: usize = 4;
-const RECORD_HEAD_BYTES: usize = 1 + 32 + 2;
-/// The maximum number of blocks for which a [`DiffCursor`] keeps a position, at about 100 bytes
-/// each.
-const POSITIONS_MAX: usize = 1 << 17;
+const RECORD_HEADER_BYTES: usize = 1 + 32 + 2;
+/// The maximum number of blocks for which a [`ReverseDiffCursor`] keeps a position, at about 100
+/// bytes each.
+const CURSOR_POSITIONS_MAX: usize = 1 << 17;
 
-const NAME: u8 = 0;
-const ACCOUNT: u8 = 1;
-const SLOT: u8 = 2;
+const KIND_SLOT_OWNER: u8 = 0;
+const KIND_ACCOUNT: u8 = 1;
+const KIND_SLOT: u8 = 2;
 
 /// Builds the reverse diffs of a range of blocks. Keys must be added in order.
 #[derive(Debug)]
-pub(crate) struct ChangeSets {
-    first: u64,
-    blocks: Vec<Chunks>,
+pub(crate) struct ReverseDiffBuilder {
+    first_block: u64,
+    blocks: Vec<ReverseDiffChunks>,
 }
 
 /// The concatenated chunks of one block's reverse diff.
 #[derive(Debug, Default)]
-struct Chunks {
+struct ReverseDiffChunks {
     bytes: Vec<u8>,
     /// The highest key and the end offset of each finished chunk.
-    done: Vec<(Key, usize)>,
+    finished: Vec<(HashedStateKey, usize)>,
     /// The highest key of the unfinished chunk, if there is one.
-    last: Option<Key>,
+    last_key: Option<HashedStateKey>,
 }
 
 /// A state key: a hashed address, and a hashed slot if the key is a storage slot.
-pub(crate) type Key = (B256, Option<B256>);
+pub(crate) type HashedStateKey = (B256, Option<B256>);
 
 /// The value of a key before a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PreviousValue<'a> {
+pub(crate) struct ReverseDiffRecord<'a> {
     /// The account or slot that the block changed.
-    pub(crate) key: Key,
+    pub(crate) key: HashedStateKey,
     /// The lists of the key's history index that were moved into this block's reverse diff.
-    pub(crate) carried: &'a [u8],
+    pub(crate) spilled_lists: &'a [u8],
     /// The key's value before the block.
     pub(crate) value: &'a [u8],
 }
 
-impl ChangeSets {
+impl ReverseDiffBuilder {
     /// Creates a builder for the reverse diffs of the blocks from `first` to `last`.
-    pub(crate) fn new(first: u64, last: u64) -> Self {
-        let count = (last + 1).saturating_sub(first) as usize;
-        Self { first, blocks: (0..count).map(|_| Chunks::default()).collect() }
+    pub(crate) fn new(first_block: u64, last: u64) -> Self {
+        let count = (last + 1).saturating_sub(first_block) as usize;
+        Self { first_block, blocks: (0..count).map(|_| ReverseDiffChunks::default()).collect() }
     }
 
     /// Records that block `number` changed `key`. `record` holds the lists moved out of the history
     /// index and the previous value.
-    pub(crate) fn push(&mut self, number: u64, key: Key, record: &[u8]) {
-        let chunks = &mut self.blocks[(number - self.first) as usize];
+    pub(crate) fn push(&mut self, number: u64, key: HashedStateKey, record: &[u8]) {
+        let chunks = &mut self.blocks[(number - self.first_block) as usize];
         chunks.push(number, key, record);
     }
 
     /// Appends the chunks of all blocks to the table of reverse diffs.
-    pub(crate) fn append(mut self, tx: &WriteTx<'_>) -> Result<(), StorageError> {
+    pub(crate) fn append_to_table(mut self, tx: &MdbxWriteTx<'_>) -> Result<(), StorageError> {
         let mut table = tx.cursor(REVERSE_DIFFS)?;
-        for (number, chunks) in (self.first..).zip(&mut self.blocks) {
-            chunks.end(number);
+        for (number, chunks) in (self.first_block..).zip(&mut self.blocks) {
+            chunks.finish_chunk(number);
             let mut start = 0;
-            for (key, end) in &chunks.done {
+            for (key, end) in &chunks.finished {
                 table.append(&chunk_key(number, key), &chunks.bytes[start..*end])?;
                 start = *end;
             }
@@ -97,47 +97,47 @@ impl ChangeSets {
     }
 }
 
-impl Chunks {
-    fn push(&mut self, number: u64, key: Key, record: &[u8]) {
-        let start = self.done.last().map_or(0, |(_, end)| *end);
-        let size = self.bytes.len() - start + record.len() + 2 * RECORD_HEAD_BYTES;
-        if self.last.is_some() && size > CHUNK_BYTES {
-            self.end(number);
+impl ReverseDiffChunks {
+    fn push(&mut self, number: u64, key: HashedStateKey, record: &[u8]) {
+        let start = self.finished.last().map_or(0, |(_, end)| *end);
+        let size = self.bytes.len() - start + record.len() + 2 * RECORD_HEADER_BYTES;
+        if self.last_key.is_some() && size > CHUNK_BYTES_MAX {
+            self.finish_chunk(number);
         }
-        if self.last.is_none() {
+        if self.last_key.is_none() {
             self.bytes.extend_from_slice(&[0; CRC_BYTES]);
         }
         let (account, slot) = key;
-        if slot.is_some() && self.last.is_none_or(|(last, _)| last != account) {
-            self.bytes.push(NAME);
+        if slot.is_some() && self.last_key.is_none_or(|(last, _)| last != account) {
+            self.bytes.push(KIND_SLOT_OWNER);
             self.bytes.extend_from_slice(account.as_slice());
         }
-        let (kind, hashed) = slot.map_or((ACCOUNT, account), |slot| (SLOT, slot));
+        let (kind, hashed) = slot.map_or((KIND_ACCOUNT, account), |slot| (KIND_SLOT, slot));
         self.bytes.push(kind);
         self.bytes.extend_from_slice(hashed.as_slice());
         let length = u16::try_from(record.len()).expect("a history index and a value are short");
         self.bytes.extend_from_slice(&length.to_be_bytes());
         self.bytes.extend_from_slice(record);
-        self.last = Some(key);
+        self.last_key = Some(key);
     }
 
-    fn end(&mut self, number: u64) {
-        let Some(last) = self.last.take() else { return };
-        let start = self.done.last().map_or(0, |(_, end)| *end);
-        let crc = checksum(number, &self.bytes[start + CRC_BYTES..]);
+    fn finish_chunk(&mut self, number: u64) {
+        let Some(last) = self.last_key.take() else { return };
+        let start = self.finished.last().map_or(0, |(_, end)| *end);
+        let crc = chunk_checksum(number, &self.bytes[start + CRC_BYTES..]);
         self.bytes[start..start + CRC_BYTES].copy_from_slice(&crc);
-        self.done.push((last, self.bytes.len()));
+        self.finished.push((last, self.bytes.len()));
     }
 }
 
 /// Returns the table key of a block's chunk whose highest state key is `key`.
-pub(crate) fn chunk_key(number: u64, key: &Key) -> Vec<u8> {
+pub(crate) fn chunk_key(number: u64, key: &HashedStateKey) -> Vec<u8> {
     let mut bytes = [0; 8 + 64];
-    let len = put_chunk_key(number, key, &mut bytes);
+    let len = encode_chunk_key(number, key, &mut bytes);
     bytes[..len].to_vec()
 }
 
-fn put_chunk_key(number: u64, key: &Key, out: &mut [u8; 8 + 64]) -> usize {
+fn encode_chunk_key(number: u64, key: &HashedStateKey, out: &mut [u8; 8 + 64]) -> usize {
     let (account, slot) = key;
     out[..8].copy_from_slice(&number.to_be_bytes());
     out[8..40].copy_from_slice(account.as_slice());
@@ -147,20 +147,20 @@ fn put_chunk_key(number: u64, key: &Key, out: &mut [u8; 8 + 64]) -> usize {
 }
 
 /// Returns the block number at the start of a key of the reverse diffs or of the removed keys.
-pub(crate) fn block_of(key: &[u8]) -> Result<u64, StorageError> {
+pub(crate) fn block_number_of_key(key: &[u8]) -> Result<u64, StorageError> {
     decode_u64("a key of the history", key.get(..8).unwrap_or(key))
 }
 
 /// Looks up keys in the reverse diffs. It keeps its position in each block's diff, so lookups in
 /// key order merge the diffs and seek only once for each chunk.
-pub(crate) struct DiffCursor<'tx> {
+pub(crate) struct ReverseDiffCursor<'tx> {
     table: TableCursor<'tx, Ro>,
     /// For each block, the rest of a chunk from the record that was found last.
-    positions: BTreeMap<u64, Records<'tx>>,
+    positions: BTreeMap<u64, ReverseDiffChunkReader<'tx>>,
 }
 
-impl<'tx> DiffCursor<'tx> {
-    pub(crate) fn new(tx: &'tx ReadTx<'_>) -> Result<Self, StorageError> {
+impl<'tx> ReverseDiffCursor<'tx> {
+    pub(crate) fn new(tx: &'tx MdbxReadTx<'_>) -> Result<Self, StorageError> {
         Ok(Self { table: tx.cursor(REVERSE_DIFFS)?, positions: BTreeMap::new() })
     }
 
@@ -168,8 +168,8 @@ impl<'tx> DiffCursor<'tx> {
     pub(crate) fn find(
         &mut self,
         number: u64,
-        key: &Key,
-    ) -> Result<PreviousValue<'tx>, StorageError> {
+        key: &HashedStateKey,
+    ) -> Result<ReverseDiffRecord<'tx>, StorageError> {
         if let Some(records) = self.positions.get_mut(&number)
             && let Ok(Some(found)) = records.advance_to(key)
         {
@@ -178,18 +178,18 @@ impl<'tx> DiffCursor<'tx> {
         let missing = || {
             let (account, slot) = key;
             let slot = slot.map(|slot| format!(" slot {slot}")).unwrap_or_default();
-            corrupt(number, &format!("has nothing of {account}{slot}"))
+            corrupt_diff_error(number, &format!("has nothing of {account}{slot}"))
         };
         let mut seek_key = [0; 8 + 64];
-        let len = put_chunk_key(number, key, &mut seek_key);
+        let len = encode_chunk_key(number, key, &mut seek_key);
         let (found_key, chunk) = self.table.seek(&seek_key[..len])?.ok_or_else(missing)?;
         if found_key.get(..8) != Some(&seek_key[..8]) {
             return Err(missing());
         }
         let Cow::Borrowed(chunk) = chunk else { unreachable!("a read transaction copies nothing") };
-        let mut records = Records::new(number, chunk)?;
+        let mut records = ReverseDiffChunkReader::new_unverified(number, chunk)?;
         let found = records.advance_to(key)?.ok_or_else(missing)?;
-        if self.positions.len() == POSITIONS_MAX {
+        if self.positions.len() == CURSOR_POSITIONS_MAX {
             self.positions.clear();
         }
         self.positions.insert(number, records);
@@ -199,32 +199,35 @@ impl<'tx> DiffCursor<'tx> {
 
 /// Iterates over the records in one chunk of a reverse diff.
 #[derive(Clone)]
-pub(crate) struct Records<'a> {
-    number: u64,
+pub(crate) struct ReverseDiffChunkReader<'a> {
+    block_number: u64,
     rest: &'a [u8],
     account: Option<B256>,
 }
 
-impl<'a> Records<'a> {
-    /// Opens a chunk without verifying its checksum. See [`Self::checked`].
-    pub(crate) fn new(number: u64, chunk: &'a [u8]) -> Result<Self, StorageError> {
+impl<'a> ReverseDiffChunkReader<'a> {
+    /// Opens a chunk without verifying its checksum. See [`Self::new_verified`].
+    pub(crate) fn new_unverified(block_number: u64, chunk: &'a [u8]) -> Result<Self, StorageError> {
         let (_, rest) = chunk
             .split_at_checked(CRC_BYTES)
-            .ok_or_else(|| corrupt(number, "a chunk is too short"))?;
-        Ok(Self { number, rest, account: None })
+            .ok_or_else(|| corrupt_diff_error(block_number, "a chunk is too short"))?;
+        Ok(Self { block_number, rest, account: None })
     }
 
     /// Opens a chunk and verifies its checksum.
-    pub(crate) fn checked(number: u64, chunk: &'a [u8]) -> Result<Self, StorageError> {
-        let records = Self::new(number, chunk)?;
-        if chunk[..CRC_BYTES] != checksum(number, records.rest) {
-            return Err(corrupt(number, "a chunk does not match its checksum"));
+    pub(crate) fn new_verified(number: u64, chunk: &'a [u8]) -> Result<Self, StorageError> {
+        let records = Self::new_unverified(number, chunk)?;
+        if chunk[..CRC_BYTES] != chunk_checksum(number, records.rest) {
+            return Err(corrupt_diff_error(number, "a chunk does not match its checksum"));
         }
         Ok(records)
     }
 
     /// Skips the records before `key`, and returns that of `key` without consuming it.
-    fn advance_to(&mut self, key: &Key) -> Result<Option<PreviousValue<'a>>, StorageError> {
+    fn advance_to(
+        &mut self,
+        key: &HashedStateKey,
+    ) -> Result<Option<ReverseDiffRecord<'a>>, StorageError> {
         loop {
             let mut ahead = self.clone();
             match ahead.next()? {
@@ -236,38 +239,39 @@ impl<'a> Records<'a> {
     }
 
     /// Decodes the next record, or returns `None` at the end of the chunk.
-    pub(crate) fn next(&mut self) -> Result<Option<PreviousValue<'a>>, StorageError> {
+    pub(crate) fn next(&mut self) -> Result<Option<ReverseDiffRecord<'a>>, StorageError> {
         loop {
             let Some((&kind, rest)) = self.rest.split_first() else { return Ok(None) };
-            let too_short = || corrupt(self.number, "a record is too short");
+            let too_short = || corrupt_diff_error(self.block_number, "a record is too short");
             let (hashed, rest) = rest.split_first_chunk::<32>().ok_or_else(too_short)?;
             let hashed = B256::from(*hashed);
-            if kind != SLOT {
+            if kind != KIND_SLOT {
                 self.account = Some(hashed);
             }
-            if kind == NAME {
+            if kind == KIND_SLOT_OWNER {
                 self.rest = rest;
                 continue;
             }
-            let account = self.account.filter(|_| kind == ACCOUNT || kind == SLOT);
-            let account = account.ok_or_else(|| corrupt(self.number, "a record is of no kind"))?;
+            let account = self.account.filter(|_| kind == KIND_ACCOUNT || kind == KIND_SLOT);
+            let account = account
+                .ok_or_else(|| corrupt_diff_error(self.block_number, "a record is of no kind"))?;
             let (length, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
             let length = usize::from(u16::from_be_bytes(*length));
             let (record, rest) = rest.split_at_checked(length).ok_or_else(too_short)?;
             self.rest = rest;
-            let value = skip_carried(record)?;
+            let value = skip_spilled_lists(record)?;
             let spilled_lists = &record[..record.len() - value.len()];
-            let key = (account, (kind == SLOT).then_some(hashed));
-            return Ok(Some(PreviousValue { key, carried: spilled_lists, value }));
+            let key = (account, (kind == KIND_SLOT).then_some(hashed));
+            return Ok(Some(ReverseDiffRecord { key, spilled_lists, value }));
         }
     }
 }
 
-fn checksum(number: u64, records: &[u8]) -> [u8; CRC_BYTES] {
+fn chunk_checksum(number: u64, records: &[u8]) -> [u8; CRC_BYTES] {
     crc32c::crc32c_append(crc32c::crc32c(&number.to_be_bytes()), records).to_be_bytes()
 }
 
-fn corrupt(number: u64, problem: &str) -> StorageError {
+fn corrupt_diff_error(number: u64, problem: &str) -> StorageError {
     StorageError::corrupt(format!("reverse diff of block {number}"), problem)
 }
 
@@ -276,57 +280,58 @@ mod tests {
     use super::*;
     use alloy_primitives::hex;
 
-    fn key(account: u8, slot: Option<u8>) -> Key {
+    fn key(account: u8, slot: Option<u8>) -> HashedStateKey {
         (B256::repeat_byte(account), slot.map(B256::repeat_byte))
     }
 
     #[test]
     fn reverse_diff_chunk_encoding_is_stable() {
-        let mut diffs = ChangeSets::new(7, 8);
+        let mut diffs = ReverseDiffBuilder::new(7, 8);
         diffs.push(7, key(1, None), &[0, 0xaa]);
         diffs.push(7, key(1, Some(2)), &[0, 0xbb]);
         diffs.push(7, key(3, Some(4)), &[0]);
         let chunks = &mut diffs.blocks[0];
-        chunks.end(7);
+        chunks.finish_chunk(7);
         let one = "01".repeat(32);
         let two = "02".repeat(32);
         let three = "03".repeat(32);
         let four = "04".repeat(32);
         let records = format!("01{one}000200aa02{two}000200bb00{three}02{four}000100");
-        let crc = hex::encode(checksum(7, &hex::decode(&records).unwrap()));
+        let crc = hex::encode(chunk_checksum(7, &hex::decode(&records).unwrap()));
         assert_eq!(crc, "6d11e844");
         assert_eq!(hex::encode(&chunks.bytes), format!("{crc}{records}"));
-        assert_eq!(chunks.done, [(key(3, Some(4)), chunks.bytes.len())]);
+        assert_eq!(chunks.finished, [(key(3, Some(4)), chunks.bytes.len())]);
         let expected = format!("0000000000000007{three}{four}");
         assert_eq!(hex::encode(chunk_key(7, &key(3, Some(4)))), expected);
-        assert_eq!(block_of(&chunk_key(7, &key(3, None))).unwrap(), 7);
+        assert_eq!(block_number_of_key(&chunk_key(7, &key(3, None))).unwrap(), 7);
 
-        let mut read = Records::checked(7, &chunks.bytes).unwrap();
+        let mut read = ReverseDiffChunkReader::new_verified(7, &chunks.bytes).unwrap();
         for (key, value) in
             [(key(1, None), &[0xaa][..]), (key(1, Some(2)), &[0xbb]), (key(3, Some(4)), &[])]
         {
-            let expected = PreviousValue { key, carried: &[0], value };
+            let expected = ReverseDiffRecord { key, spilled_lists: &[0], value };
             assert_eq!(read.next().unwrap(), Some(expected));
         }
         assert_eq!(read.next().unwrap(), None);
-        assert!(Records::checked(8, &chunks.bytes).is_err());
+        assert!(ReverseDiffChunkReader::new_verified(8, &chunks.bytes).is_err());
     }
 
     #[test]
     fn changeset_split_inside_an_accounts_storage_repeats_the_account_in_the_next_chunk() {
-        let mut diffs = ChangeSets::new(1, 1);
-        let keys: Vec<Key> = (0..60).map(|slot| key(9, Some(slot))).collect();
+        let mut diffs = ReverseDiffBuilder::new(1, 1);
+        let keys: Vec<HashedStateKey> = (0..60).map(|slot| key(9, Some(slot))).collect();
         for key in &keys {
             diffs.push(1, *key, &[0, 1, 2, 3]);
         }
         let chunks = &mut diffs.blocks[0];
-        chunks.end(1);
-        assert!(chunks.done.len() > 1);
+        chunks.finish_chunk(1);
+        assert!(chunks.finished.len() > 1);
         let mut start = 0;
         let mut read = Vec::new();
-        for (last, end) in &chunks.done {
-            assert!(end - start <= CHUNK_BYTES);
-            let mut records = Records::checked(1, &chunks.bytes[start..*end]).unwrap();
+        for (last, end) in &chunks.finished {
+            assert!(end - start <= CHUNK_BYTES_MAX);
+            let mut records =
+                ReverseDiffChunkReader::new_verified(1, &chunks.bytes[start..*end]).unwrap();
             while let Some(previous) = records.next().unwrap() {
                 read.push(previous.key);
             }
@@ -350,7 +355,8 @@ mod tests {
             &format!("{long}07{one}000100"),
         ] {
             let bytes = hex::decode(bytes).unwrap();
-            let read = Records::new(1, &bytes).and_then(|mut records| records.next());
+            let read = ReverseDiffChunkReader::new_unverified(1, &bytes)
+                .and_then(|mut records| records.next());
             assert!(matches!(read, Err(StorageError::Corrupt { .. })), "{read:?}");
         }
     }

@@ -15,76 +15,76 @@ mod write;
 
 pub(crate) use self::trie::TrieRecord;
 use self::{
-    history::{History, keys_after, prune, unwind},
-    walk::SlotWalk,
-    write::Writer,
+    history::{StateHistoryReader, prune_history, unwind_state, visit_keys_changed_after},
+    walk::StorageSlotCursor,
+    write::StateShardWriter,
 };
 pub use self::{
-    scan::ScanCounts,
-    trie::{StaleKeys, TrieWrite, TrieWriteKind},
+    scan::StateRecordCounts,
+    trie::{StaleTrieKeys, TrieTableWrite, TrieWriteKind},
 };
 use crate::{
     StorageError, StoreOptions,
     mdbx::{
         codec::{decode_account, decode_slot, slot_key},
-        env::{Env, ReadTx, WriteTx},
+        env::{MdbxEnv, MdbxReadTx, MdbxWriteTx},
     },
     tables::{ACCOUNTS, ALL_SHARD_TABLES, CODES, FORMAT_VERSION, SHARD_META, STORAGE},
 };
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256, map::B256Set};
-use blockraft_primitives::{Account, AccountDiff, StateError};
+use blockraft_primitives::{Account, AccountDiff, StateReadError};
 use parking_lot::Mutex;
 use signet_libmdbx::SyncMode;
 use std::path::Path;
 
-const MARKER: &[u8] = b"marker";
+const MARKER_KEY: &[u8] = b"marker";
 /// The genesis block number. This block is never unwound, and the state before it is never read.
-const GENESIS: u64 = 0;
+const GENESIS_BLOCK_NUMBER: u64 = 0;
 const MARKER_BYTES: usize = 4 + 1 + 1 + 8 + 32 + 8;
 /// Maximum number of damage reports that a history scan or a comparison of shards lists.
-const DAMAGE_LISTED_MAX: usize = 64;
+const DAMAGE_REPORT_COUNT_MAX: usize = 64;
 
 /// An open state shard: the accounts, storage, code and history of a range of partitions.
 #[derive(Debug)]
-pub(crate) struct Shard {
-    env: Env,
+pub(crate) struct StateShard {
+    env: MdbxEnv,
     /// The lock that is held during a write transaction, because the trie's table and the state are
     /// written by different threads.
-    writer: Mutex<()>,
+    write_lock: Mutex<()>,
     index: usize,
-    count: usize,
+    shard_count: usize,
 }
 
 /// The block whose state a shard holds, and the start of the shard's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Marker {
+pub(crate) struct ShardMarker {
     /// The number of the block after which the flat tables hold the state.
     pub(crate) number: u64,
     /// The hash of the shard's latest block.
     pub(crate) hash: B256,
     /// The oldest block whose state can still be read from the history.
-    pub(crate) oldest: u64,
+    pub(crate) oldest_block: u64,
 }
 
 /// The change of one account by one block.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Change<'a> {
+pub(crate) struct HashedAccountChange<'a> {
     /// keccak256 of the address.
-    pub(crate) hashed: B256,
+    pub(crate) hashed_address: B256,
     /// The number of the block that made the change.
-    pub(crate) number: u64,
+    pub(crate) block_number: u64,
     /// The changes to the account and its storage.
     pub(crate) diff: &'a AccountDiff,
     /// keccak256 of each slot in `diff`, in the same order.
-    pub(crate) slots: &'a [B256],
+    pub(crate) hashed_slots: &'a [B256],
 }
 
 /// Returns the index of the shard that holds a hashed key, if there are `count` shards.
-pub(crate) fn shard_of(hashed: &B256, count: usize) -> usize {
+pub(crate) fn shard_index_of(hashed: &B256, count: usize) -> usize {
     usize::from(hashed[0]) * count / 256
 }
 
-fn put_codes(tx: &WriteTx<'_>, codes: &[(B256, &Bytes)]) -> Result<(), StorageError> {
+fn put_codes(tx: &MdbxWriteTx<'_>, codes: &[(B256, &Bytes)]) -> Result<(), StorageError> {
     for (hash, code) in codes {
         if tx.get(CODES, hash.as_slice())?.is_none() {
             tx.put(CODES, hash.as_slice(), code)?;
@@ -93,49 +93,50 @@ fn put_codes(tx: &WriteTx<'_>, codes: &[(B256, &Bytes)]) -> Result<(), StorageEr
     Ok(())
 }
 
-impl Shard {
+impl StateShard {
     pub(crate) fn open(
         path: &Path,
         index: usize,
-        count: usize,
+        shard_count: usize,
         options: StoreOptions,
     ) -> Result<Self, StorageError> {
         let sync = if options.is_durable { SyncMode::SafeNoSync } else { SyncMode::UtterlyNoSync };
-        let env = Env::open(path, ALL_SHARD_TABLES, sync, options.map_bytes_max)?;
-        Ok(Self { env, writer: Mutex::default(), index, count })
+        let env = MdbxEnv::open(path, ALL_SHARD_TABLES, sync, options.map_bytes_max)?;
+        Ok(Self { env, write_lock: Mutex::default(), index, shard_count })
     }
 
-    pub(crate) fn env(&self) -> &Env {
+    pub(crate) fn env(&self) -> &MdbxEnv {
         &self.env
     }
 
     /// Reads the shard's marker, or returns `None` if the shard was never written.
-    pub(crate) fn marker(&self) -> Result<Option<Marker>, StorageError> {
-        let tx = self.env.read()?;
-        let bytes = tx.get(SHARD_META, MARKER)?;
+    pub(crate) fn marker(&self) -> Result<Option<ShardMarker>, StorageError> {
+        let tx = self.env.begin_read()?;
+        let bytes = tx.get(SHARD_META, MARKER_KEY)?;
         bytes.map(|bytes| self.decode_marker(&bytes)).transpose()
     }
 
     /// Writes the changes of the blocks after the marker, up to `target`, and skips those of
     /// earlier blocks. The changes are sorted by hashed address and block. Prunes the history up to
     /// the oldest block of `target`.
-    pub(crate) fn write(
+    pub(crate) fn write_changes(
         &self,
-        changes: &[Change<'_>],
+        changes: &[HashedAccountChange<'_>],
         codes: &[(B256, &Bytes)],
-        target: Marker,
+        target: ShardMarker,
     ) -> Result<(), StorageError> {
-        let _writer = self.writer.lock();
+        let _writer = self.write_lock.lock();
         let marker = self.marker()?;
-        let tx = self.env.write()?;
+        let tx = self.env.begin_write()?;
         // A shard without a marker has no history: it starts at `target`.
         let first = marker.map_or(target.number, |marker| marker.number) + 1;
-        let mut writer = Writer::new(&tx, first, target.number, target.oldest)?;
-        for group in changes.chunk_by(|a, b| a.hashed == b.hashed) {
+        let mut writer = StateShardWriter::new(&tx, first, target.number, target.oldest_block)?;
+        for group in changes.chunk_by(|a, b| a.hashed_address == b.hashed_address) {
             // Skip the changes that are already written. They come first, because a group is in
             // block order.
-            let is_old =
-                |change: &Change<'_>| marker.is_some_and(|marker| change.number <= marker.number);
+            let is_old = |change: &HashedAccountChange<'_>| {
+                marker.is_some_and(|marker| change.block_number <= marker.number)
+            };
             let new = &group[group.partition_point(is_old)..];
             if !new.is_empty() {
                 writer.write(new)?;
@@ -143,9 +144,9 @@ impl Shard {
         }
         writer.finish(&tx)?;
         put_codes(&tx, codes)?;
-        if marker.is_some_and(|marker| marker.oldest < target.oldest) {
-            self.prune_trie(&tx, target.oldest)?;
-            prune(&tx, target.oldest)?;
+        if marker.is_some_and(|marker| marker.oldest_block < target.oldest_block) {
+            self.prune_trie(&tx, target.oldest_block)?;
+            prune_history(&tx, target.oldest_block)?;
         }
         self.put_marker(&tx, target)?;
         fail::fail_point!("persist-shard-before-commit", |_| Err(StorageError::Injected {
@@ -157,11 +158,16 @@ impl Shard {
     /// Writes accounts of block 0, sorted by hashed address, to a shard that has no marker yet.
     pub(crate) fn write_genesis_part(
         &self,
-        accounts: &[Change<'_>],
+        accounts: &[HashedAccountChange<'_>],
         codes: &[(B256, &Bytes)],
     ) -> Result<(), StorageError> {
-        let tx = self.env.write()?;
-        let mut writer = Writer::new(&tx, GENESIS + 1, GENESIS, GENESIS)?;
+        let tx = self.env.begin_write()?;
+        let mut writer = StateShardWriter::new(
+            &tx,
+            GENESIS_BLOCK_NUMBER + 1,
+            GENESIS_BLOCK_NUMBER,
+            GENESIS_BLOCK_NUMBER,
+        )?;
         accounts.chunks(1).try_for_each(|account| writer.write(account))?;
         writer.finish(&tx)?;
         put_codes(&tx, codes)?;
@@ -174,18 +180,18 @@ impl Shard {
         let Some(marker) = self.marker()? else {
             return Err(StorageError::corrupt(location(), "has no marker"));
         };
-        if number < marker.oldest {
+        if number < marker.oldest_block {
             let problem = format!(
                 "cannot go back to block {number}, the history begins at {}",
-                marker.oldest
+                marker.oldest_block
             );
             return Err(StorageError::corrupt(location(), problem));
         }
-        let _writer = self.writer.lock();
-        let tx = self.env.write()?;
+        let _writer = self.write_lock.lock();
+        let tx = self.env.begin_write()?;
         self.unwind_trie(&tx, number)?;
-        unwind(&tx, marker.number, number, marker.oldest)?;
-        self.put_marker(&tx, Marker { number, hash, oldest: marker.oldest })?;
+        unwind_state(&tx, marker.number, number, marker.oldest_block)?;
+        self.put_marker(&tx, ShardMarker { number, hash, oldest_block: marker.oldest_block })?;
         tx.commit()
     }
 
@@ -194,13 +200,13 @@ impl Shard {
         &self,
         hashed: &B256,
         number: u64,
-    ) -> Result<Option<Account>, StateError> {
-        let tx = self.env.read()?;
+    ) -> Result<Option<Account>, StateReadError> {
+        let tx = self.env.begin_read()?;
         let is_historical = self.needs_history(&tx, number)?;
         let Some(bytes) = tx.get(ACCOUNTS, hashed.as_slice())? else { return Ok(None) };
         let flat = decode_account(&bytes)?;
         if is_historical {
-            return Ok(History::new(&tx, number)?.account(
+            return Ok(StateHistoryReader::new(&tx, number)?.account(
                 hashed,
                 flat.value,
                 flat.history_index,
@@ -215,13 +221,13 @@ impl Shard {
         address: &B256,
         slot: &B256,
         number: u64,
-    ) -> Result<U256, StateError> {
-        let tx = self.env.read()?;
+    ) -> Result<U256, StateReadError> {
+        let tx = self.env.begin_read()?;
         let is_historical = self.needs_history(&tx, number)?;
         let Some(bytes) = tx.get(STORAGE, &slot_key(address, slot))? else { return Ok(U256::ZERO) };
         let flat = decode_slot(&bytes)?;
         if is_historical {
-            return Ok(History::new(&tx, number)?.slot(
+            return Ok(StateHistoryReader::new(&tx, number)?.slot(
                 address,
                 slot,
                 flat.value,
@@ -233,17 +239,21 @@ impl Shard {
 
     /// Returns whether the account has a non-zero slot after block `number`, which must not be
     /// above the head.
-    pub(crate) fn has_storage_at(&self, address: &B256, number: u64) -> Result<bool, StateError> {
-        let tx = self.env.read()?;
+    pub(crate) fn has_storage_at(
+        &self,
+        address: &B256,
+        number: u64,
+    ) -> Result<bool, StateReadError> {
+        let tx = self.env.begin_read()?;
         let is_historical = self.needs_history(&tx, number)?;
         let mut slots =
-            SlotWalk::new(&tx, address.as_slice(), is_historical.then_some(number), None)?;
-        Ok(slots.pop(address)?.is_some())
+            StorageSlotCursor::new(&tx, address.as_slice(), is_historical.then_some(number), None)?;
+        Ok(slots.next_slot(address)?.is_some())
     }
 
     /// Returns the contract code with this hash.
     pub(crate) fn code(&self, hash: &B256) -> Result<Option<Bytes>, StorageError> {
-        let tx = self.env.read()?;
+        let tx = self.env.begin_read()?;
         let code = tx.get(CODES, hash.as_slice())?;
         Ok(code.map(|code| Bytes::copy_from_slice(&code)))
     }
@@ -251,13 +261,13 @@ impl Shard {
     /// Visits, in one snapshot, all slots that the flat table has for `enumerated_accounts`, and
     /// then the keys that the persisted blocks after `number` changed, newest block first. `visit`
     /// returns `false` to stop.
-    pub(crate) fn changes_after(
+    pub(crate) fn visit_changes_after(
         &self,
         number: u64,
         enumerated_accounts: &[B256],
-        visit: &mut dyn FnMut(ScanItem) -> bool,
-    ) -> Result<(), StateError> {
-        let tx = self.env.read()?;
+        visit: &mut dyn FnMut(ChangeScanItem) -> bool,
+    ) -> Result<(), StateReadError> {
+        let tx = self.env.begin_read()?;
         self.needs_history(&tx, number)?;
         let mut accounts = tx.cursor(ACCOUNTS)?;
         let mut storage = tx.cursor(STORAGE)?;
@@ -265,7 +275,7 @@ impl Shard {
             let mut next = storage.seek(address.as_slice())?;
             while let Some((_, value)) = next.filter(|(key, _)| key.starts_with(address.as_slice()))
             {
-                if !visit(ScanItem::Slot(*address, decode_slot(&value)?.name)) {
+                if !visit(ChangeScanItem::ExistingSlot(*address, decode_slot(&value)?.preimage)) {
                     return Ok(());
                 }
                 next = storage.next()?;
@@ -274,53 +284,55 @@ impl Shard {
         let unknown = || StorageError::corrupt("reverse_diffs", "speaks of an unknown key");
         let mut address_of = |hashed: &B256| {
             let bytes = accounts.get(hashed.as_slice())?.ok_or_else(unknown)?;
-            decode_account(&bytes).map(|flat| flat.name)
+            decode_account(&bytes).map(|flat| flat.preimage)
         };
         let mut seen = B256Set::default();
         let mut account: Option<(B256, Address)> = None;
-        keys_after(&tx, number, &mut |block, (hashed, slot)| {
+        visit_keys_changed_after(&tx, number, &mut |block, (hashed, slot)| {
             let address = match account.filter(|(last, _)| *last == hashed) {
                 Some((_, address)) => address,
                 None => account.insert((hashed, address_of(&hashed)?)).1,
             };
             let Some(slot) = slot else {
-                return Ok(!seen.insert(hashed) || visit(ScanItem::Change(block, address, None)));
+                return Ok(
+                    !seen.insert(hashed) || visit(ChangeScanItem::Change(block, address, None))
+                );
             };
             let key = slot_key(&hashed, &slot);
             let bytes = storage.get(&key)?.ok_or_else(unknown)?;
-            Ok(visit(ScanItem::Change(block, address, Some(decode_slot(&bytes)?.name))))
+            Ok(visit(ChangeScanItem::Change(block, address, Some(decode_slot(&bytes)?.preimage))))
         })?;
         Ok(())
     }
 
     /// Returns whether the state after block `number` must be read from the history. Fails if it
     /// has been pruned.
-    fn needs_history(&self, tx: &ReadTx<'_>, number: u64) -> Result<bool, StateError> {
-        let (shard_block, oldest) = tx.note(|tx| {
-            let bytes = tx.get(SHARD_META, MARKER)?;
+    fn needs_history(&self, tx: &MdbxReadTx<'_>, number: u64) -> Result<bool, StateReadError> {
+        let (shard_block, oldest) = tx.memoize(|tx| {
+            let bytes = tx.get(SHARD_META, MARKER_KEY)?;
             let bytes = bytes.ok_or_else(|| {
                 StorageError::corrupt(format!("state shard {}", self.index), "has no marker")
             })?;
             let marker = self.decode_marker(&bytes)?;
-            Ok((marker.number, marker.oldest))
+            Ok((marker.number, marker.oldest_block))
         })?;
         if number < oldest {
-            return Err(StateError::Pruned { requested: number, oldest });
+            return Err(StateReadError::Pruned { requested: number, oldest });
         }
         Ok(number < shard_block)
     }
 
-    fn put_marker(&self, tx: &WriteTx<'_>, marker: Marker) -> Result<(), StorageError> {
+    fn put_marker(&self, tx: &MdbxWriteTx<'_>, marker: ShardMarker) -> Result<(), StorageError> {
         let mut bytes = Vec::with_capacity(MARKER_BYTES);
         bytes.extend_from_slice(&FORMAT_VERSION.to_be_bytes());
-        bytes.extend_from_slice(&[self.index as u8, self.count as u8]);
+        bytes.extend_from_slice(&[self.index as u8, self.shard_count as u8]);
         bytes.extend_from_slice(&marker.number.to_be_bytes());
         bytes.extend_from_slice(marker.hash.as_slice());
-        bytes.extend_from_slice(&marker.oldest.to_be_bytes());
-        tx.put(SHARD_META, MARKER, &bytes)
+        bytes.extend_from_slice(&marker.oldest_block.to_be_bytes());
+        tx.put(SHARD_META, MARKER_KEY, &bytes)
     }
 
-    fn decode_marker(&self, bytes: &[u8]) -> Result<Marker, StorageError> {
+    fn decode_marker(&self, bytes: &[u8]) -> Result<ShardMarker, StorageError> {
         let location = || format!("state shard {} marker", self.index);
         if bytes.len() != MARKER_BYTES {
             return Err(StorageError::corrupt(location(), "wrong length"));
@@ -332,31 +344,31 @@ impl Shard {
         };
         let version = u32::from_be_bytes(bytes[..4].try_into().expect("the length was checked"));
         if version != FORMAT_VERSION {
-            return Err(StorageError::Version {
-                place: location(),
+            return Err(StorageError::UnsupportedVersion {
+                location: location(),
                 got: version,
                 expected: FORMAT_VERSION,
             });
         }
-        if bytes[4..6] != [self.index as u8, self.count as u8] {
+        if bytes[4..6] != [self.index as u8, self.shard_count as u8] {
             let problem = format!(
                 "is of shard {} of {}, expected {} of {}",
-                bytes[4], bytes[5], self.index, self.count
+                bytes[4], bytes[5], self.index, self.shard_count
             );
             return Err(StorageError::corrupt(location(), problem));
         }
-        Ok(Marker {
+        Ok(ShardMarker {
             number: read_u64(6),
             hash: B256::from_slice(&bytes[14..46]),
-            oldest: read_u64(46),
+            oldest_block: read_u64(46),
         })
     }
 }
 
-/// A storage slot or a changed key that [`Shard::changes_after`] passes to its visitor.
-pub(crate) enum ScanItem {
+/// A storage slot or a changed key that [`Shard::visit_changes_after`] passes to its visitor.
+pub(crate) enum ChangeScanItem {
     /// A slot of one of the enumerated accounts.
-    Slot(B256, U256),
+    ExistingSlot(B256, U256),
     /// A block changed an account, or one of its slots.
     Change(u64, Address, Option<U256>),
 }
@@ -371,6 +383,6 @@ pub(crate) fn hash_address(address: &Address) -> B256 {
     keccak256(address)
 }
 
-fn hash_of(key: &[u8], table: &str) -> Result<B256, StorageError> {
+fn parse_hashed_key(key: &[u8], table: &str) -> Result<B256, StorageError> {
     B256::try_from(key).map_err(|_| StorageError::corrupt(table, "key has a wrong length"))
 }

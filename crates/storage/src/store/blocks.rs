@@ -3,12 +3,13 @@
 
 use super::{
     Store,
-    database::Database,
-    transfer::{Part, backup::Backup},
+    database::GenerationDatabase,
+    transfer::{StateTransferPart, backup::BackupPartSequence},
 };
 use crate::{
-    BlockExcerpt, BlockRecord, BlockScrub, BlockSearch, BlockSource, Damage, LogQuery, Maintenance,
-    Order, Sealing, Selector, StorageError, chain::search::Wanted,
+    BlockExcerpt, BlockRecord, BlockRecordFetcher, BlockScrubCursor, BlockSearch, DamageReport,
+    EventLogQuery, MaintenanceStore, SearchOrder, SegmentSealPolicy, StorageError,
+    TransactionSelector, chain::search::BlockSearchCriteria,
 };
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::SealedBlock;
@@ -25,9 +26,10 @@ const BLOCK_HASH_WINDOW: u64 = 256;
 impl Store {
     /// Returns the first block of the contiguous range that is served to clients. It is the genesis
     /// block if no block is missing. The genesis block itself is always retained.
-    pub fn first_block(&self) -> Result<u64, StorageError> {
+    pub fn first_available_block(&self) -> Result<u64, StorageError> {
         let database = self.database();
-        let first = database.chain.blocks.range()?.start.max(database.retained_from());
+        let first =
+            database.chain.blocks.stored_range()?.start.max(database.first_retained_block());
         Ok(if first > database.genesis.header.number + 1 {
             first
         } else {
@@ -36,25 +38,25 @@ impl Store {
     }
 
     /// Returns the configured number of most recent blocks to retain; `u64::MAX` means all.
-    pub fn blocks_kept(&self) -> u64 {
-        self.database().options.blocks_kept
+    pub fn retained_block_count(&self) -> u64 {
+        self.database().options.retained_blocks
     }
 
     /// Returns the header and the selected transactions of a block; `None` above the head. For a
     /// sealed block, the cost follows the selection and not the size of the block.
     ///
     /// # Errors
-    /// [`StorageError::BlockPruned`] below [`Self::first_block`].
-    pub fn excerpt(
+    /// [`StorageError::BlockPruned`] below [`Self::first_available_block`].
+    pub fn block_excerpt(
         &self,
         number: u64,
-        selector: Selector<'_>,
+        selector: TransactionSelector<'_>,
     ) -> Result<Option<BlockExcerpt>, StorageError> {
         let database = self.database();
-        database.check_retained(number)?;
-        let recent = database.recent.read().block(number).cloned();
+        database.ensure_block_retained(number)?;
+        let recent = database.recent_blocks.read().block(number).cloned();
         match recent {
-            Some(block) => Ok(Some(BlockExcerpt::of(&block, selector))),
+            Some(block) => Ok(Some(BlockExcerpt::from_block(&block, selector))),
             None => database.chain.blocks.excerpt(number, selector),
         }
     }
@@ -63,20 +65,20 @@ impl Store {
     /// the disk.
     pub fn recent_transaction(&self, hash: &B256) -> Option<(Arc<SealedBlock>, usize)> {
         let database = self.database();
-        let recent = database.recent.read();
-        let location = recent.transaction(hash)?;
+        let recent = database.recent_blocks.read();
+        let location = recent.transaction_location(hash)?;
         Some((recent.block(location.block)?.clone(), location.index))
     }
 
     /// Returns whether the unpersisted steps consist only of empty blocks, of which there is at
     /// least one.
-    pub fn has_idle_backlog(&self) -> bool {
+    pub fn has_only_empty_blocks_queued(&self) -> bool {
         let database = self.database();
-        let live = database.live.read();
-        !live.queue.is_empty()
-            && live.queue.iter().all(|step| {
+        let live = database.live_state.read();
+        !live.unpersisted_steps.is_empty()
+            && live.unpersisted_steps.iter().all(|step| {
                 step.block.as_ref().is_some_and(|committed| committed.block.transactions.is_empty())
-                    && step.pool.is_empty()
+                    && step.pool_changes.is_empty()
                     && step.settings.is_none()
                     && step.development.is_none()
             })
@@ -84,8 +86,8 @@ impl Store {
 
     /// Writes a backlog of empty blocks, which the node would postpone for many seconds. After a
     /// failure the blocks stay queued, and the next regular write reports the error.
-    pub fn flush_idle_backlog(&self) {
-        if self.has_idle_backlog() {
+    pub fn persist_queued_empty_blocks(&self) {
+        if self.has_only_empty_blocks_queued() {
             let _ = self.persist_blocks();
         }
     }
@@ -94,7 +96,7 @@ impl Store {
     pub fn cache_sizes(&self) -> Vec<(&'static str, usize)> {
         let database = self.database();
         let mut sizes = database.chain.blocks.cache_sizes();
-        sizes.push(("recent_blocks", database.recent.read().bytes()));
+        sizes.push(("recent_blocks", database.recent_blocks.read().memory_bytes()));
         sizes
     }
 
@@ -103,13 +105,17 @@ impl Store {
     ///
     /// # Errors
     /// [`StorageError::BlockPruned`] if the range has pruned blocks.
-    pub fn blocks_with_logs(&self, query: &LogQuery) -> Result<BlockSearch, StorageError> {
-        let number = query.from.max(self.genesis().header.number + 1);
-        let first = self.first_block()?;
-        if number < first && number <= query.to {
+    pub fn blocks_with_logs(&self, query: &EventLogQuery) -> Result<BlockSearch, StorageError> {
+        let number = query.from_block.max(self.genesis().header.number + 1);
+        let first = self.first_available_block()?;
+        if number < first && number <= query.to_block {
             return Err(StorageError::BlockPruned { number, first });
         }
-        self.search(Wanted::Logs(query), query.from..query.to.saturating_add(1), Order::Ascending)
+        self.search_blocks(
+            BlockSearchCriteria::Logs(query),
+            query.from_block..query.to_block.saturating_add(1),
+            SearchOrder::Ascending,
+        )
     }
 
     /// Searches the retained blocks of a range for those in which an account sends or receives a
@@ -118,9 +124,9 @@ impl Store {
         &self,
         address: Address,
         blocks: Range<u64>,
-        order: Order,
+        order: SearchOrder,
     ) -> Result<BlockSearch, StorageError> {
-        self.search(Wanted::Account(address), blocks, order)
+        self.search_blocks(BlockSearchCriteria::Account(address), blocks, order)
     }
 
     /// Searches the retained blocks of a range for those with a transaction from an account, in
@@ -130,7 +136,7 @@ impl Store {
         address: Address,
         blocks: Range<u64>,
     ) -> Result<BlockSearch, StorageError> {
-        self.search(Wanted::Sender(address), blocks, Order::Ascending)
+        self.search_blocks(BlockSearchCriteria::Sender(address), blocks, SearchOrder::Ascending)
     }
 
     /// Returns consecutive blocks on disk from the start of a range: as many as fit into
@@ -144,7 +150,7 @@ impl Store {
         blocks: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<BlockRecord>, StorageError> {
-        self.database().chain.blocks.records(blocks, bytes_max)
+        self.database().chain.blocks.read_records(blocks, bytes_max)
     }
 
     /// Returns the range of old blocks that this store should retain but lacks, because it joined
@@ -154,43 +160,46 @@ impl Store {
     }
 
     /// Returns whether old blocks are missing that other members may still supply.
-    pub fn awaits_older_blocks(&self) -> bool {
-        self.database().awaits_older_blocks()
+    pub fn is_backfill_pending(&self) -> bool {
+        self.database().is_backfill_pending()
     }
 
     /// Records that no member supplies [`Self::missing_blocks`]: until a restart they count as
     /// pruned.
-    pub fn stop_awaiting_older_blocks(&self) {
-        self.database().chain.blocks.are_older_unavailable.store(true, Ordering::Relaxed);
+    pub fn abandon_backfill(&self) {
+        self.database().chain.blocks.are_older_blocks_unavailable.store(true, Ordering::Relaxed);
     }
 
     /// Writes consecutive blocks that end where [`Self::missing_blocks`] ends, as one segment.
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] unless they are the ancestors of the first stored block.
-    pub fn write_older_blocks(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
-        self.database().chain.blocks.prepend(records)
+    pub fn backfill_blocks(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
+        self.database().chain.blocks.prepend_records(records)
     }
 
     /// Performs one step of background maintenance on the stored blocks: it prunes, seals, indexes
     /// or merges for a fraction of a second. Returns whether there was any work. After an error
     /// nothing is lost, and the call may be repeated.
-    pub fn maintain_blocks(&self, sealing: Sealing) -> Result<bool, StorageError> {
+    pub fn maintain_blocks(&self, sealing: SegmentSealPolicy) -> Result<bool, StorageError> {
         let database = self.database();
         // A state transfer or a backup may be reading the oldest blocks.
-        let is_held = database.history_holds.load(Ordering::Acquire) > 0;
-        database.chain.blocks.maintain(sealing, if is_held { 0 } else { database.stored_from() })
+        let is_held = database.history_hold_count.load(Ordering::Acquire) > 0;
+        database
+            .chain
+            .blocks
+            .maintenance_step(sealing, if is_held { 0 } else { database.first_block_to_store() })
     }
 
     /// Verifies the next few megabytes of blocks or index on disk and appends any corruption to
-    /// `damage`. Returns `false` at the end. [`Self::heal_blocks`] repairs damaged blocks, and
+    /// `damage`. Returns `false` at the end. [`Self::repair_blocks`] repairs damaged blocks, and
     /// [`Self::maintain_blocks`] rebuilds the index.
     pub fn scrub_blocks(
         &self,
-        cursor: &mut BlockScrub,
-        damage: &mut Vec<Damage>,
+        cursor: &mut BlockScrubCursor,
+        damage: &mut Vec<DamageReport>,
     ) -> Result<bool, StorageError> {
-        self.database().chain.blocks.scrub(cursor, damage)
+        self.database().chain.blocks.scrub_step(cursor, damage)
     }
 
     /// Returns the number of blocks that reads and scrubs have found damaged and that are not
@@ -201,54 +210,59 @@ impl Store {
 
     /// Replaces the damaged blocks that `source` has intact copies of, and returns their number. A
     /// copy must have the hash that this chain has for it.
-    pub fn heal_blocks(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
-        self.database().chain.blocks.heal(source)
+    pub fn repair_blocks(&self, source: &mut BlockRecordFetcher<'_>) -> Result<u64, StorageError> {
+        self.database().chain.blocks.repair_damaged(source)
     }
 
-    fn search(
+    fn search_blocks(
         &self,
-        wanted: Wanted<'_>,
+        wanted: BlockSearchCriteria<'_>,
         blocks: Range<u64>,
-        order: Order,
+        order: SearchOrder,
     ) -> Result<BlockSearch, StorageError> {
         let database = self.database();
         // Read memory first: a block is evicted only after it is on disk, so none is missed.
         let (head, queued) = {
-            let live = database.live.read();
-            (live.head.number, live.queue.iter().filter_map(|step| step.block.clone()).collect())
+            let live = database.live_state.read();
+            (
+                live.head.number,
+                live.unpersisted_steps.iter().filter_map(|step| step.block.clone()).collect(),
+            )
         };
-        let blocks = blocks.start.max(self.first_block()?)..blocks.end.min(head + 1);
+        let blocks = blocks.start.max(self.first_available_block()?)..blocks.end.min(head + 1);
         Ok(BlockSearch::new(database.chain.blocks.clone(), wanted, blocks, order, queued))
     }
 }
 
-impl Maintenance {
+impl MaintenanceStore {
     /// Verifies all blocks and the whole index, and returns the corruption found. `progress`
     /// receives the next block number.
-    pub fn scrub_blocks(&self, progress: impl Fn(u64)) -> Result<Vec<Damage>, StorageError> {
-        let mut cursor = BlockScrub::default();
+    pub fn scrub_blocks(&self, progress: impl Fn(u64)) -> Result<Vec<DamageReport>, StorageError> {
+        let mut cursor = BlockScrubCursor::default();
         let mut damage = Vec::new();
-        while self.chain.blocks.scrub(&mut cursor, &mut damage)? {
-            progress(cursor.block);
+        while self.chain.blocks.scrub_step(&mut cursor, &mut damage)? {
+            progress(cursor.next_block);
         }
         Ok(damage)
     }
 
     /// Repairs the damage that [`Self::scrub_blocks`] found: fetches blocks from `source` and
     /// rebuilds the index from the blocks. Returns the number of repaired blocks.
-    pub fn repair_blocks(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
-        let repaired = self.chain.blocks.heal(source)?;
-        while self.chain.blocks.maintain(Sealing::Full, 0)? {}
+    pub fn repair_blocks(&self, source: &mut BlockRecordFetcher<'_>) -> Result<u64, StorageError> {
+        let repaired = self.chain.blocks.repair_damaged(source)?;
+        while self.chain.blocks.maintenance_step(SegmentSealPolicy::FullSegments, 0)? {}
         Ok(repaired)
     }
 
     /// Repairs damaged blocks like [`Self::repair_blocks`], with the copies in a backup. A snapshot
     /// file of an earlier release supplies no blocks.
-    pub fn repair_blocks_from(&self, backup: &Path) -> Result<u64, StorageError> {
-        let mut backup = Backup::open(backup)?;
+    pub fn repair_blocks_from_backup(&self, backup: &Path) -> Result<u64, StorageError> {
+        let mut backup = BackupPartSequence::open(backup)?;
         let mut copies = BTreeMap::new();
-        while let Some(part) = backup.as_mut().map(Backup::next).transpose()?.flatten() {
-            if let Part::Blocks(range) = part {
+        while let Some(part) =
+            backup.as_mut().map(BackupPartSequence::read_part).transpose()?.flatten()
+        {
+            if let StateTransferPart::Blocks(range) = part {
                 let records = BlockRecord::decode_all(&range.records)?.into_iter();
                 let needed = records.filter(|record| self.chain.blocks.is_damaged(record.number()));
                 copies.extend(needed.map(|record| (record.number(), record)));
@@ -260,21 +274,21 @@ impl Maintenance {
     }
 }
 
-impl Database {
-    pub(super) fn awaits_older_blocks(&self) -> bool {
-        !self.chain.blocks.are_older_unavailable.load(Ordering::Relaxed)
+impl GenerationDatabase {
+    pub(super) fn is_backfill_pending(&self) -> bool {
+        !self.chain.blocks.are_older_blocks_unavailable.load(Ordering::Relaxed)
             && self.missing_blocks().is_ok_and(|missing| !missing.is_empty())
     }
 
     fn missing_blocks(&self) -> Result<Range<u64>, StorageError> {
-        let end = self.chain.blocks.range()?.start;
-        Ok(self.stored_from().clamp(self.genesis.header.number + 1, end)..end)
+        let end = self.chain.blocks.stored_range()?.start;
+        Ok(self.first_block_to_store().clamp(self.genesis.header.number + 1, end)..end)
     }
 
     /// Fails for a block that is older than the configured retention. Its segment may still be on
     /// disk, but clients should see one consistent limit.
-    pub(super) fn check_retained(&self, number: u64) -> Result<(), StorageError> {
-        let first = self.retained_from();
+    pub(super) fn ensure_block_retained(&self, number: u64) -> Result<(), StorageError> {
+        let first = self.first_retained_block();
         if (self.genesis.header.number + 1..first).contains(&number) {
             return Err(StorageError::BlockPruned { number, first });
         }
@@ -283,17 +297,17 @@ impl Database {
 
     /// Returns the lowest block within the configured retention. A block whose state is retained is
     /// always included, because the chain can be unwound to it.
-    fn retained_from(&self) -> u64 {
-        if self.options.blocks_kept == u64::MAX {
+    fn first_retained_block(&self) -> u64 {
+        if self.options.retained_blocks == u64::MAX {
             return 0;
         }
-        let end = self.live.read().head.number + 1;
-        end.saturating_sub(self.options.blocks_kept).min(self.oldest_state())
+        let end = self.live_state.read().head.number + 1;
+        end.saturating_sub(self.options.retained_blocks).min(self.oldest_state_block())
     }
 
     /// Returns the lowest block that must stay on disk, including the ancestors that `BLOCKHASH`
     /// can read.
-    fn stored_from(&self) -> u64 {
-        self.retained_from().saturating_sub(BLOCK_HASH_WINDOW)
+    fn first_block_to_store(&self) -> u64 {
+        self.first_retained_block().saturating_sub(BLOCK_HASH_WINDOW)
     }
 }

@@ -1,32 +1,32 @@
 //! Computes the diff that reverts the state to an earlier block.
 
 use crate::{
-    state::shard::{ScanItem, hash_address},
-    store::database::Database,
+    state::shard::{ChangeScanItem, hash_address},
+    store::database::GenerationDatabase,
 };
 use alloy_primitives::{Address, B256, U256, map::B256Map};
-use blockraft_primitives::{AccountChange, AccountDiff, SlotChange, StateDiff, StateError};
+use blockraft_primitives::{AccountChange, AccountDiff, SlotChange, StateDiff, StateReadError};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A set of changed accounts, each with its changed slots.
 #[derive(Debug, Default)]
-struct Keys {
+struct ChangedStateKeys {
     accounts: BTreeMap<Address, BTreeSet<U256>>,
     /// Total number of accounts and slots.
     count: usize,
 }
 
-impl Database {
-    /// See [`crate::Store::changes_since`]. Collects the keys from memory and then from disk, so
-    /// that a concurrent persist cannot hide one, and then reads their earlier values.
-    pub(crate) fn changes_since(
+impl GenerationDatabase {
+    /// See [`crate::Store::reverse_diff_since`]. Collects the keys from memory and then from disk,
+    /// so that a concurrent persist cannot hide one, and then reads their earlier values.
+    pub(crate) fn reverse_diff_since(
         &self,
         number: u64,
         key_limit: usize,
-    ) -> Result<StateDiff, StateError> {
-        self.check_height(number)?;
-        let queued: Vec<_> = self.live.read().queue.iter().cloned().collect();
-        let mut keys = Keys::default();
+    ) -> Result<StateDiff, StateReadError> {
+        self.ensure_state_available(number)?;
+        let queued: Vec<_> = self.live_state.read().unpersisted_steps.iter().cloned().collect();
+        let mut keys = ChangedStateKeys::default();
         let mut wiped = B256Map::default();
         for block in queued.iter().filter_map(|step| step.block.as_ref()).rev() {
             if block.block.number() <= number {
@@ -34,44 +34,45 @@ impl Database {
                     break;
                 }
                 // This block is not reverted, but a later wipe may have deleted its slots.
-                keys.add_slots_of(&block.diff, &wiped);
-                keys.check(key_limit, number, number + 1)?;
+                keys.add_slots_of_wiped_accounts(&block.diff, &wiped);
+                keys.ensure_within_limit(key_limit, number, number + 1)?;
                 continue;
             }
-            keys.add(&block.diff);
-            keys.check(key_limit, number, block.block.number())?;
+            keys.add_diff(&block.diff);
+            keys.ensure_within_limit(key_limit, number, block.block.number())?;
             for account in &block.diff.accounts {
                 if account.storage_wiped || account.change == AccountChange::Deleted {
                     wiped.insert(hash_address(&account.address), account.address);
                 }
             }
         }
-        self.collect_from_disk(&mut keys, &wiped, number, key_limit)?;
-        self.read_at(number, keys)
+        self.collect_persisted_keys(&mut keys, &wiped, number, key_limit)?;
+        self.read_values_at(number, keys)
     }
 
-    fn collect_from_disk(
+    fn collect_persisted_keys(
         &self,
-        keys: &mut Keys,
+        keys: &mut ChangedStateKeys,
         wiped: &B256Map<Address>,
         number: u64,
         key_limit: usize,
-    ) -> Result<(), StateError> {
+    ) -> Result<(), StateReadError> {
         for (index, shard) in self.shards.iter().enumerate() {
             let mut wiped_here: Vec<B256> = wiped.keys().copied().collect();
-            wiped_here
-                .retain(|hashed| crate::state::shard::shard_of(hashed, self.shards.len()) == index);
+            wiped_here.retain(|hashed| {
+                crate::state::shard::shard_index_of(hashed, self.shards.len()) == index
+            });
             wiped_here.sort_unstable();
             let mut limit_check = Ok(());
-            shard.changes_after(number, &wiped_here, &mut |item| {
+            shard.visit_changes_after(number, &wiped_here, &mut |item| {
                 let reached = match item {
-                    ScanItem::Slot(account, slot) => {
+                    ChangeScanItem::ExistingSlot(account, slot) => {
                         keys.add_slot(wiped[&account], slot);
                         // The wipe is in the newest blocks, so if it exceeds the limit, every older
                         // block does too.
-                        self.live.read().head.number
+                        self.live_state.read().head.number
                     }
-                    ScanItem::Change(reached, address, slot) => {
+                    ChangeScanItem::Change(reached, address, slot) => {
                         match slot {
                             Some(slot) => keys.add_slot(address, slot),
                             None => keys.add_account(address),
@@ -79,7 +80,7 @@ impl Database {
                         reached
                     }
                 };
-                limit_check = keys.check(key_limit, number, reached);
+                limit_check = keys.ensure_within_limit(key_limit, number, reached);
                 limit_check.is_ok()
             })?;
             limit_check?;
@@ -87,7 +88,11 @@ impl Database {
         Ok(())
     }
 
-    fn read_at(&self, number: u64, keys: Keys) -> Result<StateDiff, StateError> {
+    fn read_values_at(
+        &self,
+        number: u64,
+        keys: ChangedStateKeys,
+    ) -> Result<StateDiff, StateReadError> {
         let mut accounts = Vec::with_capacity(keys.accounts.len());
         for (address, slots) in keys.accounts {
             let account = self.account(&address, number)?;
@@ -106,8 +111,8 @@ impl Database {
     }
 }
 
-impl Keys {
-    fn add(&mut self, diff: &StateDiff) {
+impl ChangedStateKeys {
+    fn add_diff(&mut self, diff: &StateDiff) {
         for account in &diff.accounts {
             self.add_account(account.address);
             for change in &account.storage {
@@ -116,7 +121,7 @@ impl Keys {
         }
     }
 
-    fn add_slots_of(&mut self, diff: &StateDiff, wiped: &B256Map<Address>) {
+    fn add_slots_of_wiped_accounts(&mut self, diff: &StateDiff, wiped: &B256Map<Address>) {
         let accounts = diff.accounts.iter().filter(|account| !account.storage.is_empty());
         for account in
             accounts.filter(|candidate| wiped.contains_key(&hash_address(&candidate.address)))
@@ -143,9 +148,14 @@ impl Keys {
     /// Reports the requested state as pruned if there are more than `limit` keys. `reached` is the
     /// oldest block whose changes were added: its state is out of reach, while that of later blocks
     /// may not be.
-    fn check(&self, limit: usize, requested: u64, reached: u64) -> Result<(), StateError> {
+    fn ensure_within_limit(
+        &self,
+        limit: usize,
+        requested: u64,
+        reached: u64,
+    ) -> Result<(), StateReadError> {
         if self.count > limit {
-            return Err(StateError::Pruned { requested, oldest: reached });
+            return Err(StateReadError::Pruned { requested, oldest: reached });
         }
         Ok(())
     }

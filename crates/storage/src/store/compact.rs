@@ -1,25 +1,25 @@
 //! Compaction, which reclaims disk space. An MDBX file never shrinks on its own.
 
 use crate::{
-    Sealing, StorageError, Store, StoreOptions,
-    datadir::{self, DATA_FILE, disk},
-    mdbx::env::{Env, ReadTx},
-    tables::{ALL_SHARD_TABLES, CHAIN_TABLES, Table},
+    SegmentSealPolicy, StorageError, Store, StoreOptions,
+    datadir::{self, MDBX_DATA_FILE, disk},
+    mdbx::env::{MdbxEnv, MdbxReadTx},
+    tables::{ALL_SHARD_TABLES, CHAIN_TABLES, TableDefinition},
 };
-use blockraft_primitives::limits::LEADER_DISK_BYTES_MIN;
+use blockraft_primitives::limits::LEADER_FREE_DISK_BYTES_MIN;
 use serde::Serialize;
 use signet_libmdbx::SyncMode;
 use std::path::Path;
 
 /// Name of the temporary subfolder into which an MDBX environment is copied.
-const COPY: &str = "compact.tmp";
+const COMPACTION_FOLDER_NAME: &str = "compact.tmp";
 /// Bytes that one MDBX transaction of the copy writes.
-const COPIED_AT_ONCE: usize = 64 << 20;
+const COPY_BATCH_BYTES: usize = 64 << 20;
 
 /// Disk usage of the chain and state before and after a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Compaction {
+pub struct CompactionReport {
     /// Disk usage before the compaction, in bytes.
     pub bytes_before: u64,
     /// Disk usage after the compaction, in bytes.
@@ -30,27 +30,30 @@ pub struct Compaction {
 /// pages. It may be interrupted at any point. `progress` gets a line for each step.
 ///
 /// # Errors
-/// [`StorageError::Locked`] while a node runs; [`StorageError::NoRoom`] if a copy does not fit
-/// beside its original.
-pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, StorageError> {
+/// [`StorageError::DataDirLocked`] while a node runs; [`StorageError::InsufficientSpace`] if a copy
+/// does not fit beside its original.
+pub fn compact_datadir(
+    datadir: &Path,
+    progress: impl Fn(&str),
+) -> Result<CompactionReport, StorageError> {
     let options = StoreOptions::default();
-    let store = Store::open_with(datadir, options)?;
+    let store = Store::open_with_options(datadir, options)?;
     let generation = store.database().generation.clone();
-    let lock = store.inner.lock.clone();
-    let shards =
-        (0..usize::from(store.genesis().options.shards)).map(|index| generation.shard(index));
-    let environments: Vec<_> = [(generation.chain(), CHAIN_TABLES)]
+    let lock = store.inner.dir_lock.clone();
+    let shards = (0..usize::from(store.genesis().options.shards))
+        .map(|index| generation.shard_folder(index));
+    let environments: Vec<_> = [(generation.chain_folder(), CHAIN_TABLES)]
         .into_iter()
         .chain(shards.map(|p| (p, ALL_SHARD_TABLES)))
         .collect();
-    let entry = |path: &Path| datadir::layout::OwnEntry {
+    let entry = |path: &Path| datadir::layout::ManagedDirEntry {
         path: path.to_owned(),
-        layout: Some(datadir::Layout::Environment),
+        layout: Some(datadir::FolderLayout::MdbxEnv),
     };
     let size = || environments.iter().map(|(path, _)| entry(path).disk_bytes()).sum::<u64>();
     let bytes_before = size();
     let mut reported = None;
-    while store.maintain_blocks(Sealing::All)? {
+    while store.maintain_blocks(SegmentSealPolicy::AllBlocks)? {
         let sealed = store.database().chain.blocks.sealed_end()?;
         let head = store.head_number();
         let tenth = Some(10 * sealed / (head + 1));
@@ -61,15 +64,16 @@ pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, St
     drop(store);
     for (path, tables) in &environments {
         progress(&format!("copying {}", path.display()));
-        let copy = path.join(COPY);
-        datadir::remove_folder(&copy, datadir::Layout::Environment)?;
-        let replaced = copy_environment(path, &copy, tables, options)
-            .and_then(|()| datadir::rename(&copy.join(DATA_FILE), &path.join(DATA_FILE)));
-        datadir::remove_folder(&copy, datadir::Layout::Environment)?;
+        let copy = path.join(COMPACTION_FOLDER_NAME);
+        datadir::remove_folder(&copy, datadir::FolderLayout::MdbxEnv)?;
+        let replaced = copy_environment(path, &copy, tables, options).and_then(|()| {
+            datadir::rename_durably(&copy.join(MDBX_DATA_FILE), &path.join(MDBX_DATA_FILE))
+        });
+        datadir::remove_folder(&copy, datadir::FolderLayout::MdbxEnv)?;
         replaced?;
     }
     drop(lock);
-    Ok(Compaction { bytes_before, bytes_after: size() })
+    Ok(CompactionReport { bytes_before, bytes_after: size() })
 }
 
 /// Copies the tables of an MDBX environment in key order, which fills every page. Source and target
@@ -77,39 +81,45 @@ pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, St
 fn copy_environment(
     from: &Path,
     to: &Path,
-    tables: &[Table],
+    tables: &[TableDefinition],
     options: StoreOptions,
 ) -> Result<(), StorageError> {
-    let source = Env::open(from, tables, SyncMode::Durable, options.map_bytes_max)?;
-    let read_tx = source.read()?;
-    disk::require(from, table_bytes(&read_tx, tables)? + LEADER_DISK_BYTES_MIN)?;
+    let source = MdbxEnv::open(from, tables, SyncMode::Durable, options.map_bytes_max)?;
+    let read_tx = source.begin_read()?;
+    disk::require_free_space(
+        from,
+        total_table_bytes(&read_tx, tables)? + LEADER_FREE_DISK_BYTES_MIN,
+    )?;
     copy_tables(&read_tx, to, tables, options, &|| Ok(()))
 }
 
 /// Returns an upper bound on the bytes that a copy of these tables takes.
-pub(crate) fn table_bytes(read_tx: &ReadTx<'_>, tables: &[Table]) -> Result<u64, StorageError> {
+pub(crate) fn total_table_bytes(
+    read_tx: &MdbxReadTx<'_>,
+    tables: &[TableDefinition],
+) -> Result<u64, StorageError> {
     tables.iter().map(|table| read_tx.table_size(*table).map(|size| size.bytes)).sum()
 }
 
 /// Writes tables to a new environment, durably. `check_cancelled` runs before each MDBX
 /// transaction, and its error aborts the copy.
 pub(crate) fn copy_tables<E: From<StorageError>>(
-    read_tx: &ReadTx<'_>,
+    read_tx: &MdbxReadTx<'_>,
     to: &Path,
-    tables: &[Table],
+    tables: &[TableDefinition],
     options: StoreOptions,
     check_cancelled: &dyn Fn() -> Result<(), E>,
 ) -> Result<(), E> {
-    let target = Env::open(to, tables, SyncMode::Durable, options.map_bytes_max)?;
+    let target = MdbxEnv::open(to, tables, SyncMode::Durable, options.map_bytes_max)?;
     for &table in tables {
         let mut rows = read_tx.cursor(table)?;
         let mut next = rows.first()?;
         while next.is_some() {
             check_cancelled()?;
-            let tx = target.write()?;
+            let tx = target.begin_write()?;
             let mut cursor = tx.cursor(table)?;
             let mut bytes = 0;
-            while let Some((key, value)) = next.take_if(|_| bytes < COPIED_AT_ONCE) {
+            while let Some((key, value)) = next.take_if(|_| bytes < COPY_BATCH_BYTES) {
                 cursor.append(&key, &value)?;
                 bytes += key.len() + value.len();
                 next = rows.next()?;

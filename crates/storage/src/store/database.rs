@@ -2,24 +2,25 @@
 //! of it.
 
 use crate::{
-    AppliedStep, Backlog, Prefetcher, RaftLog, StorageError, StoreOptions, TransactionLocation,
-    chain::{Chain, ChainMeta, recent::RecentBlocks},
-    datadir::{DATA_FILE, DirLock, Generation, absence},
+    PagePrefetcher, PersistBacklog, RaftLog, StateMachineStep, StorageError, StoreOptions,
+    TransactionLocation,
+    chain::{ChainDatabase, ChainMeta, recent::RecentBlocks},
+    datadir::{DataDirLock, DatabaseGeneration, MDBX_DATA_FILE, describe_missing_or_empty},
     state::{
-        overlay::Overlay,
+        overlay::StateOverlay,
         shard::{
-            Shard,
-            diffs::{BlockDiff, Direction, read_diffs},
-            hash_address, shard_of,
+            StateShard,
+            diffs::{BlockStateDiff, DiffDirection, read_block_diffs},
+            hash_address, shard_index_of,
         },
     },
-    store::{genesis, trie_table::TrieTable, unwind_tracker::Unwinds},
+    store::{genesis, trie_table::TrieTableState, unwind_tracker::UnwindTracker},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
 use blockraft_primitives::{
-    Account, AppliedPosition, ClusterGenesis, CommittedBlock, SealedBlock, StateDiff, StateError,
-    StateReader,
+    Account, AppliedPosition, ClusterGenesis, CommittedBlock, SealedBlock, StateDiff,
+    StateReadError, StateReader,
 };
 use parking_lot::{Mutex, RwLock};
 use std::{
@@ -35,64 +36,69 @@ use std::{
 /// The blocks and state of one generation, on disk and in memory. Installing a state transfer or a
 /// backup creates a new one, while existing readers continue on the old one.
 #[derive(Debug)]
-pub(crate) struct Database {
-    pub(crate) generation: Generation,
+pub(crate) struct GenerationDatabase {
+    pub(crate) generation: DatabaseGeneration,
     pub(crate) genesis: Arc<ClusterGenesis>,
     pub(crate) options: StoreOptions,
-    pub(crate) chain: Chain,
-    pub(crate) shards: Vec<Shard>,
-    pub(crate) overlay: Overlay,
-    pub(crate) trie: TrieTable,
-    pub(crate) live: RwLock<CurrentState>,
-    pub(crate) recent: RwLock<RecentBlocks>,
+    pub(crate) chain: ChainDatabase,
+    pub(crate) shards: Vec<StateShard>,
+    pub(crate) overlay: StateOverlay,
+    pub(crate) trie_table: TrieTableState,
+    pub(crate) live_state: RwLock<LiveChainState>,
+    pub(crate) recent_blocks: RwLock<RecentBlocks>,
     /// The chain metadata as last persisted.
-    pub(crate) durable: RwLock<ChainMeta>,
+    pub(crate) persisted_meta: RwLock<ChainMeta>,
     /// The oldest block whose state every shard has.
-    pub(crate) oldest: AtomicU64,
+    pub(crate) oldest_state_block: AtomicU64,
     /// Held while the environments are written, and while they must all stay at the same block.
-    pub(crate) writer: Mutex<()>,
+    pub(crate) write_lock: Mutex<()>,
     /// Records past unwinds, so that views can detect that their block was removed.
-    pub(crate) unwinds: Unwinds,
+    pub(crate) unwind_tracker: UnwindTracker,
     /// The number of state transfers and backups that are reading this generation. No history is
     /// pruned unless it is zero.
-    pub(crate) history_holds: AtomicU64,
+    pub(crate) history_hold_count: AtomicU64,
     /// The state of the chain that a fork continues.
-    pub(crate) base: OnceLock<ForkBase>,
+    pub(crate) fork_base: OnceLock<ForkBaseReader>,
     /// The log that the queued steps come from. No step is persisted before its entry is durable
     /// there.
-    pub(crate) log: OnceLock<RaftLog>,
+    pub(crate) raft_log: OnceLock<RaftLog>,
     /// Locks the data directory against other processes while an MDBX environment is open.
-    _lock: Arc<DirLock>,
+    _lock: Arc<DataDirLock>,
 }
 
 /// The state machine's head block and applied position, with the steps that are not yet persisted.
 #[derive(Debug)]
-pub(crate) struct CurrentState {
+pub(crate) struct LiveChainState {
     pub(crate) head: Arc<Sealed<Header>>,
     pub(crate) applied: AppliedPosition,
     /// Steps that are not on disk, oldest first.
-    pub(crate) queue: VecDeque<Arc<AppliedStep>>,
-    pub(crate) backlog: Backlog,
+    pub(crate) unpersisted_steps: VecDeque<Arc<StateMachineStep>>,
+    pub(crate) backlog: PersistBacklog,
 }
 
 /// The state of the chain that a fork continues.
 #[derive(Clone)]
-pub(crate) struct ForkBase(pub(crate) Arc<dyn StateReader>);
+pub(crate) struct ForkBaseReader(pub(crate) Arc<dyn StateReader>);
 
-impl fmt::Debug for ForkBase {
+impl fmt::Debug for ForkBaseReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("ForkBase")
     }
 }
 
-impl Database {
+impl GenerationDatabase {
     /// Creates a new generation with the genesis block and its state.
     pub(crate) fn create(
-        generation: &Generation,
+        generation: &DatabaseGeneration,
         genesis: &ClusterGenesis,
         options: StoreOptions,
     ) -> Result<(), StorageError> {
-        genesis::write_state(generation, genesis, 0..genesis.options.shards.into(), options)?;
+        genesis::write_genesis_state(
+            generation,
+            genesis,
+            0..genesis.options.shards.into(),
+            options,
+        )?;
         let block = SealedBlock {
             header: genesis.header.clone(),
             transactions: Vec::new(),
@@ -106,7 +112,7 @@ impl Database {
             head: (genesis.header.number, genesis.hash()),
             applied: AppliedPosition::default(),
         };
-        let chain = Chain::open(&generation.chain(), options)?;
+        let chain = ChainDatabase::open(&generation.chain_folder(), options)?;
         let block =
             CommittedBlock { block: Arc::new(block), diff: Arc::default(), access_list: None };
         chain.write(&[&block], &[], None, None, &meta)
@@ -114,18 +120,18 @@ impl Database {
 
     /// Opens a generation and unwinds any shard that is ahead of the chain.
     pub(crate) fn open(
-        generation: Generation,
+        generation: DatabaseGeneration,
         genesis: Arc<ClusterGenesis>,
         options: StoreOptions,
-        lock: Arc<DirLock>,
+        lock: Arc<DataDirLock>,
     ) -> Result<Self, StorageError> {
-        let chain = Chain::open(&generation.chain(), options)?;
+        let chain = ChainDatabase::open(&generation.chain_folder(), options)?;
         let location = || generation.chain_file().display().to_string();
         let meta = chain
-            .meta()?
-            .ok_or_else(|| StorageError::beyond_repair(location(), "the chain is empty"))?;
+            .read_meta()?
+            .ok_or_else(|| StorageError::unrepairable(location(), "the chain is empty"))?;
         if meta.genesis != genesis.hash() {
-            return Err(StorageError::AnotherGenesis {
+            return Err(StorageError::GenesisMismatch {
                 datadir: generation.root,
                 got: meta.genesis,
                 expected: genesis.hash(),
@@ -147,17 +153,17 @@ impl Database {
         let header = chain.header(meta.head.0)?;
         let head = header.filter(|header| header.hash() == meta.head.1);
         let head = head
-            .ok_or_else(|| StorageError::beyond_repair(location(), "the head block is missing"))?;
+            .ok_or_else(|| StorageError::unrepairable(location(), "the head block is missing"))?;
         // Most requests are for the head. If its body cannot be read, they report that.
         let mut recent = RecentBlocks::default();
         if let Ok(Some(block)) = chain.blocks.block(head.number) {
             recent.insert(block);
         }
-        let live = CurrentState {
+        let live = LiveChainState {
             head: Arc::new(head),
             applied: meta.applied.clone(),
-            queue: VecDeque::new(),
-            backlog: Backlog::default(),
+            unpersisted_steps: VecDeque::new(),
+            backlog: PersistBacklog::default(),
         };
         Ok(Self {
             generation,
@@ -165,88 +171,89 @@ impl Database {
             options,
             chain,
             shards,
-            overlay: Overlay::default(),
-            trie: TrieTable::default(),
-            live: RwLock::new(live),
-            recent: RwLock::new(recent),
-            durable: RwLock::new(meta),
-            oldest: AtomicU64::new(oldest),
-            writer: Mutex::default(),
-            unwinds: Unwinds::default(),
-            history_holds: AtomicU64::new(0),
-            base: OnceLock::new(),
-            log: OnceLock::new(),
+            overlay: StateOverlay::default(),
+            trie_table: TrieTableState::default(),
+            live_state: RwLock::new(live),
+            recent_blocks: RwLock::new(recent),
+            persisted_meta: RwLock::new(meta),
+            oldest_state_block: AtomicU64::new(oldest),
+            write_lock: Mutex::default(),
+            unwind_tracker: UnwindTracker::default(),
+            history_hold_count: AtomicU64::new(0),
+            fork_base: OnceLock::new(),
+            raft_log: OnceLock::new(),
             _lock: lock,
         })
     }
 
     /// Applies a step in memory and queues it for persisting. See [`crate::Store::apply`].
-    pub(crate) fn apply(&self, step: AppliedStep) {
+    pub(crate) fn apply(&self, step: StateMachineStep) {
         let step = Arc::new(step);
         if let Some(committed) = &step.block {
             let header = &committed.block.header;
-            let head = self.live.read().head.clone();
+            let head = self.live_state.read().head.clone();
             assert_eq!(header.number, head.number + 1, "a block joins the chain at its head");
             assert_eq!(header.parent_hash, head.hash(), "a block names the head as its parent");
             committed.diff.assert_sorted();
             // Readers cannot see these until the head moves.
             self.overlay.insert(header.number, &committed.diff);
-            self.recent.write().insert(committed.block.clone());
+            self.recent_blocks.write().insert(committed.block.clone());
         }
-        let mut live = self.live.write();
+        let mut live = self.live_state.write();
         if let Some(committed) = &step.block {
             live.head = Arc::new(committed.block.header.clone());
-            live.backlog.blocks += 1;
-            live.backlog.keys += committed.diff.key_count();
+            live.backlog.block_count += 1;
+            live.backlog.key_count += committed.diff.key_count();
         }
-        live.applied = step.applied.clone();
+        live.applied = step.applied_position.clone();
         // Each step holds the complete development state, so of consecutive commands only the last
         // is queued. This is skipped during a write, which relies on its steps staying queued.
-        let is_command = |step: &AppliedStep| {
+        let is_command = |step: &StateMachineStep| {
             step.development.is_some() && step.block.is_none() && step.settings.is_none()
         };
         if is_command(&step)
-            && let Some(_writer) = self.writer.try_lock()
+            && let Some(_writer) = self.write_lock.try_lock()
         {
-            live.queue.pop_back_if(|last| is_command(last) && last.pool.is_empty());
+            live.unpersisted_steps
+                .pop_back_if(|last| is_command(last) && last.pool_changes.is_empty());
         }
-        live.queue.push_back(step);
+        live.unpersisted_steps.push_back(step);
     }
 
     /// Returns the diff that reverts a persisted block. See [`crate::Store::reverse_diff`].
-    pub(crate) fn reverse_diff(&self, number: u64) -> Result<StateDiff, StateError> {
-        Ok(self.diffs(number..=number, 0, Direction::Reverse, None)?.swap_remove(0).diff)
+    pub(crate) fn reverse_diff(&self, number: u64) -> Result<StateDiff, StateReadError> {
+        Ok(self.block_diffs(number..=number, 0, DiffDirection::Reverse, None)?.swap_remove(0).diff)
     }
 
     /// Returns the state diffs of a prefix of `blocks`: at least one diff, and about `key_count`
     /// keys in total.
-    pub(crate) fn diffs(
+    pub(crate) fn block_diffs(
         &self,
         blocks: RangeInclusive<u64>,
         key_count: usize,
-        direction: Direction,
-        prefetcher: Option<&Prefetcher>,
-    ) -> Result<Vec<BlockDiff>, StateError> {
-        let oldest = self.oldest_state();
+        direction: DiffDirection,
+        prefetcher: Option<&PagePrefetcher>,
+    ) -> Result<Vec<BlockStateDiff>, StateReadError> {
+        let oldest = self.oldest_state_block();
         for number in [*blocks.start(), *blocks.end()] {
-            self.check_height(number)?;
-            if number <= oldest || number > self.durable.read().head.0 {
-                return Err(StateError::Pruned { requested: number, oldest });
+            self.ensure_state_available(number)?;
+            if number <= oldest || number > self.persisted_meta.read().head.0 {
+                return Err(StateReadError::Pruned { requested: number, oldest });
             }
         }
-        read_diffs(&self.shards, blocks, key_count, direction, prefetcher)
+        read_block_diffs(&self.shards, blocks, key_count, direction, prefetcher)
     }
 
     /// Returns the first proof-of-stake block, or `None` if there is none yet.
-    pub(crate) fn merge_block(&self) -> Result<Option<u64>, StorageError> {
+    pub(crate) fn find_merge_block(&self) -> Result<Option<u64>, StorageError> {
         let missing = || StorageError::corrupt("headers", "a block is missing");
         let is_merged = |number| {
             let header = self.chain.header(number)?.ok_or_else(missing)?;
             Ok::<_, StorageError>(header.difficulty.is_zero())
         };
         // Block 0 may have any difficulty. After it, a difficulty of zero stays zero.
-        let mut first = self.chain.blocks.range()?.start;
-        let mut end = self.durable.read().head.0 + 1;
+        let mut first = self.chain.blocks.stored_range()?.start;
+        let mut end = self.persisted_meta.read().head.0 + 1;
         let head = end - 1;
         while first < end {
             let middle = first + (end - first) / 2;
@@ -259,18 +266,18 @@ impl Database {
         Ok((first <= head).then_some(first))
     }
 
-    pub(crate) fn oldest_state(&self) -> u64 {
-        self.oldest.load(Ordering::Acquire)
+    pub(crate) fn oldest_state_block(&self) -> u64 {
+        self.oldest_state_block.load(Ordering::Acquire)
     }
 
     /// Fails unless the state at this block is available.
-    pub(crate) fn check_height(&self, number: u64) -> Result<(), StateError> {
-        if number > self.live.read().head.number {
-            return Err(StateError::UnknownBlock(number));
+    pub(crate) fn ensure_state_available(&self, number: u64) -> Result<(), StateReadError> {
+        if number > self.live_state.read().head.number {
+            return Err(StateReadError::UnknownBlock(number));
         }
-        let oldest = self.oldest_state();
+        let oldest = self.oldest_state_block();
         if number < oldest {
-            return Err(StateError::Pruned { requested: number, oldest });
+            return Err(StateReadError::Pruned { requested: number, oldest });
         }
         Ok(())
     }
@@ -279,12 +286,12 @@ impl Database {
         &self,
         address: &Address,
         number: u64,
-    ) -> Result<Option<Account>, StateError> {
+    ) -> Result<Option<Account>, StateReadError> {
         if let Some(account) = self.overlay.account(address, number) {
             return Ok(account);
         }
         let hashed = hash_address(address);
-        self.shard(&hashed).account_at(&hashed, number)
+        self.shard_of_key(&hashed).account_at(&hashed, number)
     }
 
     pub(crate) fn storage(
@@ -292,79 +299,83 @@ impl Database {
         address: &Address,
         slot: U256,
         number: u64,
-    ) -> Result<U256, StateError> {
+    ) -> Result<U256, StateReadError> {
         if let Some(value) = self.overlay.storage(address, &slot, number) {
             return Ok(value);
         }
         let hashed = hash_address(address);
-        self.shard(&hashed).slot_at(&hashed, &crate::state::shard::hash_slot(slot), number)
+        self.shard_of_key(&hashed).slot_at(&hashed, &crate::state::shard::hash_slot(slot), number)
     }
 
     /// Returns whether an account has storage at a block. See [`StateReader::has_storage`].
-    pub(crate) fn has_storage(&self, address: &Address, number: u64) -> Result<bool, StateError> {
+    pub(crate) fn has_storage(
+        &self,
+        address: &Address,
+        number: u64,
+    ) -> Result<bool, StateReadError> {
         if let Some(has_storage) = self.overlay.has_storage(address, number) {
             return Ok(has_storage);
         }
         let hashed = hash_address(address);
-        self.shard(&hashed).has_storage_at(&hashed, number)
+        self.shard_of_key(&hashed).has_storage_at(&hashed, number)
     }
 
-    pub(crate) fn code(&self, hash: &B256) -> Result<Bytes, StateError> {
+    pub(crate) fn code(&self, hash: &B256) -> Result<Bytes, StateReadError> {
         if hash.is_zero() {
             return Ok(Bytes::new());
         }
-        self.known_code(hash)?.ok_or_else(|| StateError::Corrupt {
-            place: format!("code {hash}"),
+        self.find_code(hash)?.ok_or_else(|| StateReadError::Corrupt {
+            location: format!("code {hash}"),
             problem: "missing".to_owned(),
         })
     }
 
     /// Returns the bytecode with this hash, or `None` if it is unknown.
-    pub(crate) fn known_code(&self, hash: &B256) -> Result<Option<Bytes>, StateError> {
+    pub(crate) fn find_code(&self, hash: &B256) -> Result<Option<Bytes>, StateReadError> {
         if *hash == KECCAK256_EMPTY {
             return Ok(Some(Bytes::new()));
         }
         match self.overlay.code(hash) {
             Some(code) => Ok(Some(code)),
-            None => Ok(self.shard(hash).code(hash)?),
+            None => Ok(self.shard_of_key(hash).code(hash)?),
         }
     }
 
     pub(crate) fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StorageError> {
-        if let Some(block) = self.recent.read().block(number) {
+        if let Some(block) = self.recent_blocks.read().block(number) {
             return Ok(Some(block.header.clone()));
         }
         self.chain.header(number)
     }
 
-    pub(crate) fn hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
-        if let Some(block) = self.recent.read().block(number) {
+    pub(crate) fn block_hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
+        if let Some(block) = self.recent_blocks.read().block(number) {
             return Ok(Some(block.hash()));
         }
-        self.chain.hash(number)
+        self.chain.block_hash(number)
     }
 
-    pub(crate) fn number_of(&self, hash: &B256) -> Result<Option<u64>, StorageError> {
-        if let Some(number) = self.recent.read().number_of(hash) {
+    pub(crate) fn block_number_by_hash(&self, hash: &B256) -> Result<Option<u64>, StorageError> {
+        if let Some(number) = self.recent_blocks.read().block_number(hash) {
             return Ok(Some(number));
         }
-        self.chain.blocks.number_of(hash)
+        self.chain.blocks.block_number(hash)
     }
 
     pub(crate) fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StorageError> {
-        self.check_retained(number)?;
-        if let Some(block) = self.recent.read().block(number) {
+        self.ensure_block_retained(number)?;
+        if let Some(block) = self.recent_blocks.read().block(number) {
             return Ok(Some(block.clone()));
         }
         self.chain.blocks.block(number)
     }
 
-    /// Returns a block's RLP-encoded BAL, as [`crate::Store::access_list`] describes. Checks memory
-    /// first, because a list is evicted only after it is persisted.
-    pub(crate) fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
+    /// Returns a block's RLP-encoded BAL, as [`crate::Store::block_access_list`] describes. Checks
+    /// memory first, because a list is evicted only after it is persisted.
+    pub(crate) fn block_access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
         {
-            let live = self.live.read();
-            let queued = live.queue.iter().filter_map(|step| step.block.as_ref());
+            let live = self.live_state.read();
+            let queued = live.unpersisted_steps.iter().filter_map(|step| step.block.as_ref());
             if let Some(block) = queued.rev().find(|block| block.block.number() == number) {
                 return Ok(block.access_list.clone());
             }
@@ -372,62 +383,67 @@ impl Database {
         self.chain.blocks.access_list(number)
     }
 
-    pub(crate) fn transaction(
+    pub(crate) fn transaction_location(
         &self,
         hash: &B256,
     ) -> Result<Option<TransactionLocation>, StorageError> {
-        if let Some(location) = self.recent.read().transaction(hash) {
+        if let Some(location) = self.recent_blocks.read().transaction_location(hash) {
             return Ok(Some(location));
         }
-        match self.chain.blocks.transaction(hash)? {
+        match self.chain.blocks.transaction_location(hash)? {
             // The transaction may be in an older block that has not been fetched yet.
-            None if self.awaits_older_blocks() => Err(StorageError::IndexIncomplete),
+            None if self.is_backfill_pending() => Err(StorageError::IndexIncomplete),
             found => Ok(found),
         }
     }
 
-    pub(crate) fn shard(&self, hashed: &B256) -> &Shard {
-        &self.shards[shard_of(hashed, self.shards.len())]
+    pub(crate) fn shard_of_key(&self, hashed: &B256) -> &StateShard {
+        &self.shards[shard_index_of(hashed, self.shards.len())]
     }
 }
 
 /// Opens an existing shard and brings it to the chain's head. Also returns the oldest block whose
 /// state it has.
 pub(crate) fn open_shard(
-    generation: &Generation,
+    generation: &DatabaseGeneration,
     index: usize,
     meta: &ChainMeta,
     options: StoreOptions,
-) -> Result<(Shard, u64), StorageError> {
-    let folder = generation.shard(index);
-    let file = folder.join(DATA_FILE);
+) -> Result<(StateShard, u64), StorageError> {
+    let folder = generation.shard_folder(index);
+    let file = folder.join(MDBX_DATA_FILE);
     let damaged = |problem: String| {
         let problem = format!("{}: {problem}", file.display());
         StorageError::ShardDamaged { shard: index, problem }
     };
     // MDBX would create the file.
-    if let Some(problem) = absence(&file)? {
+    if let Some(problem) = describe_missing_or_empty(&file)? {
         return Err(damaged(problem.to_owned()));
     }
-    let opened = Shard::open(&folder, index, meta.shards.into(), options)
-        .and_then(|shard| recover(&shard, index, meta.head).map(|oldest| (shard, oldest)));
+    let opened = StateShard::open(&folder, index, meta.shards.into(), options).and_then(|shard| {
+        unwind_shard_to_head(&shard, index, meta.head).map(|oldest| (shard, oldest))
+    });
     opened.map_err(|error| match error {
         StorageError::Corrupt { problem, .. } => damaged(problem),
         StorageError::Mdbx { source, .. } => damaged(source.to_string()),
-        error => error.at_opening(),
+        error => error.into_inaccessible(),
     })
 }
 
 /// Unwinds a shard to the chain's head if it is ahead, and returns the oldest block whose state it
 /// has.
-fn recover(shard: &Shard, index: usize, head: (u64, B256)) -> Result<u64, StorageError> {
+fn unwind_shard_to_head(
+    shard: &StateShard,
+    index: usize,
+    head: (u64, B256),
+) -> Result<u64, StorageError> {
     let location = || format!("state shard {index}");
     let (number, hash) = head;
     let marker =
         shard.marker()?.ok_or_else(|| StorageError::corrupt(location(), "has no marker"))?;
     if marker.number < number {
-        return Err(StorageError::ShardBehind {
-            path: shard.env().path().join(DATA_FILE),
+        return Err(StorageError::ShardBehindChain {
+            path: shard.env().path().join(MDBX_DATA_FILE),
             shard: index,
             got: marker.number,
             expected: number,
@@ -445,5 +461,5 @@ fn recover(shard: &Shard, index: usize, head: (u64, B256)) -> Result<u64, Storag
         let problem = format!("is at block {number} {}, expected {hash}", marker.hash);
         return Err(StorageError::corrupt(location(), problem));
     }
-    Ok(marker.oldest)
+    Ok(marker.oldest_block)
 }

@@ -1,49 +1,55 @@
 //! The store's support for forks of another chain: base values, and the reset to a new genesis.
 
 use super::{
-    Inner, Store,
-    database::{Database, ForkBase},
+    Store, StoreInner,
+    database::{ForkBaseReader, GenerationDatabase},
 };
-use crate::{AppliedStep, StateView, StorageError, datadir::DataDir};
+use crate::{StateMachineStep, StateView, StorageError, datadir::DataDir};
 use alloy_primitives::{Address, B256, Bytes};
-use blockraft_primitives::{BaseValue, ClusterGenesis, StateError, StateReader};
+use blockraft_primitives::{ClusterGenesis, ForkBaseValue, StateReadError, StateReader};
 use std::sync::{Arc, Weak};
 
 /// Reads the values of a fork's upstream state that are stored locally. It holds a weak reference,
 /// because the store in turn owns the fork's base.
 #[derive(Debug)]
-pub struct StoredBaseValues(Weak<Inner>);
+pub struct StoredForkBaseValues(Weak<StoreInner>);
 
-impl StoredBaseValues {
+impl StoredForkBaseValues {
     /// Returns the base value of a key, if a log entry has stored one.
-    pub fn get(&self, key: &B256) -> Result<Option<Bytes>, StateError> {
-        let closed = || StateError::Remote("the node is stopping".to_owned());
+    pub fn get(&self, key: &B256) -> Result<Option<Bytes>, StateReadError> {
+        let closed = || StateReadError::Remote("the node is stopping".to_owned());
         let store = Store { inner: self.0.upgrade().ok_or_else(closed)? };
         Ok(store.database().chain.base_value(key)?)
     }
 }
 
 impl Store {
-    /// Returns a reader of the base values that [`Self::add_base_values`] has written.
-    pub fn base_values(&self) -> StoredBaseValues {
-        StoredBaseValues(Arc::downgrade(&self.inner))
+    /// Returns a reader of the base values that [`Self::add_fork_base_values`] has written.
+    pub fn fork_base_values(&self) -> StoredForkBaseValues {
+        StoredForkBaseValues(Arc::downgrade(&self.inner))
     }
 
     /// Returns the stored base values with the lowest keys, about `bytes_max` bytes in total.
-    pub fn first_base_values(&self, bytes_max: usize) -> Result<Vec<BaseValue>, StorageError> {
+    pub fn first_fork_base_values(
+        &self,
+        bytes_max: usize,
+    ) -> Result<Vec<ForkBaseValue>, StorageError> {
         Ok(self.database().chain.base_values(&B256::ZERO, bytes_max)?.0)
     }
 
     /// Durably stores base values, skipping keys that already have one. Only the thread that calls
     /// [`Self::apply`] may call this, before it applies the entry's step.
-    pub fn add_base_values(&self, values: &[BaseValue]) -> Result<(), StorageError> {
+    pub fn add_fork_base_values(&self, values: &[ForkBaseValue]) -> Result<(), StorageError> {
         self.database().chain.add_base_values(values)
     }
 
     /// Returns those of `accounts` that the head's state has no local value for, so that reading
     /// them may need the base.
-    pub fn non_local_accounts(&self, accounts: impl Iterator<Item = Address>) -> Vec<Address> {
-        let local = self.view(self.head_number()).map(StateView::without_base);
+    pub fn accounts_without_local_state(
+        &self,
+        accounts: impl Iterator<Item = Address>,
+    ) -> Vec<Address> {
+        let local = self.state_view(self.head_number()).map(StateView::without_fork_base);
         let is_local =
             |address| local.as_ref().is_ok_and(|view| matches!(view.account(address), Ok(Some(_))));
         accounts.filter(|address| !is_local(*address)).collect()
@@ -56,17 +62,17 @@ impl Store {
 
     /// Sets the upstream state that views fall back to for keys that were neither written nor
     /// deleted locally. It must be called once, before the first view is created.
-    pub fn set_base(&self, base: Arc<dyn StateReader>) {
-        self.database().base.set(ForkBase(base)).expect("a chain has one base");
+    pub fn set_fork_base(&self, base: Arc<dyn StateReader>) {
+        self.database().fork_base.set(ForkBaseReader(base)).expect("a chain has one base");
     }
 
     /// Replaces the chain with a new one that starts at `genesis`, and applies `step` to it. Only
     /// the thread that calls [`Self::apply`] may call this. In a durable directory, the genesis
     /// file and the chain are replaced atomically, even across a crash.
-    pub fn restart(
+    pub fn reset_to_new_genesis(
         &self,
         genesis: ClusterGenesis,
-        step: AppliedStep,
+        step: StateMachineStep,
         base: Option<Arc<dyn StateReader>>,
     ) -> Result<(), StorageError> {
         let inner = &self.inner;
@@ -75,16 +81,20 @@ impl Store {
         // generation on another thread.
         let generation = inner.dir.generation(self.next_generation().number + 1);
         generation.remove()?;
-        Database::create(&generation, &genesis, inner.options)?;
+        GenerationDatabase::create(&generation, &genesis, inner.options)?;
         if inner.options.is_durable {
             DataDir::new(&generation.root).write_genesis(&genesis)?;
         }
         let genesis = Arc::new(ClusterGenesis { accounts: Arc::default(), ..genesis });
-        let mut database =
-            Database::open(generation, genesis.clone(), inner.options, inner.lock.clone())?;
-        database.base = base.map(ForkBase).map(Into::into).unwrap_or_default();
+        let mut database = GenerationDatabase::open(
+            generation,
+            genesis.clone(),
+            inner.options,
+            inner.dir_lock.clone(),
+        )?;
+        database.fork_base = base.map(ForkBaseReader).map(Into::into).unwrap_or_default();
         database.apply(step);
         database.persist()?;
-        self.install(self.stage_database(database, genesis)?)
+        self.install_generation(self.stage_database(database, genesis)?)
     }
 }

@@ -8,19 +8,23 @@ mod pull;
 mod replay;
 
 use crate::{
-    Damage, Identity, Prefetcher, RaftLog, ScanCounts, StorageError, StoreOptions,
-    chain::{Chain, ChainMeta},
-    datadir::{self, DATA_FILE, DataDir, DirLock, Generation, layout::OwnEntry, volumes},
-    mdbx::env::Env,
+    DamageReport, NodeIdentity, PagePrefetcher, RaftLog, StateRecordCounts, StorageError,
+    StoreOptions,
+    chain::{ChainDatabase, ChainMeta},
+    datadir::{
+        self, DataDir, DataDirLock, DatabaseGeneration, MDBX_DATA_FILE, layout::ManagedDirEntry,
+        volumes,
+    },
+    mdbx::env::MdbxEnv,
     migrate::{self, snapshot},
-    state::shard::{Shard, shard_of},
+    state::shard::{StateShard, shard_index_of},
     store::{
         database::open_shard,
         genesis,
-        opening::check_is_newest,
-        transfer::{backup::Backup, download::write_diffs},
+        opening::ensure_chain_not_outdated,
+        transfer::{backup::BackupPartSequence, download::write_block_diffs},
     },
-    tables::{ALL_SHARD_TABLES, CHAIN_TABLES, LOG_ENTRIES, Table, TableSizes},
+    tables::{ALL_SHARD_TABLES, CHAIN_TABLES, LOG_ENTRIES, TableDefinition, TableStats},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, U256};
@@ -33,35 +37,35 @@ use std::{
 };
 
 /// The folder of the data directory in which shards are rebuilt.
-const REBUILT: &str = "repair.tmp";
+const REBUILD_FOLDER_NAME: &str = "repair.tmp";
 
 /// Bytes of log entries that the log check reads at a time.
-const LOG_BYTES_CHECKED: usize = 4 << 20;
+const LOG_CHECK_BATCH_BYTES: usize = 4 << 20;
 
 /// A data directory that is open for checks and repairs.
 #[derive(Debug)]
-pub struct Maintenance {
+pub struct MaintenanceStore {
     dir: DataDir,
     genesis: Arc<ClusterGenesis>,
-    identity: Identity,
+    identity: NodeIdentity,
     options: StoreOptions,
     log: RaftLog,
-    pub(super) chain: Chain,
+    pub(super) chain: ChainDatabase,
     meta: ChainMeta,
     head: Sealed<Header>,
-    generation: Generation,
+    generation: DatabaseGeneration,
     /// The shards. A shard that cannot be opened is represented by its error, which is reported as
     /// damage.
-    shards: Vec<Result<Shard, String>>,
-    /// The shards that [`Self::rebuild`] has created, by shard index.
-    rebuilt: Vec<Option<Shard>>,
-    _lock: Arc<DirLock>,
+    shards: Vec<Result<StateShard, String>>,
+    /// The shards that [`Self::rebuild_shards`] has created, by shard index.
+    rebuilt_shards: Vec<Option<StateShard>>,
+    _lock: Arc<DataDirLock>,
 }
 
 /// The file size and table sizes of one MDBX environment, or of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct EnvironmentSize {
+pub struct MdbxEnvironmentSize {
     /// The environment's name: `log`, `chain` or `state-NN`.
     pub name: String,
     /// Size of the file on disk, in bytes.
@@ -74,46 +78,49 @@ pub struct EnvironmentSize {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_state: Option<u64>,
     /// The size of each table, in the order of `tables.rs`.
-    pub tables: Vec<TableSizes>,
+    pub tables: Vec<TableStats>,
     /// The error that prevented reading the table sizes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
-impl Maintenance {
+impl MaintenanceStore {
     /// Locks the directory and opens every environment that can be opened.
     ///
     /// # Errors
-    /// [`StorageError::Locked`] while a node runs over it; any error of the log or the chain,
-    /// without which the shards cannot be checked.
+    /// [`StorageError::DataDirLocked`] while a node runs over it; any error of the log or the
+    /// chain, without which the shards cannot be checked.
     pub fn open(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
-        Self::open_files(datadir, options).map_err(StorageError::at_opening)
+        Self::open_environments(datadir, options).map_err(StorageError::into_inaccessible)
     }
 
-    fn open_files(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
+    fn open_environments(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
         let dir = DataDir::new(datadir);
         if !datadir.exists() {
-            return Err(dir.not_initialised());
+            return Err(dir.not_initialised_error());
         }
-        let lock = Arc::new(DirLock::take(datadir)?);
-        let genesis = Arc::new(dir.read_genesis()?.ok_or_else(|| dir.not_initialised())?);
+        let lock = Arc::new(DataDirLock::acquire(datadir)?);
+        let genesis = Arc::new(dir.read_genesis()?.ok_or_else(|| dir.not_initialised_error())?);
         let identity = dir.read_identity()?;
-        super::retirement::resume(&dir, options)?;
-        let generation = dir.current()?;
-        datadir::remove_folder(&dir.root().join(REBUILT), datadir::Layout::Directory)?;
-        let log = migrate::log::open(&dir.log(), options, &lock)?;
-        let chain = Chain::open(&generation.chain(), options)?;
+        super::retirement::resume_retirement(&dir, options)?;
+        let generation = dir.current_generation()?;
+        datadir::remove_folder(
+            &dir.root().join(REBUILD_FOLDER_NAME),
+            datadir::FolderLayout::DataDir,
+        )?;
+        let log = migrate::log::open_or_migrate_log(&dir.log_folder(), options, &lock)?;
+        let chain = ChainDatabase::open(&generation.chain_folder(), options)?;
         let place = || generation.chain_file().display().to_string();
         let meta = chain
-            .meta()?
-            .ok_or_else(|| StorageError::beyond_repair(place(), "the chain is empty"))?;
-        dir.check_genesis(&genesis, meta.genesis)?;
-        check_is_newest(&dir, &generation, &chain, &log, options)?;
-        migrate::blocks::adopt(&chain)?;
-        migrate::blocks::convert(&chain)?;
+            .read_meta()?
+            .ok_or_else(|| StorageError::unrepairable(place(), "the chain is empty"))?;
+        dir.verify_genesis(&genesis, meta.genesis)?;
+        ensure_chain_not_outdated(&dir, &generation, &chain, &log, options)?;
+        migrate::blocks::register_legacy_blocks(&chain)?;
+        migrate::blocks::convert_legacy_blocks(&chain)?;
         let head = chain.header(meta.head.0)?.filter(|header| header.hash() == meta.head.1);
         let head =
-            head.ok_or_else(|| StorageError::beyond_repair(place(), "the head block is missing"))?;
+            head.ok_or_else(|| StorageError::unrepairable(place(), "the head block is missing"))?;
         let shards = (0..usize::from(meta.shards))
             .map(|index| {
                 let opened = open_shard(&generation, index, &meta, options);
@@ -123,7 +130,7 @@ impl Maintenance {
                 })
             })
             .collect::<Vec<_>>();
-        let rebuilt = shards.iter().map(|_| None).collect();
+        let rebuilt_shards = shards.iter().map(|_| None).collect();
         Ok(Self {
             dir,
             genesis,
@@ -135,7 +142,7 @@ impl Maintenance {
             head,
             generation,
             shards,
-            rebuilt,
+            rebuilt_shards,
             _lock: lock,
         })
     }
@@ -146,13 +153,13 @@ impl Maintenance {
     }
 
     /// Returns the cluster id and node id that the data directory belongs to.
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &NodeIdentity {
         &self.identity
     }
 
     /// Changes the directory's cluster id, so that it can join another cluster with the same chain.
-    pub fn set_cluster(&mut self, cluster_id: B256) -> Result<(), StorageError> {
-        let identity = Identity { cluster_id, ..self.identity };
+    pub fn set_cluster_id(&mut self, cluster_id: B256) -> Result<(), StorageError> {
+        let identity = NodeIdentity { cluster_id, ..self.identity };
         self.dir.write_identity(&identity)?;
         self.identity = identity;
         Ok(())
@@ -169,13 +176,13 @@ impl Maintenance {
     }
 
     /// Returns the position of the last log entry whose effects are persisted.
-    pub fn applied(&self) -> &AppliedPosition {
+    pub fn applied_position(&self) -> &AppliedPosition {
         &self.meta.applied
     }
 
     /// Returns the hash of a stored block.
     pub fn block_hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
-        self.chain.hash(number)
+        self.chain.block_hash(number)
     }
 
     /// Returns the number of state shards.
@@ -184,45 +191,46 @@ impl Maintenance {
     }
 
     /// Returns the index of the shard that holds a partition.
-    pub fn shard_of(&self, partition: u8) -> usize {
+    pub fn shard_of_partition(&self, partition: u8) -> usize {
         let mut hashed = B256::ZERO;
         hashed[0] = partition;
-        shard_of(&hashed, self.shards.len())
+        shard_index_of(&hashed, self.shards.len())
     }
 
     /// Returns the sizes of the Raft log, the chain and each state shard.
-    pub fn sizes(&self) -> Vec<EnvironmentSize> {
-        let (entries, log_bytes) = self.log.usage();
-        let log = EnvironmentSize {
+    pub fn environment_sizes(&self) -> Vec<MdbxEnvironmentSize> {
+        let (entries, log_bytes) = self.log.entry_count_and_file_bytes();
+        let log = MdbxEnvironmentSize {
             name: "log".to_owned(),
             file_bytes: log_bytes,
             block: None,
             oldest_state: None,
-            tables: vec![TableSizes {
+            tables: vec![TableStats {
                 name: LOG_ENTRIES.name,
                 entries,
                 bytes: self.log.size_bytes(),
             }],
             problem: None,
         };
-        let chain = self.generation.chain();
-        let mut chain = size_of_env("chain".to_owned(), &chain, self.chain.env(), CHAIN_TABLES);
+        let chain = self.generation.chain_folder();
+        let mut chain =
+            measure_environment("chain".to_owned(), &chain, self.chain.env(), CHAIN_TABLES);
         chain.block = Some(self.meta.head.0);
         chain.tables.extend(self.chain.blocks.file_sizes().unwrap_or_default());
         let shards = self.shards.iter().enumerate().map(|(index, shard)| {
             let name = format!("state-{index:02}");
-            let path = self.generation.shard(index);
+            let path = self.generation.shard_folder(index);
             match shard {
                 Ok(shard) => {
                     let marker = shard.marker().ok().flatten();
-                    let size = size_of_env(name, &path, shard.env(), ALL_SHARD_TABLES);
+                    let size = measure_environment(name, &path, shard.env(), ALL_SHARD_TABLES);
                     let block = marker.map(|marker| marker.number);
-                    let oldest_state = marker.map(|marker| marker.oldest);
-                    EnvironmentSize { block, oldest_state, ..size }
+                    let oldest_state = marker.map(|marker| marker.oldest_block);
+                    MdbxEnvironmentSize { block, oldest_state, ..size }
                 }
-                Err(problem) => EnvironmentSize {
+                Err(problem) => MdbxEnvironmentSize {
                     name,
-                    file_bytes: file_bytes(&path),
+                    file_bytes: data_file_bytes(&path),
                     block: None,
                     oldest_state: None,
                     tables: Vec::new(),
@@ -236,20 +244,21 @@ impl Maintenance {
     /// Checks quickly for damage: shards that cannot be opened or are at another block than the
     /// chain, the newest blocks, block files that are missing or truncated, and log entries
     /// with a wrong checksum.
-    pub fn check(&self) -> Vec<Damage> {
-        let mut damage: Vec<Damage> = self
+    pub fn quick_damage_check(&self) -> Vec<DamageReport> {
+        let mut damage: Vec<DamageReport> = self
             .shards
             .iter()
             .enumerate()
-            .filter(|(index, _)| self.rebuilt[*index].is_none())
+            .filter(|(index, _)| self.rebuilt_shards[*index].is_none())
             .filter_map(|(index, shard)| Some((index, shard.as_ref().err()?)))
-            .map(|(index, problem)| Damage::of_shard(index, problem))
+            .map(|(index, problem)| DamageReport::in_shard(index, problem))
             .collect();
-        let blocks = self.chain.blocks.check();
-        damage.extend(blocks.unwrap_or_else(|error| vec![Damage::of_chain(error.to_string())]));
-        damage.extend(self.check_log().err().map(|error| Damage {
+        let blocks = self.chain.blocks.quick_check();
+        damage
+            .extend(blocks.unwrap_or_else(|error| vec![DamageReport::in_chain(error.to_string())]));
+        damage.extend(self.check_log().err().map(|error| DamageReport {
             table: Some(LOG_ENTRIES.name),
-            ..Damage::of_chain(error.to_string())
+            ..DamageReport::in_chain(error.to_string())
         }));
         damage
     }
@@ -258,12 +267,12 @@ impl Maintenance {
     /// first damaged one.
     fn check_log(&self) -> Result<(), StorageError> {
         if let Some(applied) = self.meta.applied.position {
-            self.log.check_reaches(applied.index)?;
+            self.log.ensure_reaches_applied(applied.index)?;
         }
         let bounds = self.log.bounds()?;
         let Some((mut next, last)) = bounds.first.zip(bounds.last) else { return Ok(()) };
         while next <= last {
-            let records = self.log.read(next..last + 1, LOG_BYTES_CHECKED)?;
+            let records = self.log.read(next..last + 1, LOG_CHECK_BATCH_BYTES)?;
             let missing = || StorageError::corrupt(format!("log entry {next}"), "missing");
             next = records.last().ok_or_else(missing)?.index + 1;
         }
@@ -276,30 +285,36 @@ impl Maintenance {
     pub fn scan_partition(
         &self,
         partition: u8,
-        prefetcher: &Prefetcher,
+        prefetcher: &PagePrefetcher,
         visit: &mut dyn FnMut(B256, Account, Vec<(B256, U256)>),
-        damage: &mut Vec<Damage>,
-    ) -> ScanCounts {
-        match self.readable_shard(self.shard_of(partition)) {
+        damage: &mut Vec<DamageReport>,
+    ) -> StateRecordCounts {
+        match self.readable_shard(self.shard_of_partition(partition)) {
             Some(shard) => shard.scan_partition(partition, prefetcher, visit, damage),
-            None => ScanCounts::default(),
+            None => StateRecordCounts::default(),
         }
     }
 
     /// Checks the codes and the history of a shard.
-    pub fn scan_rest(&self, shard: usize) -> Vec<Damage> {
-        self.readable_shard(shard).map(Shard::scan_rest).unwrap_or_default()
+    pub fn scan_codes_and_history(&self, shard: usize) -> Vec<DamageReport> {
+        self.readable_shard(shard).map(StateShard::scan_codes_and_history).unwrap_or_default()
     }
 
     /// Checks that the scans of a shard's partitions, whose sum is `scanned`, have seen all of its
     /// flat records.
-    pub fn check_counts(&self, shard: usize, scanned: ScanCounts) -> Vec<Damage> {
-        self.readable_shard(shard).map(|shard| shard.check_counts(scanned)).unwrap_or_default()
+    pub fn check_record_counts(
+        &self,
+        shard: usize,
+        scanned: StateRecordCounts,
+    ) -> Vec<DamageReport> {
+        self.readable_shard(shard)
+            .map(|shard| shard.verify_record_counts(scanned))
+            .unwrap_or_default()
     }
 
     /// Returns the snapshot files that an earlier release left in this directory, newest first.
-    pub fn snapshots(&self) -> Result<Vec<PathBuf>, StorageError> {
-        let mut paths = snapshot::list(&self.dir)?;
+    pub fn legacy_snapshot_paths(&self) -> Result<Vec<PathBuf>, StorageError> {
+        let mut paths = snapshot::list_legacy_snapshots(&self.dir)?;
         paths.reverse();
         Ok(paths)
     }
@@ -310,21 +325,28 @@ impl Maintenance {
     ///
     /// # Errors
     /// The snapshot is damaged or of another chain; nothing has changed then.
-    pub fn rebuild(
+    pub fn rebuild_shards(
         &mut self,
         shards: &[usize],
         from: Option<&Path>,
     ) -> Result<AppliedPosition, StorageError> {
-        if let Some(backup) = from.map(Backup::open).transpose()?.flatten() {
+        if let Some(backup) = from.map(BackupPartSequence::open).transpose()?.flatten() {
             return self.rebuild_from_backup(shards, backup).map(|()| AppliedPosition::default());
         }
-        self.forget_rebuilt()?;
-        let folder = self.rebuilt_folder();
+        self.discard_rebuilt_shards()?;
+        let folder = self.rebuild_generation();
         let position = match from {
             Some(file) => {
                 let expected = (self.genesis.hash(), self.meta.shards);
-                let meta = snapshot::load(file, None, &folder, expected, shards, self.options)?;
-                let stored_hash = self.chain.hash(meta.head.0)?;
+                let meta = snapshot::load_legacy_snapshot(
+                    file,
+                    None,
+                    &folder,
+                    expected,
+                    shards,
+                    self.options,
+                )?;
+                let stored_hash = self.chain.block_hash(meta.head.0)?;
                 if stored_hash.is_some_and(|stored_hash| stored_hash != meta.head.1) {
                     let problem = format!("its block {} is not the chain's", meta.head.0);
                     let place = format!("snapshot {}", file.display());
@@ -333,38 +355,43 @@ impl Maintenance {
                 meta.applied
             }
             None => {
-                genesis::write_state(&folder, &self.genesis, shards.iter().copied(), self.options)?;
+                genesis::write_genesis_state(
+                    &folder,
+                    &self.genesis,
+                    shards.iter().copied(),
+                    self.options,
+                )?;
                 AppliedPosition::default()
             }
         };
-        self.open_rebuilt(shards)?;
+        self.open_rebuilt_shards(shards)?;
         Ok(position)
     }
 
-    fn rebuilt_folder(&self) -> Generation {
-        Generation { number: 0, root: self.dir.root().join(REBUILT) }
+    fn rebuild_generation(&self) -> DatabaseGeneration {
+        DatabaseGeneration { number: 0, root: self.dir.root().join(REBUILD_FOLDER_NAME) }
     }
 
     /// Opens or creates `shards` in the rebuild directory, and unwinds any that are ahead of the
     /// chain's head.
-    fn open_rebuilt(&mut self, shards: &[usize]) -> Result<(), StorageError> {
+    fn open_rebuilt_shards(&mut self, shards: &[usize]) -> Result<(), StorageError> {
         for &index in shards {
             let count = self.shards.len();
-            let path = self.rebuilt_folder().shard(index);
-            let shard = Shard::open(&path, index, count, self.options)?;
+            let path = self.rebuild_generation().shard_folder(index);
+            let shard = StateShard::open(&path, index, count, self.options)?;
             if shard.marker()?.is_some_and(|marker| marker.number > self.head.number) {
                 shard.unwind(self.head.number, self.head.hash())?;
             }
-            self.rebuilt[index] = Some(shard);
+            self.rebuilt_shards[index] = Some(shard);
         }
         Ok(())
     }
 
     /// Returns the highest block that all rebuilt shards have reached, or `None` if no shard was
     /// rebuilt.
-    pub fn rebuilt_to(&self) -> Result<Option<u64>, StorageError> {
+    pub fn rebuilt_head_number(&self) -> Result<Option<u64>, StorageError> {
         let mut reached = None;
-        for shard in self.rebuilt.iter().flatten() {
+        for shard in self.rebuilt_shards.iter().flatten() {
             let number = shard.marker()?.map_or(0, |marker| marker.number);
             reached = Some(reached.map_or(number, |reached: u64| reached.min(number)));
         }
@@ -373,63 +400,76 @@ impl Maintenance {
 
     /// Applies the diffs of later blocks to the rebuilt shards. `blocks` holds the number, hash and
     /// diff of each block, in order.
-    pub fn roll_forward(&self, blocks: &[(u64, B256, StateDiff)]) -> Result<(), StorageError> {
-        write_diffs(&self.rebuilt, blocks)
+    pub fn apply_diffs_to_rebuilt_shards(
+        &self,
+        blocks: &[(u64, B256, StateDiff)],
+    ) -> Result<(), StorageError> {
+        write_block_diffs(&self.rebuilt_shards, blocks)
     }
 
     /// Returns the differences between the flat state of a damaged shard and the rebuilt one.
-    pub fn compare(&self, shard: usize) -> Vec<Damage> {
-        match (&self.shards[shard], &self.rebuilt[shard]) {
-            (Ok(damaged), Some(rebuilt)) => damaged.compare(rebuilt),
+    pub fn compare_with_rebuilt_shard(&self, shard: usize) -> Vec<DamageReport> {
+        match (&self.shards[shard], &self.rebuilt_shards[shard]) {
+            (Ok(damaged), Some(rebuilt)) => damaged.compare_flat_state(rebuilt),
             _ => Vec::new(),
         }
     }
 
     /// Replaces the old shards with the rebuilt ones. After a crash, each shard is either complete
     /// or missing, and [`Self::check`] reports a missing one.
-    pub fn adopt(&mut self) -> Result<(), StorageError> {
+    pub fn install_rebuilt_shards(&mut self) -> Result<(), StorageError> {
         for index in 0..self.shards.len() {
-            let Some(shard) = self.rebuilt[index].take() else { continue };
+            let Some(shard) = self.rebuilt_shards[index].take() else { continue };
             shard.env().sync()?;
             let built = shard.env().path().to_owned();
             // Both must be closed before they are moved.
             drop(shard);
             self.shards[index] = Err("is being replaced".to_owned());
-            let destination = self.generation.shard(index);
+            let destination = self.generation.shard_folder(index);
             // Remove the data file first and move it last, so that an interruption leaves no
             // partial file under its name.
-            datadir::remove_file(&destination.join(DATA_FILE))?;
-            let built = OwnEntry { path: built, layout: Some(datadir::Layout::Environment) };
-            volumes::replace(&built, &self.generation.root)?;
+            datadir::remove_file_if_exists(&destination.join(MDBX_DATA_FILE))?;
+            let built =
+                ManagedDirEntry { path: built, layout: Some(datadir::FolderLayout::MdbxEnv) };
+            volumes::move_and_replace(&built, &self.generation.root)?;
             datadir::sync_dir(&self.generation.root)?;
             let (opened, _) = open_shard(&self.generation, index, &self.meta, self.options)?;
             self.shards[index] = Ok(opened);
         }
-        self.forget_rebuilt()
+        self.discard_rebuilt_shards()
     }
 
-    /// Deletes the shards that [`Self::rebuild`] created. Later scans read the live shards again.
-    pub fn forget_rebuilt(&mut self) -> Result<(), StorageError> {
-        self.rebuilt.fill_with(|| None);
-        datadir::remove_folder(&self.dir.root().join(REBUILT), datadir::Layout::Directory)
+    /// Deletes the shards that [`Self::rebuild_shards`] created. Later scans read the live shards
+    /// again.
+    pub fn discard_rebuilt_shards(&mut self) -> Result<(), StorageError> {
+        self.rebuilt_shards.fill_with(|| None);
+        datadir::remove_folder(
+            &self.dir.root().join(REBUILD_FOLDER_NAME),
+            datadir::FolderLayout::DataDir,
+        )
     }
 
     /// Returns the rebuilt shard if there is one, and otherwise the live shard if it can be read.
-    fn readable_shard(&self, index: usize) -> Option<&Shard> {
-        self.rebuilt[index].as_ref().or_else(|| self.shards[index].as_ref().ok())
+    fn readable_shard(&self, index: usize) -> Option<&StateShard> {
+        self.rebuilt_shards[index].as_ref().or_else(|| self.shards[index].as_ref().ok())
     }
 }
 
-fn file_bytes(path: &Path) -> u64 {
-    fs::metadata(path.join(DATA_FILE)).map_or(0, |data| data.len())
+fn data_file_bytes(path: &Path) -> u64 {
+    fs::metadata(path.join(MDBX_DATA_FILE)).map_or(0, |data| data.len())
 }
 
-fn size_of_env(name: String, path: &Path, env: &Env, tables: &[Table]) -> EnvironmentSize {
+fn measure_environment(
+    name: String,
+    path: &Path,
+    env: &MdbxEnv,
+    tables: &[TableDefinition],
+) -> MdbxEnvironmentSize {
     let sizes = || {
-        let tx = env.read()?;
-        let size = |table: &Table| {
+        let tx = env.begin_read()?;
+        let size = |table: &TableDefinition| {
             let size = tx.table_size(*table)?;
-            Ok(TableSizes { name: table.name, entries: size.entries, bytes: size.bytes })
+            Ok(TableStats { name: table.name, entries: size.entries, bytes: size.bytes })
         };
         tables.iter().map(size).collect::<Result<Vec<_>, StorageError>>()
     };
@@ -437,6 +477,6 @@ fn size_of_env(name: String, path: &Path, env: &Env, tables: &[Table]) -> Enviro
         Ok(tables) => (tables, None),
         Err(error) => (Vec::new(), Some(error.to_string())),
     };
-    let file_bytes = file_bytes(path);
-    EnvironmentSize { name, file_bytes, block: None, oldest_state: None, tables, problem }
+    let file_bytes = data_file_bytes(path);
+    MdbxEnvironmentSize { name, file_bytes, block: None, oldest_state: None, tables, problem }
 }

@@ -3,38 +3,43 @@
 
 use crate::{
     RaftLog, StorageError, StoreOptions,
-    chain::Chain,
-    datadir::{DATA_FILE, DataDir, Generation, absence, disk},
+    chain::ChainDatabase,
+    datadir::{DataDir, DatabaseGeneration, MDBX_DATA_FILE, describe_missing_or_empty, disk},
     migrate,
-    state::shard::Shard,
+    state::shard::StateShard,
 };
-use blockraft_primitives::{ClusterGenesis, limits::START_DISK_BYTES_MIN};
+use blockraft_primitives::{ClusterGenesis, limits::STARTUP_FREE_DISK_BYTES_MIN};
 
 /// Opens the chain of the current generation. This is the first use of a database in the directory,
 /// so it checks for disk space.
-pub(super) fn open_chain(
+pub(super) fn open_current_chain(
     dir: &DataDir,
-    current: &Generation,
+    current: &DatabaseGeneration,
     options: StoreOptions,
-) -> Result<Chain, StorageError> {
-    for folder in
-        [dir.root().to_owned(), dir.log(), current.chain()].iter().filter(|path| path.exists())
+) -> Result<ChainDatabase, StorageError> {
+    for folder in [dir.root().to_owned(), dir.log_folder(), current.chain_folder()]
+        .iter()
+        .filter(|path| path.exists())
     {
-        disk::require(folder, START_DISK_BYTES_MIN)?;
+        disk::require_free_space(folder, STARTUP_FREE_DISK_BYTES_MIN)?;
     }
-    let chain = Chain::open(&current.chain(), options).map_err(StorageError::at_opening)?;
-    migrate::blocks::adopt(&chain)?;
+    let chain = ChainDatabase::open(&current.chain_folder(), options)
+        .map_err(StorageError::into_inaccessible)?;
+    migrate::blocks::register_legacy_blocks(&chain)?;
     Ok(chain)
 }
 
 /// Reads the genesis. Its accounts are not parsed if the chain has the genesis block, whose header
 /// gives their root.
-pub(super) fn stored_rules(dir: &DataDir, chain: &Chain) -> Result<ClusterGenesis, StorageError> {
-    let Some(header) = chain.header(chain.blocks.genesis()?)? else {
-        return dir.read_genesis()?.ok_or_else(|| dir.not_initialised());
+pub(super) fn load_genesis_rules(
+    dir: &DataDir,
+    chain: &ChainDatabase,
+) -> Result<ClusterGenesis, StorageError> {
+    let Some(header) = chain.header(chain.blocks.genesis_number()?)? else {
+        return dir.read_genesis()?.ok_or_else(|| dir.not_initialised_error());
     };
-    let rules = dir.read_rules(header.state_root)?;
-    dir.check_genesis(&rules, header.hash())?;
+    let rules = dir.read_genesis_rules(header.state_root)?;
+    dir.verify_genesis(&rules, header.hash())?;
     Ok(rules)
 }
 
@@ -43,37 +48,38 @@ pub(super) fn stored_rules(dir: &DataDir, chain: &Chain) -> Result<ClusterGenesi
 ///
 /// After a crash, later generations are leftovers and shards that are ahead are unwound. That is
 /// safe only while the log has every entry after the chain's applied position.
-pub(super) fn check_is_newest(
+pub(super) fn ensure_chain_not_outdated(
     dir: &DataDir,
-    current: &Generation,
-    chain: &Chain,
+    current: &DatabaseGeneration,
+    chain: &ChainDatabase,
     log: &RaftLog,
     options: StoreOptions,
 ) -> Result<(), StorageError> {
-    let Some(meta) = chain.meta()? else { return Ok(()) };
+    let Some(meta) = chain.read_meta()? else { return Ok(()) };
     let applied = meta.applied.position.map(|position| position.index);
-    if log.purged_index() <= applied {
+    if log.last_purged_index() <= applied {
         return Ok(());
     }
     let later = dir.later_generations(current.number)?;
     if let Some(newest) = later.iter().rfind(|later| later.is_complete()) {
-        return Err(dir.wrong_current(newest));
+        return Err(dir.wrong_generation_error(newest));
     }
     let count = usize::from(meta.shards);
     for index in 0..count {
-        let folder = current.shard(index);
+        let folder = current.shard_folder(index);
         // A shard that cannot be read is reported when it is opened for use.
-        if !matches!(absence(&folder.join(DATA_FILE)), Ok(None)) {
+        if !matches!(describe_missing_or_empty(&folder.join(MDBX_DATA_FILE)), Ok(None)) {
             continue;
         }
-        let marker = Shard::open(&folder, index, count, options).and_then(|shard| shard.marker());
+        let marker =
+            StateShard::open(&folder, index, count, options).and_then(|shard| shard.marker());
         if let Some(marker) = marker.ok().flatten().filter(|marker| marker.number > meta.head.0) {
             let problem = format!(
                 "it is an older copy: it ends at block {}, the state is at block {}, and the log lacks the entries in between",
                 meta.head.0, marker.number
             );
             let place = current.chain_file().display().to_string();
-            return Err(StorageError::beyond_repair(place, problem));
+            return Err(StorageError::unrepairable(place, problem));
         }
     }
     Ok(())

@@ -6,16 +6,16 @@
 //! In-memory data is released only after both writes.
 
 use crate::{
-    AppliedStep, PersistReport, StorageError,
+    PersistReport, StateMachineStep, StorageError,
     chain::ChainMeta,
-    state::shard::{Marker, Shard},
+    state::shard::{ShardMarker, StateShard},
     store::{
-        database::Database,
-        hashed_diffs::{HashedDiffs, ShardWork},
+        database::GenerationDatabase,
+        hashed_diffs::{HashedStateDiffs, ShardWriteBatch},
     },
-    types::PoolEffect,
+    types::PoolRecordUpdate,
 };
-use blockraft_primitives::{AdmissionId, CommittedBlock, PoolChange, StateDiff};
+use blockraft_primitives::{AdmissionId, CommittedBlock, StateDiff, StoredPoolChange};
 use rayon::prelude::*;
 use std::sync::{Arc, atomic::Ordering};
 
@@ -26,12 +26,12 @@ const PERSIST_KEYS_MAX: usize = 500_000;
 const PERSIST_STEPS_MAX: usize = 10_000;
 /// How many more blocks of history a batch may prune than it writes. A shortened retention
 /// therefore takes effect gradually.
-const PRUNE_BLOCKS_EXTRA: u64 = 256;
+const EXTRA_PRUNED_BLOCKS_MAX: u64 = 256;
 
-impl Database {
+impl GenerationDatabase {
     /// Persists a bounded batch of queued steps. See [`crate::Store::persist`].
     pub(crate) fn persist(&self) -> Result<PersistReport, StorageError> {
-        let _writer = self.writer.lock();
+        let _writer = self.write_lock.lock();
         let report = self.persist_locked()?;
         self.write_trie_flushes()?;
         Ok(report)
@@ -39,8 +39,8 @@ impl Database {
 
     /// Persists queued steps up to the last block. See [`crate::Store::persist_blocks`].
     pub(crate) fn persist_blocks(&self) -> Result<PersistReport, StorageError> {
-        let _writer = self.writer.lock();
-        let mut steps = self.next_steps();
+        let _writer = self.write_lock.lock();
+        let mut steps = self.next_persist_batch();
         // Stop at the last block unless the batch is full, which keeps the queue bounded.
         if steps.len() < PERSIST_STEPS_MAX {
             let last = steps.iter().rposition(|step| step.block.is_some());
@@ -51,35 +51,38 @@ impl Database {
         Ok(report)
     }
 
-    /// Persists a bounded batch of queued steps. The caller must hold [`Self::writer`].
+    /// Persists a bounded batch of queued steps. The caller must hold [`Self::write_lock`].
     pub(crate) fn persist_locked(&self) -> Result<PersistReport, StorageError> {
-        self.write_steps(&self.next_steps())
+        self.write_steps(&self.next_persist_batch())
     }
 
     /// Blocks until the step's entry is durable in the log, so that the database on disk is never
     /// ahead of the log.
-    pub(crate) fn wait_for_log(&self, step: &AppliedStep) -> Result<(), StorageError> {
-        let logged = self.log.get().zip(step.applied.position);
+    pub(crate) fn wait_until_entry_durable(
+        &self,
+        step: &StateMachineStep,
+    ) -> Result<(), StorageError> {
+        let logged = self.raft_log.get().zip(step.applied_position.position);
         logged.map_or(Ok(()), |(log, position)| log.wait_until_durable(position.index))
     }
 
-    fn write_steps(&self, steps: &[Arc<AppliedStep>]) -> Result<PersistReport, StorageError> {
-        let durable = self.durable.read().clone();
+    fn write_steps(&self, steps: &[Arc<StateMachineStep>]) -> Result<PersistReport, StorageError> {
+        let durable = self.persisted_meta.read().clone();
         let Some(last) = steps.last() else {
-            return Ok(PersistReport { applied: durable.applied, blocks: 0, keys: 0 });
+            return Ok(PersistReport { applied: durable.applied, block_count: 0, key_count: 0 });
         };
-        self.wait_for_log(last)?;
+        self.wait_until_entry_durable(last)?;
         let committed = || steps.iter().filter_map(|step| step.block.as_ref());
         let blocks: Vec<&CommittedBlock> = committed().collect();
         let diffs: Vec<(u64, &StateDiff)> =
             committed().map(|block| (block.block.number(), &*block.diff)).collect();
-        let keys = diffs.iter().map(|(_, diff)| diff.key_count()).sum();
+        let key_count = diffs.iter().map(|(_, diff)| diff.key_count()).sum();
         let head =
             blocks.last().map_or(durable.head, |last| (last.block.number(), last.block.hash()));
         let pool = net_pool_effects(steps, durable.applied.next_admission);
         let settings = steps.iter().rev().find_map(|step| step.settings.as_deref());
         let development = steps.iter().rev().find_map(|step| step.development.as_deref());
-        let meta = ChainMeta { head, applied: last.applied.clone(), ..durable };
+        let meta = ChainMeta { head, applied: last.applied_position.clone(), ..durable };
 
         let oldest = self.write_shards(&diffs, head, durable.head.0)?;
         fail::fail_point!("persist-shards-synced", |_| Err(StorageError::Injected {
@@ -89,21 +92,27 @@ impl Database {
         fail::fail_point!("persist-chain-written", |_| Err(StorageError::Injected {
             point: "persist-chain-written"
         }));
-        let persisted = PersistReport { applied: meta.applied.clone(), blocks: blocks.len(), keys };
+        let persisted =
+            PersistReport { applied: meta.applied.clone(), block_count: blocks.len(), key_count };
         self.evict_persisted(steps, meta, oldest);
         Ok(persisted)
     }
 
     /// Returns the oldest queued steps, as many as fit into one batch.
-    fn next_steps(&self) -> Vec<Arc<AppliedStep>> {
-        let live = self.live.read();
+    fn next_persist_batch(&self) -> Vec<Arc<StateMachineStep>> {
+        let live = self.live_state.read();
         let mut keys = 0;
-        let fits_in_batch = |step: &&Arc<AppliedStep>| {
+        let fits_in_batch = |step: &&Arc<StateMachineStep>| {
             let fits = keys < PERSIST_KEYS_MAX;
             keys += step.block.as_ref().map_or(0, |block| block.diff.key_count());
             fits
         };
-        live.queue.iter().take(PERSIST_STEPS_MAX).take_while(fits_in_batch).cloned().collect()
+        live.unpersisted_steps
+            .iter()
+            .take(PERSIST_STEPS_MAX)
+            .take_while(fits_in_batch)
+            .cloned()
+            .collect()
     }
 
     /// Writes the diffs up to `head` to all shards and syncs them. Returns the oldest block whose
@@ -114,55 +123,60 @@ impl Database {
         head: (u64, alloy_primitives::B256),
         durable_head: u64,
     ) -> Result<u64, StorageError> {
-        let mut oldest = self.oldest_state();
+        let mut oldest_block = self.oldest_state_block();
         if diffs.is_empty() {
-            return Ok(oldest);
+            return Ok(oldest_block);
         }
         let (number, hash) = head;
         // Keep the history that is needed to unwind to the persisted head.
         let retention_start = number.saturating_sub(self.options.history_blocks).min(durable_head);
-        let step_limit = oldest + diffs.len() as u64 + PRUNE_BLOCKS_EXTRA;
-        if self.history_holds.load(Ordering::Acquire) == 0 {
-            oldest = oldest.max(retention_start.min(step_limit));
+        let step_limit = oldest_block + diffs.len() as u64 + EXTRA_PRUNED_BLOCKS_MAX;
+        if self.history_hold_count.load(Ordering::Acquire) == 0 {
+            oldest_block = oldest_block.max(retention_start.min(step_limit));
         }
-        let hashed = HashedDiffs::new(diffs.to_vec());
-        let work = hashed.divide(self.shards.len());
-        let target = Marker { number, hash, oldest };
+        let hashed = HashedStateDiffs::new(diffs.to_vec());
+        let work = hashed.split_by_shard(self.shards.len());
+        let target = ShardMarker { number, hash, oldest_block };
         let written =
             self.shards.par_iter().zip(work).map(|(shard, work)| write_shard(shard, work, target));
         // Let every write finish, even if one fails.
         written.collect::<Vec<_>>().into_iter().collect::<Result<(), _>>()?;
-        Ok(oldest)
+        Ok(oldest_block)
     }
 
     /// Evicts the persisted steps from memory.
-    fn evict_persisted(&self, steps: &[Arc<AppliedStep>], meta: ChainMeta, oldest: u64) {
-        self.oldest.fetch_max(oldest, Ordering::AcqRel);
-        let mut live = self.live.write();
-        live.queue.drain(..steps.len());
+    fn evict_persisted(&self, steps: &[Arc<StateMachineStep>], meta: ChainMeta, oldest: u64) {
+        self.oldest_state_block.fetch_max(oldest, Ordering::AcqRel);
+        let mut live = self.live_state.write();
+        live.unpersisted_steps.drain(..steps.len());
         for block in steps.iter().filter_map(|step| step.block.as_ref()) {
-            live.backlog.blocks -= 1;
-            live.backlog.keys -= block.diff.key_count();
+            live.backlog.block_count -= 1;
+            live.backlog.key_count -= block.diff.key_count();
         }
         drop(live);
         // Drop overlay entries at or below the persisted head. Each is removed by the first of
         // these blocks that touches it.
         for block in steps.iter().filter_map(|step| step.block.as_ref()) {
-            self.overlay.remove(meta.head.0, &block.diff);
+            self.overlay.evict(meta.head.0, &block.diff);
         }
-        self.recent.write().shrink(meta.head.0);
-        *self.durable.write() = meta;
+        self.recent_blocks.write().evict_persisted(meta.head.0);
+        *self.persisted_meta.write() = meta;
     }
 }
 
 /// Writes one shard up to `target` and syncs it. The write is skipped if an earlier, failed attempt
 /// has already completed it.
-fn write_shard(shard: &Shard, mut work: ShardWork<'_>, target: Marker) -> Result<(), StorageError> {
+fn write_shard(
+    shard: &StateShard,
+    mut work: ShardWriteBatch<'_>,
+    target: ShardMarker,
+) -> Result<(), StorageError> {
     let marker = shard.marker()?;
     if marker.is_none_or(|marker| marker.number < target.number) {
-        let oldest = marker.map_or(target.oldest, |marker| marker.oldest.max(target.oldest));
+        let oldest_block = marker
+            .map_or(target.oldest_block, |marker| marker.oldest_block.max(target.oldest_block));
         work.sort();
-        shard.write(&work.changes, &work.codes, Marker { oldest, ..target })?;
+        shard.write_changes(&work.changes, &work.codes, ShardMarker { oldest_block, ..target })?;
         fail::fail_point!("persist-shard-written", |_| Err(StorageError::Injected {
             point: "persist-shard-written"
         }));
@@ -173,15 +187,15 @@ fn write_shard(shard: &Shard, mut work: ShardWork<'_>, target: Marker) -> Result
 /// Returns the net changes to the stored pool. The pool on disk has no id from `first_unstored_id`
 /// on. Most transactions are added and removed between two calls, and never reach the disk.
 pub(crate) fn net_pool_effects(
-    steps: &[Arc<AppliedStep>],
+    steps: &[Arc<StateMachineStep>],
     first_unstored_id: AdmissionId,
-) -> Vec<PoolEffect<'_>> {
+) -> Vec<PoolRecordUpdate<'_>> {
     let effect = |change| match change {
-        &PoolChange::Remove(id) => (id, None),
-        PoolChange::Put(record) => (record.id, Some(record)),
+        &StoredPoolChange::Remove(id) => (id, None),
+        StoredPoolChange::Put(record) => (record.id, Some(record)),
     };
-    let mut effects: Vec<PoolEffect<'_>> =
-        steps.iter().flat_map(|step| &step.pool).map(effect).collect();
+    let mut effects: Vec<PoolRecordUpdate<'_>> =
+        steps.iter().flat_map(|step| &step.pool_changes).map(effect).collect();
     // The sort is stable, so each record's changes stay in order.
     effects.sort_by_key(|(id, _)| *id);
     let last = effects.chunk_by(|a, b| a.0 == b.0).filter_map(|changes| changes.last().copied());

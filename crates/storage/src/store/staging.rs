@@ -1,41 +1,41 @@
 //! A temporary data directory that is filled first, and then replaces the contents of the real one.
 
 use crate::{
-    Identity, StorageError, StoreOptions,
-    datadir::{self, DataDir, DirLock},
-    store::{init, retirement},
+    NodeIdentity, StorageError, StoreOptions,
+    datadir::{self, DataDir, DataDirLock},
+    store::{init_datadir, retirement},
 };
 use blockraft_primitives::ClusterGenesis;
 use std::path::{Path, PathBuf};
 
 /// A complete data directory that is built inside the one whose contents it will replace. It is
-/// deleted if it is dropped without [`Self::adopt`].
+/// deleted if it is dropped without [`Self::install`].
 #[derive(Debug)]
-pub struct Staging {
+pub struct StagingDataDir {
     dir: DataDir,
     path: PathBuf,
     /// Whether the outer data directory did not exist before.
-    is_new: bool,
-    _lock: DirLock,
+    is_datadir_new: bool,
+    _lock: DataDirLock,
 }
 
-impl Staging {
+impl StagingDataDir {
     /// Creates a staging data directory with block 0 and its state. The existing contents of
     /// `datadir` are not changed.
-    pub fn begin(
+    pub fn create(
         datadir: &Path,
         genesis: &ClusterGenesis,
-        identity: &Identity,
+        identity: &NodeIdentity,
     ) -> Result<Self, StorageError> {
-        let is_new = !datadir.exists();
-        let lock = DirLock::take(datadir)?;
+        let is_datadir_new = !datadir.exists();
+        let lock = DataDirLock::acquire(datadir)?;
         let dir = DataDir::new(datadir);
-        retirement::resume(&dir, StoreOptions::default())?;
-        dir.check_replaceable()?;
-        let path = dir.init().root().to_owned();
-        let staging = Self { dir, path, is_new, _lock: lock };
+        retirement::resume_retirement(&dir, StoreOptions::default())?;
+        dir.ensure_replaceable()?;
+        let path = dir.init_dir().root().to_owned();
+        let staging = Self { dir, path, is_datadir_new, _lock: lock };
         staging.discard()?;
-        init(&staging.path, genesis, identity)?;
+        init_datadir(&staging.path, genesis, identity)?;
         Ok(staging)
     }
 
@@ -45,33 +45,33 @@ impl Staging {
     }
 
     /// Moves the staged data into the data directory, replacing its contents.
-    pub fn adopt(self) -> Result<(), StorageError> {
-        self.dir.forget_genesis()?;
+    pub fn install(self) -> Result<(), StorageError> {
+        self.dir.remove_genesis()?;
         self.dir.remove_chain_records()?;
-        datadir::remove_file(&self.path.join(datadir::LOCK))?;
-        self.dir.adopt_init()?;
-        retirement::update_fence(&self.dir, StoreOptions::default())
+        datadir::remove_file_if_exists(&self.path.join(datadir::LOCK_FILE))?;
+        self.dir.finish_init()?;
+        retirement::update_downgrade_fence(&self.dir, StoreOptions::default())
     }
 
-    /// Deletes the staged data. After an interrupted [`Self::adopt`] the empty folder stays,
+    /// Deletes the staged data. After an interrupted [`Self::install`] the empty folder stays,
     /// because it shows that the parts of a chain beside it may be replaced.
     fn discard(&self) -> Result<(), StorageError> {
-        if self.dir.is_partial() {
-            return datadir::clear_folder(&self.path, datadir::Layout::Directory);
+        if self.dir.has_chain_without_genesis() {
+            return datadir::clear_folder(&self.path, datadir::FolderLayout::DataDir);
         }
-        datadir::remove_folder(&self.path, datadir::Layout::Directory)
+        datadir::remove_folder(&self.path, datadir::FolderLayout::DataDir)
     }
 }
 
-impl Drop for Staging {
+impl Drop for StagingDataDir {
     fn drop(&mut self) {
         let is_adopted = self.dir.has_genesis();
         // Anything that cannot be removed now is removed when the directory is next opened or
         // initialised.
         let _ = self.discard();
-        if self.is_new && !is_adopted {
-            let _ = datadir::remove_file(&self.dir.root().join(datadir::LOCK));
-            datadir::remove_if_empty(self.dir.root());
+        if self.is_datadir_new && !is_adopted {
+            let _ = datadir::remove_file_if_exists(&self.dir.root().join(datadir::LOCK_FILE));
+            datadir::remove_folder_if_empty(self.dir.root());
         }
     }
 }

@@ -4,10 +4,11 @@
 //! All parts are logical (values at a block), so every member serves the same ones, and a copy may
 //! resume from another source. The parts are, in order: the state at a *base* block, the blocks
 //! with their diffs from the base on, and the *position* (pool, settings and the log index) at the
-//! last of them. A fork also has its base values copied. A [`Donor`] serves parts, a [`Download`]
-//! builds a generation from them, and [`backup`] writes them to files.
+//! last of them. A fork also has its base values copied. A [`StateTransferDonor`] serves parts, a
+//! [`StateDownload`] builds a generation from them, and [`backup`] writes them to files.
 //!
-//! **Invariant:** a download takes effect only once [`crate::Store::install`] has switched to it.
+//! **Invariant:** a download takes effect only once [`crate::Store::install_generation`] has
+//! switched to it.
 
 pub mod backup;
 mod donor;
@@ -15,11 +16,12 @@ pub(crate) mod download;
 pub(crate) mod part;
 pub(crate) mod part_file;
 
-pub use donor::{Donor, HistoryHold};
-pub use download::{Download, DownloadPlan, Reuse, Staged};
+pub use donor::{HistoryRetentionGuard, StateTransferDonor};
+pub use download::{LocalDataReuse, StagedGeneration, StateDownload, StateDownloadPlan};
 pub use part::{
-    BaseValueRange, BlockId, BlockRange, Part, Plan, Position, Request, StateCursor, StateRange,
-    Summary,
+    BlockNumberAndHash, EncodedBlockRange, EncodedStateRange, ForkBaseValueRange,
+    SourceChainSummary, StateKeyCursor, StateMachinePosition, StateTransferPart, StateTransferPlan,
+    StateTransferRequest,
 };
 
 use crate::StorageError;
@@ -29,12 +31,12 @@ use std::time::Duration;
 /// Number of ancestor blocks whose hashes the EVM can read. A copy has at least this window of
 /// blocks below its base.
 pub const BLOCK_HASH_WINDOW: u64 = 256;
-/// The weight of a block in [`Progress`], in keys of the state.
-const BLOCK_WEIGHT: u64 = 16;
+/// The weight of a block in [`StateTransferProgress`], in keys of the state.
+const BLOCK_PROGRESS_WEIGHT: u64 = 16;
 
 /// An error that stops a state transfer or a backup.
 #[derive(Debug, thiserror::Error)]
-pub enum TransferError {
+pub enum StateTransferError {
     /// The local disk failed, or a part is damaged.
     #[error(transparent)]
     Storage(#[from] StorageError),
@@ -49,14 +51,14 @@ pub enum TransferError {
 /// The progress of a state transfer or backup, measured in state keys, with a fixed weight for each
 /// block. The total is an estimate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct StateTransferProgress {
     /// The amount copied so far, in state keys and weighted blocks.
     pub done: u64,
     /// The estimated total amount to copy, in state keys and weighted blocks.
     pub total: u64,
 }
 
-impl Progress {
+impl StateTransferProgress {
     /// Returns the completed percentage. It is capped at 99, because only the caller knows when the
     /// copy is complete.
     pub fn percent(self) -> u8 {
@@ -73,51 +75,54 @@ impl Progress {
 }
 
 /// A local or remote store from which the parts of a state transfer are fetched.
-pub trait Source {
+pub trait StateTransferSource {
     /// Fetches the requested part. It may block.
-    fn fetch(&mut self, request: &Request) -> Result<Part, TransferError>;
+    fn fetch(
+        &mut self,
+        request: &StateTransferRequest,
+    ) -> Result<StateTransferPart, StateTransferError>;
 
     /// Fetches the ranges of blocks and states that the source has.
-    fn summary(&mut self) -> Result<Summary, TransferError> {
-        match self.fetch(&Request::Summary)? {
-            Part::Summary(summary) => Ok(summary),
-            _ => Err(unexpected_part().into()),
+    fn fetch_summary(&mut self) -> Result<SourceChainSummary, StateTransferError> {
+        match self.fetch(&StateTransferRequest::Summary)? {
+            StateTransferPart::Summary(summary) => Ok(summary),
+            _ => Err(unexpected_part_error().into()),
         }
     }
 
     /// Fetches the hash of a block, or `None` if it is not on the source's disk.
-    fn block_hash(&mut self, number: u64) -> Result<Option<B256>, TransferError> {
-        match self.fetch(&Request::Hash(number))? {
-            Part::Hash(hash) => Ok(hash),
-            _ => Err(unexpected_part().into()),
+    fn fetch_block_hash(&mut self, number: u64) -> Result<Option<B256>, StateTransferError> {
+        match self.fetch(&StateTransferRequest::Hash(number))? {
+            StateTransferPart::Hash(hash) => Ok(hash),
+            _ => Err(unexpected_part_error().into()),
         }
     }
 
     /// Fetches the number and hash of a block, and fails if the source does not have it.
-    fn block_id(&mut self, number: u64) -> Result<BlockId, TransferError> {
-        let missing = || TransferError::Unavailable(format!("block {number} is not there"));
-        Ok((number, self.block_hash(number)?.ok_or_else(missing)?))
+    fn fetch_block_id(&mut self, number: u64) -> Result<BlockNumberAndHash, StateTransferError> {
+        let missing = || StateTransferError::Unavailable(format!("block {number} is not there"));
+        Ok((number, self.fetch_block_hash(number)?.ok_or_else(missing)?))
     }
 
     /// Fetches the source's current applied position, with its pool and settings.
-    fn position(&mut self) -> Result<Position, TransferError> {
-        match self.fetch(&Request::Position)? {
-            Part::Position(position) => Ok(position),
-            _ => Err(unexpected_part().into()),
+    fn fetch_position(&mut self) -> Result<StateMachinePosition, StateTransferError> {
+        match self.fetch(&StateTransferRequest::Position)? {
+            StateTransferPart::Position(position) => Ok(position),
+            _ => Err(unexpected_part_error().into()),
         }
     }
 }
 
 /// Fetches `first` and the parts that continue it.
 pub(crate) fn for_each_part(
-    source: &mut dyn Source,
-    first: Request,
-    mut visit: impl FnMut(Part) -> Result<(), TransferError>,
-) -> Result<(), TransferError> {
+    source: &mut dyn StateTransferSource,
+    first: StateTransferRequest,
+    mut visit: impl FnMut(StateTransferPart) -> Result<(), StateTransferError>,
+) -> Result<(), StateTransferError> {
     let mut next = Some(first);
     while let Some(request) = next {
         let part = source.fetch(&request)?;
-        next = request.after(&part);
+        next = request.next_request(&part);
         visit(part)?;
     }
     Ok(())
@@ -125,19 +130,21 @@ pub(crate) fn for_each_part(
 
 /// Fetches the base values of a fork. Fails if a reset has changed the source's genesis hash from
 /// `genesis`, because the values would then belong to another block.
-pub(crate) fn for_each_base_range(
-    source: &mut dyn Source,
+pub(crate) fn for_each_base_value_range(
+    source: &mut dyn StateTransferSource,
     genesis: B256,
-    mut visit: impl FnMut(Part) -> Result<(), TransferError>,
-) -> Result<(), TransferError> {
-    let mut next = Some(Request::BASE_VALUES);
+    mut visit: impl FnMut(StateTransferPart) -> Result<(), StateTransferError>,
+) -> Result<(), StateTransferError> {
+    let mut next = Some(StateTransferRequest::FIRST_BASE_VALUES);
     while let Some(request) = next {
         let part = source.fetch(&request)?;
-        let Part::BaseValues(range) = &part else { return Err(unexpected_part().into()) };
-        if source.summary()?.genesis != genesis {
-            return Err(TransferError::Unavailable("the source's fork was reset".to_owned()));
+        let StateTransferPart::BaseValues(range) = &part else {
+            return Err(unexpected_part_error().into());
+        };
+        if source.fetch_summary()?.genesis != genesis {
+            return Err(StateTransferError::Unavailable("the source's fork was reset".to_owned()));
         }
-        next = request.after(&part);
+        next = request.next_request(&part);
         if !range.values.is_empty() {
             visit(part)?;
         }
@@ -145,6 +152,6 @@ pub(crate) fn for_each_base_range(
     Ok(())
 }
 
-pub(crate) fn unexpected_part() -> StorageError {
+pub(crate) fn unexpected_part_error() -> StorageError {
     StorageError::corrupt("the copy", "a part is missing or out of order")
 }

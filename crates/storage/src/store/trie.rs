@@ -6,15 +6,15 @@
 //! markers record.
 
 use crate::{
-    Prefetcher, StaleKeys, StorageError, Store, TrieWrite, TrieWriteKind,
-    state::shard::{Shard, TrieRecord, hash_address, hash_slot, shard_of},
+    PagePrefetcher, StaleTrieKeys, StorageError, Store, TrieTableWrite, TrieWriteKind,
+    state::shard::{StateShard, TrieRecord, hash_address, hash_slot, shard_index_of},
     store::{
-        database::Database,
-        trie_table::{Flush, FlushQueue},
+        database::GenerationDatabase,
+        trie_table::{QueuedTrieFlush, TrieFlushQueue},
     },
 };
 use alloy_primitives::{Address, B256, U256};
-use blockraft_primitives::{Account, StateError};
+use blockraft_primitives::{Account, StateReadError};
 use parking_lot::MutexGuard;
 use std::{
     collections::BTreeMap,
@@ -33,22 +33,22 @@ const SIBLING_SLOTS_MAX: usize = 128;
 /// blocks; a higher block number reads the newest persisted state.
 #[derive(Clone, Debug)]
 pub struct TrieStore {
-    database: Arc<Database>,
-    prefetcher: Option<Arc<Prefetcher>>,
+    database: Arc<GenerationDatabase>,
+    prefetcher: Option<Arc<PagePrefetcher>>,
 }
 
 /// An exclusive lock on the trie table. While it is held, no queued flush is written, so that reads
 /// are consistent with each other. Its holder may share it with other threads.
 #[derive(Debug)]
 pub struct TrieTableLock<'a> {
-    database: &'a Database,
+    database: &'a GenerationDatabase,
     version: MutexGuard<'a, AtomicU64>,
 }
 
 impl Store {
     /// Returns the state trie's handle to the store. It continues to read the current generation
     /// after another one is installed.
-    pub fn trie(&self) -> TrieStore {
+    pub fn trie_store(&self) -> TrieStore {
         TrieStore { database: self.database(), prefetcher: None }
     }
 }
@@ -57,15 +57,15 @@ impl TrieStore {
     /// Returns a handle for one pass over the flat state in key order. It reads ahead in small
     /// windows.
     pub fn with_read_ahead(self) -> Self {
-        Self { prefetcher: Some(Arc::new(Prefetcher::background())), ..self }
+        Self { prefetcher: Some(Arc::new(PagePrefetcher::for_background_scan())), ..self }
     }
 
     /// Reads the pages from which a trie reloads its evicted nodes above a slot: the records on the
     /// slot's path, and the slots below the first node without a record.
-    pub fn prefetch_slot(&self, address: &Address, slot: U256) -> Result<(), StateError> {
+    pub fn prefetch_slot(&self, address: &Address, slot: U256) -> Result<(), StateReadError> {
         let account = hash_address(address);
         let slot = hash_slot(slot);
-        let shard = self.database.shard(&account);
+        let shard = self.database.shard_of_key(&account);
         let bytes = account.iter().chain(slot.iter());
         let path: Vec<u8> = bytes.flat_map(|byte| [byte >> 4, byte & 0x0f]).collect();
         let mut len = 64;
@@ -76,7 +76,7 @@ impl TrieStore {
         let from = slot & !suffix_mask;
         let to = slot | suffix_mask;
         let mut count = 0;
-        shard.slots_between(u64::MAX, &account, &from, &to, None, &mut |_, _| {
+        shard.visit_slot_range(u64::MAX, &account, &from, &to, None, &mut |_, _| {
             count += 1;
             count < SIBLING_SLOTS_MAX
         })
@@ -84,15 +84,15 @@ impl TrieStore {
 
     /// Visits the accounts after a block in an inclusive range within one partition, until the
     /// visitor returns `false`. The flag says whether the account has storage.
-    pub fn accounts(
+    pub fn visit_accounts(
         &self,
         number: u64,
         from: B256,
         to: B256,
         visit: &mut dyn FnMut(B256, Account, bool) -> bool,
-    ) -> Result<(), StateError> {
+    ) -> Result<(), StateReadError> {
         let mut count = 0;
-        let read = self.database.shard(&from).accounts_between(
+        let read = self.database.shard_of_key(&from).visit_account_range(
             number,
             &from,
             &to,
@@ -102,22 +102,22 @@ impl TrieStore {
                 visit(key, account, has_storage)
             },
         );
-        self.database.trie.read_count.fetch_add(count, Ordering::Relaxed);
+        self.database.trie_table.read_count.fetch_add(count, Ordering::Relaxed);
         read
     }
 
     /// Visits an account's slots after a block in an inclusive range, until the visitor returns
     /// `false`.
-    pub fn slots(
+    pub fn visit_slots(
         &self,
         number: u64,
         account: B256,
         from: B256,
         to: B256,
         visit: &mut dyn FnMut(B256, U256) -> bool,
-    ) -> Result<(), StateError> {
+    ) -> Result<(), StateReadError> {
         let mut count = 0;
-        let read = self.database.shard(&account).slots_between(
+        let read = self.database.shard_of_key(&account).visit_slot_range(
             number,
             &account,
             &from,
@@ -128,29 +128,32 @@ impl TrieStore {
                 visit(key, value)
             },
         );
-        self.database.trie.read_count.fetch_add(count, Ordering::Relaxed);
+        self.database.trie_table.read_count.fetch_add(count, Ordering::Relaxed);
         read
     }
 
     /// Returns the path and value of the first record whose path starts with `prefix`, which has
     /// two nibbles or more.
-    pub fn first_record(&self, prefix: &[u8]) -> Result<Option<TrieRecord>, StorageError> {
+    pub fn first_record_with_prefix(
+        &self,
+        prefix: &[u8],
+    ) -> Result<Option<TrieRecord>, StorageError> {
         let record = self
             .database
             .shard_of_partition(prefix[0] << 4 | prefix[1])
             .first_trie_record(prefix)?;
-        self.database.trie.read_count.fetch_add(record.is_some().into(), Ordering::Relaxed);
+        self.database.trie_table.read_count.fetch_add(record.is_some().into(), Ordering::Relaxed);
         Ok(record)
     }
 
-    /// Returns the number of accounts, slots and trie records that [`Self::accounts`],
-    /// [`Self::slots`] and [`Self::first_record`] have read from this generation.
+    /// Returns the number of accounts, slots and trie records that [`Self::visit_accounts`],
+    /// [`Self::visit_slots`] and [`Self::first_record_with_prefix`] have read from this generation.
     pub fn read_count(&self) -> u64 {
-        self.database.trie.read_count.load(Ordering::Relaxed)
+        self.database.trie_table.read_count.load(Ordering::Relaxed)
     }
 
     /// Returns whether a partition's trie records have a marker and match its checksum.
-    pub fn is_intact(&self, partition: u8) -> Result<bool, StorageError> {
+    pub fn is_partition_intact(&self, partition: u8) -> Result<bool, StorageError> {
         self.database.shard_of_partition(partition).is_trie_intact(partition)
     }
 
@@ -163,7 +166,7 @@ impl TrieStore {
         number: u64,
         count_max: usize,
         is_stopped: &dyn Fn() -> bool,
-    ) -> Result<StaleKeys, StateError> {
+    ) -> Result<StaleTrieKeys, StateReadError> {
         let mut stale = vec![None; 256];
         for shard in &self.database.shards {
             shard.stale_trie_keys(number, count_max, is_stopped, &mut stale)?;
@@ -176,38 +179,44 @@ impl TrieStore {
     ///
     /// # Panics
     /// If the write is not a [`TrieWriteKind::Flushed`].
-    pub fn queue(&self, write: TrieWrite, tag: u32) {
-        let TrieWriteKind::Flushed(number, _) = write.kind else {
+    pub fn queue_flush(&self, write: TrieTableWrite, tag: u32) {
+        let TrieWriteKind::Flushed(block_number, _) = write.kind else {
             unreachable!("a flush is queued")
         };
         self.database
-            .trie
-            .queue
+            .trie_table
+            .flush_queue
             .lock()
-            .waiting
-            .insert(write.partition(), Flush { write, number, tag });
+            .pending
+            .insert(write.partition(), QueuedTrieFlush { write, block_number, tag });
     }
 
     /// Returns the block number of a partition's queued flush, if there is one.
-    pub fn queued_block(&self, partition: u8) -> Option<u64> {
-        self.database.trie.queue.lock().waiting.get(&partition).map(|flush| flush.number)
+    pub fn queued_flush_block(&self, partition: u8) -> Option<u64> {
+        self.database
+            .trie_table
+            .flush_queue
+            .lock()
+            .pending
+            .get(&partition)
+            .map(|flush| flush.block_number)
     }
 
     /// Returns the tag of each partition's last flush that was written since
-    /// [`TrieTableLock::clear_queue`].
-    pub fn written_tags(&self) -> [Option<u32>; 256] {
-        let queue = self.database.trie.queue.lock();
-        std::array::from_fn(|partition| queue.written.get(&(partition as u8)).copied())
+    /// [`TrieTableLock::clear_flush_queue`].
+    pub fn written_flush_tags(&self) -> [Option<u32>; 256] {
+        let queue = self.database.trie_table.flush_queue.lock();
+        std::array::from_fn(|partition| queue.written_tags.get(&(partition as u8)).copied())
     }
 
     /// Waits for the table's lock.
     pub fn lock(&self) -> TrieTableLock<'_> {
-        TrieTableLock { database: &self.database, version: self.database.trie.version.lock() }
+        TrieTableLock { database: &self.database, version: self.database.trie_table.version.lock() }
     }
 
     /// Waits for the table's lock, but no longer than `timeout`.
     pub fn try_lock_for(&self, timeout: Duration) -> Option<TrieTableLock<'_>> {
-        let version = self.database.trie.version.try_lock_for(timeout)?;
+        let version = self.database.trie_table.version.try_lock_for(timeout)?;
         Some(TrieTableLock { database: &self.database, version })
     }
 }
@@ -219,25 +228,26 @@ impl TrieTableLock<'_> {
     }
 
     /// Discards the queued flushes and the tags of written ones, before a new trie is built.
-    pub fn clear_queue(&self) {
-        *self.database.trie.queue.lock() = FlushQueue::default();
+    pub fn clear_flush_queue(&self) {
+        *self.database.trie_table.flush_queue.lock() = TrieFlushQueue::default();
     }
 
     /// Applies the writes in order, in one MDBX transaction per shard.
-    pub fn write(&self, writes: &[TrieWrite]) -> Result<(), StorageError> {
+    pub fn write(&self, writes: &[TrieTableWrite]) -> Result<(), StorageError> {
         self.write_shards(&writes.iter().collect::<Vec<_>>(), |_| {})
     }
 
     /// Writes the queued flushes whose blocks are on disk. After an error the others are dropped;
     /// later flushes include their changes.
-    pub fn write_queued(&self) -> Result<(), StorageError> {
-        let queue = &self.database.trie.queue;
-        let head = self.database.durable.read().head.0;
-        let is_ready = |_: &u8, flush: &mut Flush| flush.number <= head;
-        let ready: BTreeMap<u8, Flush> = queue.lock().waiting.extract_if(.., is_ready).collect();
+    pub fn write_queued_flushes(&self) -> Result<(), StorageError> {
+        let queue = &self.database.trie_table.flush_queue;
+        let head = self.database.persisted_meta.read().head.0;
+        let is_ready = |_: &u8, flush: &mut QueuedTrieFlush| flush.block_number <= head;
+        let ready: BTreeMap<u8, QueuedTrieFlush> =
+            queue.lock().pending.extract_if(.., is_ready).collect();
         let writes: Vec<_> = ready.values().map(|flush| &flush.write).collect();
         self.write_shards(&writes, |partition| {
-            queue.lock().written.insert(partition, ready[&partition].tag);
+            queue.lock().written_tags.insert(partition, ready[&partition].tag);
         })
     }
 
@@ -248,20 +258,20 @@ impl TrieTableLock<'_> {
 
     fn write_shards(
         &self,
-        writes: &[&TrieWrite],
+        writes: &[&TrieTableWrite],
         mut on_accepted: impl FnMut(u8),
     ) -> Result<(), StorageError> {
-        let Database { shards, chain, .. } = self.database;
+        let GenerationDatabase { shards, chain, .. } = self.database;
         for (index, shard) in shards.iter().enumerate() {
             let mut shard_writes = writes.to_vec();
             shard_writes.retain(|write| {
-                shard_of(&B256::repeat_byte(write.partition()), shards.len()) == index
+                shard_index_of(&B256::repeat_byte(write.partition()), shards.len()) == index
             });
             if shard_writes.is_empty() {
                 continue;
             }
             self.version.fetch_add(1, Ordering::Relaxed);
-            let accepted = shard.write_trie(&shard_writes, |number| chain.hash(number))?;
+            let accepted = shard.write_trie(&shard_writes, |number| chain.block_hash(number))?;
             let accepted =
                 shard_writes.iter().zip(accepted).filter(|(_, is_accepted)| *is_accepted);
             accepted.for_each(|(write, _)| on_accepted(write.partition()));
@@ -270,18 +280,18 @@ impl TrieTableLock<'_> {
     }
 }
 
-impl Database {
+impl GenerationDatabase {
     /// Writes the queued flushes whose blocks are on disk, unless the table is locked. A full disk
     /// drops them.
     pub(crate) fn write_trie_flushes(&self) -> Result<(), StorageError> {
-        let Some(version) = self.trie.version.try_lock() else { return Ok(()) };
-        match (TrieTableLock { database: self, version }).write_queued() {
-            Err(error) if error.is_full() => Ok(()),
+        let Some(version) = self.trie_table.version.try_lock() else { return Ok(()) };
+        match (TrieTableLock { database: self, version }).write_queued_flushes() {
+            Err(error) if error.is_out_of_space() => Ok(()),
             written => written,
         }
     }
 
-    fn shard_of_partition(&self, partition: u8) -> &Shard {
-        self.shard(&B256::repeat_byte(partition))
+    fn shard_of_partition(&self, partition: u8) -> &StateShard {
+        self.shard_of_key(&B256::repeat_byte(partition))
     }
 }

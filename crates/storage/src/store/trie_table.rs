@@ -1,34 +1,34 @@
 //! The in-memory state of the table that caches trie nodes: its lock and its queued flushes.
 
-use crate::TrieWrite;
+use crate::TrieTableWrite;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::atomic::AtomicU64};
 
 /// The lock, flush queue and read counter of a generation's trie table.
 #[derive(Debug, Default)]
-pub(crate) struct TrieTable {
+pub(crate) struct TrieTableState {
     /// Number of writes to the table. Its mutex serves as the table's lock.
     pub(super) version: Mutex<AtomicU64>,
-    pub(super) queue: Mutex<FlushQueue>,
+    pub(super) flush_queue: Mutex<TrieFlushQueue>,
     /// See [`crate::TrieStore::read_count`].
     pub(super) read_count: AtomicU64,
 }
 
 /// Flushes of trie nodes that wait until their block is persisted.
 #[derive(Debug, Default)]
-pub(super) struct FlushQueue {
+pub(super) struct TrieFlushQueue {
     /// The queued flush of each partition that has one.
-    pub(super) waiting: BTreeMap<u8, Flush>,
+    pub(super) pending: BTreeMap<u8, QueuedTrieFlush>,
     /// The tag of each partition's last written flush.
-    pub(super) written: BTreeMap<u8, u32>,
+    pub(super) written_tags: BTreeMap<u8, u32>,
 }
 
 /// A queued write of one partition's trie nodes.
 #[derive(Debug)]
-pub(super) struct Flush {
-    pub(super) write: TrieWrite,
+pub(super) struct QueuedTrieFlush {
+    pub(super) write: TrieTableWrite,
     /// The block whose state the nodes represent.
-    pub(super) number: u64,
+    pub(super) block_number: u64,
     /// A value chosen by the caller, by which it recognises that this flush was written.
     pub(super) tag: u32,
 }

@@ -6,9 +6,9 @@
 //! the chain.
 
 use crate::{
-    AppliedStep, HistoryVersion, StorageError, Store,
+    HistoryVersion, StateMachineStep, StorageError, Store,
     chain::ChainMeta,
-    store::{database::Database, persist::net_pool_effects},
+    store::{database::GenerationDatabase, persist::net_pool_effects},
 };
 use alloy_primitives::B256;
 use std::sync::Arc;
@@ -17,95 +17,103 @@ impl Store {
     /// Returns the number of unwinds since the store was opened. An unwind is counted before it
     /// changes anything.
     pub fn unwind_count(&self) -> usize {
-        self.database().unwinds.count()
+        self.database().unwind_tracker.count()
     }
 
     /// Returns a value that changes whenever stored states may be replaced: by an unwind, a reset
     /// or a state transfer.
     pub fn history_version(&self) -> HistoryVersion {
         let database = self.database();
-        HistoryVersion { generation: database.generation.number, unwinds: database.unwinds.count() }
+        HistoryVersion {
+            generation: database.generation.number,
+            unwind_count: database.unwind_tracker.count(),
+        }
     }
 
     /// Returns the lowest block that the chain was unwound to since [`Self::unwind_count`] returned
     /// `count`. The blocks above it were replaced, even if the new ones have the same hashes.
-    pub fn unwound_since(&self, count: usize) -> Option<u64> {
-        self.database().unwinds.lowest_since(count)
+    pub fn lowest_unwind_target_since(&self, count: usize) -> Option<u64> {
+        self.database().unwind_tracker.lowest_target_since(count)
     }
 }
 
-impl Database {
+impl GenerationDatabase {
     /// Unwinds to block `to` and applies `step`. See [`crate::Store::unwind`].
-    pub(crate) fn unwind(&self, to: u64, step: AppliedStep) -> Result<(), StorageError> {
-        let _writer = self.writer.lock();
-        if to >= self.durable.read().head.0 {
+    pub(crate) fn unwind(&self, to: u64, step: StateMachineStep) -> Result<(), StorageError> {
+        let _writer = self.write_lock.lock();
+        if to >= self.persisted_meta.read().head.0 {
             return self.unwind_in_memory(to, &step);
         }
-        self.wait_for_log(&step)?;
-        while !self.live.read().queue.is_empty() {
+        self.wait_until_entry_durable(&step)?;
+        while !self.live_state.read().unpersisted_steps.is_empty() {
             self.persist_locked()?;
         }
-        let durable = self.durable.read().clone();
-        let oldest = self.oldest_state();
+        let durable = self.persisted_meta.read().clone();
+        let oldest = self.oldest_state_block();
         if to < oldest || to > durable.head.0 {
             let head = durable.head.0;
-            return Err(StorageError::Unwind { to, oldest, head });
+            return Err(StorageError::UnwindOutOfRange { to, oldest, head });
         }
-        let header = self.chain.header(to)?.ok_or_else(missing_block)?;
+        let header = self.chain.header(to)?.ok_or_else(missing_block_error)?;
         let hash = header.hash();
-        let applied = step.applied.clone();
+        let applied = step.applied_position.clone();
         let development = step.development.clone();
         let steps = [Arc::new(step)];
         let effects = net_pool_effects(&steps, durable.applied.next_admission);
         let meta = ChainMeta { head: (to, hash), applied: applied.clone(), ..durable };
 
-        self.unwinds.push(to);
+        self.unwind_tracker.record_unwind(to);
         {
-            let mut live = self.live.write();
+            let mut live = self.live_state.write();
             live.head = header.into();
             live.applied = applied;
         }
-        self.recent.write().truncate(to);
+        self.recent_blocks.write().truncate(to);
         self.chain.truncate(&effects, development.as_deref(), &meta)?;
         fail::fail_point!("unwind-chain-written", |_| Err(StorageError::Injected {
             point: "unwind-chain-written"
         }));
         self.unwind_shards(to, hash)?;
-        *self.durable.write() = meta;
+        *self.persisted_meta.write() = meta;
         Ok(())
     }
 
     /// Unwinds blocks that are not yet persisted. The steps queued since the first of them are
     /// merged with `step` into one, so that they are persisted atomically.
-    fn unwind_in_memory(&self, to: u64, step: &AppliedStep) -> Result<(), StorageError> {
+    fn unwind_in_memory(&self, to: u64, step: &StateMachineStep) -> Result<(), StorageError> {
         let header = self.header(to)?;
-        let Some(header) = header.filter(|header| header.number <= self.live.read().head.number)
+        let Some(header) =
+            header.filter(|header| header.number <= self.live_state.read().head.number)
         else {
-            let oldest = self.oldest_state();
-            let head = self.live.read().head.number;
-            return Err(StorageError::Unwind { to, oldest, head });
+            let oldest = self.oldest_state_block();
+            let head = self.live_state.read().head.number;
+            return Err(StorageError::UnwindOutOfRange { to, oldest, head });
         };
-        self.unwinds.push(to);
-        let mut live = self.live.write();
-        let is_unwound = |step: &Arc<AppliedStep>| {
+        self.unwind_tracker.record_unwind(to);
+        let mut live = self.live_state.write();
+        let is_unwound = |step: &Arc<StateMachineStep>| {
             step.block.as_ref().is_some_and(|committed| committed.block.number() > to)
         };
-        let first = live.queue.iter().position(is_unwound).unwrap_or(live.queue.len());
-        let unwound: Vec<Arc<AppliedStep>> = live.queue.drain(first..).collect();
-        let mut merged = AppliedStep::blank(step.applied.clone());
+        let first = live
+            .unpersisted_steps
+            .iter()
+            .position(is_unwound)
+            .unwrap_or(live.unpersisted_steps.len());
+        let unwound: Vec<Arc<StateMachineStep>> = live.unpersisted_steps.drain(first..).collect();
+        let mut merged = StateMachineStep::position_only(step.applied_position.clone());
         for step in unwound.iter().map(|step| &**step).chain([step]) {
-            merged.pool.extend(step.pool.iter().cloned());
+            merged.pool_changes.extend(step.pool_changes.iter().cloned());
             merged.settings = step.settings.clone().or(merged.settings);
             merged.development = step.development.clone().or(merged.development);
         }
         let blocks = || unwound.iter().filter_map(|step| step.block.as_ref());
-        live.backlog.blocks -= blocks().count();
-        live.backlog.keys -= blocks().map(|block| block.diff.key_count()).sum::<usize>();
+        live.backlog.block_count -= blocks().count();
+        live.backlog.key_count -= blocks().map(|block| block.diff.key_count()).sum::<usize>();
         live.head = header.into();
-        live.applied = merged.applied.clone();
-        live.queue.push_back(Arc::new(merged));
+        live.applied = merged.applied_position.clone();
+        live.unpersisted_steps.push_back(Arc::new(merged));
         drop(live);
-        self.recent.write().truncate(to);
+        self.recent_blocks.write().truncate(to);
         blocks().for_each(|block| self.overlay.unwind(to, &block.diff));
         Ok(())
     }
@@ -121,6 +129,6 @@ impl Database {
     }
 }
 
-fn missing_block() -> StorageError {
+fn missing_block_error() -> StorageError {
     StorageError::corrupt("headers", "a block is missing")
 }

@@ -1,16 +1,17 @@
 //! A consistent, read-only view of the state at one block.
 
-use crate::store::database::Database;
+use crate::store::database::GenerationDatabase;
 use alloy_eips::eip2935;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_keccak::hash_all;
+use blockraft_keccak::keccak256_batch;
 use blockraft_primitives::{
-    Account, ChainRules, DiffIndex, ForkedState, StateError, StateReader, complete_accounts,
+    Account, ChainRules, ForkedState, StateDiffIndex, StateReadError, StateReader,
+    read_missing_accounts,
 };
 use std::{fmt, sync::Arc};
 
 /// Minimum number of accounts for which a batched read is faster than single reads.
-const BATCH_LEN_MIN: usize = 8;
+const ACCOUNT_BATCH_LEN_MIN: usize = 8;
 /// Number of addresses that are hashed in one batch. A batch of this size is hashed on the calling
 /// thread.
 const HASH_CHUNK_LEN: usize = 256;
@@ -21,14 +22,14 @@ const HASH_CHUNK_LEN: usize = 256;
 /// [`StateError::UnknownBlock`] once its block is unwound.
 #[derive(Clone)]
 pub struct StateView {
-    database: Arc<Database>,
+    database: Arc<GenerationDatabase>,
     number: u64,
     /// The chain's unwind count when this view was created.
-    unwinds: usize,
+    unwind_count: usize,
     /// Changes on top of the block, which a client of a development chain has made.
-    edits: Option<Arc<DiffIndex>>,
+    edits: Option<Arc<StateDiffIndex>>,
     /// The state of the chain that a fork continues.
-    base: Option<Arc<dyn StateReader>>,
+    fork_base: Option<Arc<dyn StateReader>>,
     /// Whether `has_storage` is always false. If so, storage does not prevent a deployment
     /// (EIP-7610).
     allows_creation_over_storage: bool,
@@ -36,63 +37,65 @@ pub struct StateView {
 
 impl StateView {
     pub(crate) fn new(
-        database: Arc<Database>,
+        database: Arc<GenerationDatabase>,
         number: u64,
-        edits: Option<Arc<DiffIndex>>,
-    ) -> Result<Self, StateError> {
-        let unwinds = database.unwinds.count();
-        database.check_height(number)?;
-        let base = database.base.get().map(|base| base.0.clone());
+        edits: Option<Arc<StateDiffIndex>>,
+    ) -> Result<Self, StateReadError> {
+        let unwind_count = database.unwind_tracker.count();
+        database.ensure_state_available(number)?;
+        let fork_base = database.fork_base.get().map(|fork_base| fork_base.0.clone());
         let ChainRules { allows_creation_over_storage, .. } =
-            ChainRules::of(&database.genesis.options);
-        Ok(Self { database, number, unwinds, edits, base, allows_creation_over_storage })
+            ChainRules::from_options(&database.genesis.options);
+        Ok(Self { database, number, unwind_count, edits, fork_base, allows_creation_over_storage })
     }
 
     /// Returns the same view for applying the edits of test methods, which must see an account's
     /// storage under all rules.
-    pub fn for_edits(self) -> Self {
+    pub fn for_state_edits(self) -> Self {
         Self { allows_creation_over_storage: false, ..self }
     }
 
     /// Returns the hash of the block at which this view's chain was forked, if it is a fork.
-    pub fn forked_hash(&self) -> Option<B256> {
+    pub fn fork_block_hash(&self) -> Option<B256> {
         self.database.genesis.options.fork.as_ref().map(|forked| forked.hash)
     }
 
     /// Returns the same view of a fork with a different reader of its upstream state.
-    pub fn with_base(self, base: Arc<dyn StateReader>) -> Self {
-        Self { base: self.base.and(Some(base)), ..self }
+    pub fn with_fork_base(self, base: Arc<dyn StateReader>) -> Self {
+        Self { fork_base: self.fork_base.and(Some(base)), ..self }
     }
 
     /// Returns the same view without a fork's upstream state, which leaves the local state that the
     /// trie commits to.
-    pub fn without_base(self) -> Self {
-        Self { base: None, ..self }
+    pub fn without_fork_base(self) -> Self {
+        Self { fork_base: None, ..self }
     }
 
     /// Reads the stored state, ignoring the edits and falling back to the fork's base if there is
     /// one.
-    fn read<T>(
+    fn read_stored<T>(
         &self,
-        read: impl FnOnce(&dyn StateReader) -> Result<T, StateError>,
-    ) -> Result<T, StateError> {
-        let local = StoredState { database: &self.database, number: self.number };
-        match &self.base {
+        read: impl FnOnce(&dyn StateReader) -> Result<T, StateReadError>,
+    ) -> Result<T, StateReadError> {
+        let local = StoredStateReader { database: &self.database, number: self.number };
+        match &self.fork_base {
             None => read(&local),
-            Some(base) => {
-                read(&ForkedState { local, base, number: self.database.genesis.header.number })
-            }
+            Some(base) => read(&ForkedState {
+                local,
+                base,
+                forked_block_number: self.database.genesis.header.number,
+            }),
         }
     }
 
     /// Looks up a value in the edits, if there are any.
-    fn read_edits<T>(&self, read: impl FnOnce(&DiffIndex) -> Option<T>) -> Option<T> {
+    fn read_edits<T>(&self, read: impl FnOnce(&StateDiffIndex) -> Option<T>) -> Option<T> {
         self.edits.as_deref().and_then(read)
     }
 
     /// Returns `read`, or an error if the view's block has been unwound.
-    fn check_not_unwound<T>(&self, read: T) -> Result<T, StateError> {
-        self.database.unwinds.check(self.unwinds, self.number)?;
+    fn check_not_unwound<T>(&self, read: T) -> Result<T, StateReadError> {
+        self.database.unwind_tracker.ensure_not_unwound(self.unwind_count, self.number)?;
         Ok(read)
     }
 
@@ -109,86 +112,92 @@ impl fmt::Debug for StateView {
 }
 
 impl StateReader for StateView {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         if let Some(account) = self.read_edits(|edits| edits.account(&address)) {
             return self.check_not_unwound(account);
         }
-        self.check_not_unwound(self.read(|state| state.account(address))?)
+        self.check_not_unwound(self.read_stored(|state| state.account(address))?)
     }
 
-    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
-        if addresses.len() < BATCH_LEN_MIN || self.edits.is_some() || self.base.is_some() {
+    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateReadError> {
+        if addresses.len() < ACCOUNT_BATCH_LEN_MIN
+            || self.edits.is_some()
+            || self.fork_base.is_some()
+        {
             return addresses.iter().map(|address| self.account(*address)).collect();
         }
         let database = &self.database;
         let number = self.number;
         let known = database.overlay.accounts(addresses, number);
-        let accounts = complete_accounts(addresses, known, |missing| {
-            let hash =
-                |chunk| hash_all(chunk, |it: &Address, out| out.extend_from_slice(it.as_slice()));
+        let accounts = read_missing_accounts(addresses, known, |missing| {
+            let hash = |chunk| {
+                keccak256_batch(chunk, |it: &Address, out| out.extend_from_slice(it.as_slice()))
+            };
             let hashes = missing.chunks(HASH_CHUNK_LEN).flat_map(hash);
-            hashes.map(|hashed| database.shard(&hashed).account_at(&hashed, number)).collect()
+            hashes
+                .map(|hashed| database.shard_of_key(&hashed).account_at(&hashed, number))
+                .collect()
         });
         self.check_not_unwound(accounts?)
     }
 
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         if let Some(value) = self.read_edits(|edits| edits.storage(&address, &slot)) {
             return self.check_not_unwound(value);
         }
-        self.check_not_unwound(self.read(|state| state.storage(address, slot))?)
+        self.check_not_unwound(self.read_stored(|state| state.storage(address, slot))?)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         if self.allows_creation_over_storage {
             return Ok(false);
         }
         if let Some(has_storage) = self.read_edits(|edits| edits.has_storage(&address)) {
             return self.check_not_unwound(has_storage);
         }
-        self.check_not_unwound(self.read(|state| state.has_storage(address))?)
+        self.check_not_unwound(self.read_stored(|state| state.has_storage(address))?)
     }
 
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         let edited = self.read_edits(|edits| edits.code(&code_hash).cloned());
-        edited.map_or_else(|| self.read(|state| state.code(code_hash)), Ok)
+        edited.map_or_else(|| self.read_stored(|state| state.code(code_hash)), Ok)
     }
 
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         if number > self.number {
             return Ok(B256::ZERO);
         }
-        self.check_not_unwound(self.read(|state| state.block_hash(number))?)
+        self.check_not_unwound(self.read_stored(|state| state.block_hash(number))?)
     }
 }
 
 /// The state that a database has at one block.
-struct StoredState<'a> {
-    database: &'a Database,
+struct StoredStateReader<'a> {
+    database: &'a GenerationDatabase,
     number: u64,
 }
 
-impl StateReader for StoredState<'_> {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl StateReader for StoredStateReader<'_> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         self.database.account(&address, self.number)
     }
 
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.database.storage(&address, slot, self.number)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.database.has_storage(&address, self.number)
     }
 
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.database.code(&code_hash)
     }
 
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         let genesis = &self.database.genesis;
         if number >= genesis.header.number || genesis.options.first_header.is_none() {
-            return Ok(self.database.hash(number)?.unwrap_or_default());
+            return Ok(self.database.block_hash(number)?.unwrap_or_default());
         }
         if number + 1 == genesis.header.number {
             return Ok(genesis.header.parent_hash);

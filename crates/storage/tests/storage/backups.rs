@@ -1,15 +1,16 @@
 //! A save succeeds only if its backup restores, and never replaces the backup of another chain.
 
-use crate::common::{Chain, options, stage_backup_at};
+use crate::common::{ModelChain, options, stage_backup_at};
 use alloy_primitives::B256;
-use blockraft_primitives::{Finality, StateDiff};
+use blockraft_primitives::{FinalityHashes, StateDiff};
 use blockraft_storage::{
-    Sealing, StorageError, Store, StoreOptions,
+    SegmentSealPolicy, StorageError, Store, StoreOptions,
     transfer::{
-        Donor, Part, Request, Source, TransferError,
+        StateTransferDonor, StateTransferError, StateTransferPart, StateTransferRequest,
+        StateTransferSource,
         backup::{
-            BackupReader, BackupSource, Saved, Verified, save_to_file, save_to_folder,
-            save_to_stream,
+            BackupReader, BackupSource, SavedBackup, VerifiedBackup, save_backup_to_file,
+            save_backup_to_folder, save_backup_to_stream,
         },
     },
 };
@@ -23,15 +24,18 @@ use std::{
 use tempfile::TempDir;
 
 /// A donor whose chain a consensus client drives.
-struct Driven(Donor);
+struct EngineDrivenDonor(StateTransferDonor);
 
-impl Source for Driven {
-    fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
+impl StateTransferSource for EngineDrivenDonor {
+    fn fetch(
+        &mut self,
+        request: &StateTransferRequest,
+    ) -> Result<StateTransferPart, StateTransferError> {
         self.0.fetch(request)
     }
 }
 
-impl BackupSource for Driven {
+impl BackupSource for EngineDrivenDonor {
     fn datadir(&self) -> &Path {
         self.0.datadir()
     }
@@ -42,22 +46,27 @@ impl BackupSource for Driven {
 }
 
 /// A donor whose first responses are correct, and whose later ones are altered by a function.
-struct Faulty {
-    donor: Donor,
-    right_count: usize,
-    spoil: fn(Part) -> Result<Part, TransferError>,
+struct FaultyDonor {
+    donor: StateTransferDonor,
+    correct_count: usize,
+    corrupt: fn(StateTransferPart) -> Result<StateTransferPart, StateTransferError>,
 }
 
-impl Source for Faulty {
-    fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
+impl StateTransferSource for FaultyDonor {
+    fn fetch(
+        &mut self,
+        request: &StateTransferRequest,
+    ) -> Result<StateTransferPart, StateTransferError> {
         let part = self.donor.fetch(request)?;
-        let Some(remaining) = self.right_count.checked_sub(1) else { return (self.spoil)(part) };
-        self.right_count = remaining;
+        let Some(remaining) = self.correct_count.checked_sub(1) else {
+            return (self.corrupt)(part);
+        };
+        self.correct_count = remaining;
         Ok(part)
     }
 }
 
-impl BackupSource for Faulty {
+impl BackupSource for FaultyDonor {
     fn datadir(&self) -> &Path {
         self.donor.datadir()
     }
@@ -69,8 +78,8 @@ impl BackupSource for Faulty {
 
 /// Returns a chain of `head` blocks from a fixed seed, which diverges from that seed's usual blocks
 /// after block `common`.
-fn chain_of(common: u64, head: u64) -> Chain {
-    let mut chain = Chain::new(31, 2);
+fn chain_of(common: u64, head: u64) -> ModelChain {
+    let mut chain = ModelChain::new(31, 2);
     for number in 0..head {
         if number == common {
             chain.random_diff();
@@ -80,20 +89,20 @@ fn chain_of(common: u64, head: u64) -> Chain {
     chain
 }
 
-fn store_of(chain: &Chain, options: StoreOptions) -> (TempDir, Store) {
+fn store_of(chain: &ModelChain, options: StoreOptions) -> (TempDir, Store) {
     let dir = TempDir::new().unwrap();
     chain.init(dir.path());
-    let store = Store::open_with(dir.path(), options).unwrap();
+    let store = Store::open_with_options(dir.path(), options).unwrap();
     chain.steps.iter().for_each(|step| store.apply(step.clone()));
     store.persist().unwrap();
     (dir, store)
 }
 
-fn save(source: &mut dyn BackupSource, folder: &Path) -> Result<Saved, String> {
-    save_to_folder(source, folder, &mut |_| {}).map_err(|error| error.to_string())
+fn save(source: &mut dyn BackupSource, folder: &Path) -> Result<SavedBackup, String> {
+    save_backup_to_folder(source, folder, &mut |_| {}).map_err(|error| error.to_string())
 }
 
-fn verify(path: &Path) -> Result<Verified, StorageError> {
+fn verify(path: &Path) -> Result<VerifiedBackup, StorageError> {
     BackupReader::open(path)?.verify(None, &mut |_| {})
 }
 
@@ -108,25 +117,25 @@ fn streamed_backup_equals_the_file_backup_and_includes_the_genesis() {
     let (dir, store) = store_of(&chain, options(30));
     let file = dir.path().join("backup");
     let name = Path::new("pipe");
-    let mut donor = store.donor().with_part_bytes(400);
+    let mut donor = store.state_transfer_donor().with_part_bytes(400);
     let mut bytes = Vec::new();
-    save_to_file(&mut donor, &file, &mut |_| {}).unwrap();
-    save_to_stream(&mut donor, &mut bytes, name, &mut |_| {}).unwrap();
+    save_backup_to_file(&mut donor, &file, &mut |_| {}).unwrap();
+    save_backup_to_stream(&mut donor, &mut bytes, name, &mut |_| {}).unwrap();
     assert!(bytes == fs::read(&file).unwrap());
 
     let stream = || BackupReader::from_stream(Cursor::new(bytes.clone()), name).unwrap();
     assert_eq!(stream().genesis().unwrap().to_genesis(), chain.genesis.to_genesis());
-    let expected = Verified {
-        genesis: chain.genesis.hash(),
+    let expected = VerifiedBackup {
+        genesis_hash: chain.genesis.hash(),
         first_block: 1,
         head: (12, chain.blocks[12].hash()),
-        applied: store.persisted().position,
-        state_root_block: Some(12),
+        applied_position: store.persisted_position().position,
+        last_verified_root_block: Some(12),
     };
     assert_eq!(stream().verify(None, &mut |_| {}).unwrap(), expected);
     assert_eq!(verify(&file).unwrap(), expected);
     let (_target, other) = store_of(&chain_of(0, 0), options(30));
-    other.install(other.stage_from(stream(), &mut |_| {}).unwrap()).unwrap();
+    other.install_generation(other.stage_backup(stream(), &mut |_| {}).unwrap()).unwrap();
     chain.check_store(&other, 0);
 }
 
@@ -135,7 +144,7 @@ fn member_with_corrupt_state_writes_no_backup() {
     let mut chain = chain_of(u64::MAX, 5);
     let (dir, store) = store_of(&chain, options(30));
     let folder = dir.path().join("backups");
-    save(&mut store.donor(), &folder).unwrap();
+    save(&mut store.state_transfer_donor(), &folder).unwrap();
     let before = contents(&folder);
     // The block reaches the disk without its changes.
     let mut step = chain.extend();
@@ -144,13 +153,20 @@ fn member_with_corrupt_state_writes_no_backup() {
 
     let mut stream = Vec::new();
     for result in [
-        save_to_folder(&mut store.donor(), &folder, &mut |_| {}),
-        save_to_file(&mut store.donor(), &folder.join("file"), &mut |_| {}),
-        save_to_stream(&mut store.donor(), &mut stream, Path::new("pipe"), &mut |_| {}),
+        save_backup_to_folder(&mut store.state_transfer_donor(), &folder, &mut |_| {}),
+        save_backup_to_file(&mut store.state_transfer_donor(), &folder.join("file"), &mut |_| {}),
+        save_backup_to_stream(
+            &mut store.state_transfer_donor(),
+            &mut stream,
+            Path::new("pipe"),
+            &mut |_| {},
+        ),
     ] {
         let error = result.unwrap_err();
-        let is_root =
-            matches!(error, TransferError::Storage(StorageError::BackupRoot { block: 6, .. }));
+        let is_root = matches!(
+            error,
+            StateTransferError::Storage(StorageError::BackupStateRootMismatch { block: 6, .. })
+        );
         assert!(is_root, "{error}");
     }
     assert!(contents(&folder) == before);
@@ -165,24 +181,30 @@ fn failed_backup_reports_the_cause_and_leaves_no_file() {
     let (_dir, store) = store_of(&chain_of(u64::MAX, 90), options(100));
     let target = TempDir::new().unwrap();
     let save = |correct_count, corrupt| {
-        let mut source = Faulty {
-            donor: store.donor().with_part_bytes(2),
-            right_count: correct_count,
-            spoil: corrupt,
+        let mut source = FaultyDonor {
+            donor: store.state_transfer_donor().with_part_bytes(2),
+            correct_count,
+            corrupt,
         };
-        let result = save_to_file(&mut source, &target.path().join("backup"), &mut |_| {});
-        (result, source.right_count)
+        let result = save_backup_to_file(&mut source, &target.path().join("backup"), &mut |_| {});
+        (result, source.correct_count)
     };
     let request_count = usize::MAX - save(usize::MAX, Ok).1;
     assert!(request_count > 90, "the writer must be able to outrun the verifier");
     fs::remove_file(target.path().join("backup")).unwrap();
 
     for correct_count in (0..request_count).step_by(3) {
-        let unavailable = |_| Err(TransferError::Unavailable("gone".to_owned()));
+        let unavailable = |_| Err(StateTransferError::Unavailable("gone".to_owned()));
         assert_eq!(save(correct_count, unavailable).0.unwrap_err().to_string(), "gone");
     }
     // The verifier fails at the state, and the writer continues with the blocks.
-    let without_state = |part| Ok(if let Part::State(_) = part { Part::Hash(None) } else { part });
+    let without_state = |part| {
+        Ok(if let StateTransferPart::State(_) = part {
+            StateTransferPart::Hash(None)
+        } else {
+            part
+        })
+    };
     let error = save(0, without_state).0.unwrap_err();
     assert!(error.to_string().contains("a part is missing or out of order"), "{error}");
     assert!(contents(target.path()).is_empty());
@@ -193,7 +215,7 @@ fn bit_flip_in_an_incremental_backup_fails_the_next_save() {
     let mut chain = chain_of(u64::MAX, 4);
     let (dir, store) = store_of(&chain, options(30));
     let folder = dir.path().join("backups");
-    save(&mut store.donor(), &folder).unwrap();
+    save(&mut store.state_transfer_donor(), &folder).unwrap();
     store.apply(chain.extend());
     let intact = contents(&folder);
     // The next save writes a new position.
@@ -203,7 +225,7 @@ fn bit_flip_in_an_incremental_backup_fails_the_next_save() {
         flipped[bytes.len() / 2] ^= 1;
         fs::write(path, flipped).unwrap();
         for error in [
-            save(&mut store.donor(), &folder).unwrap_err(),
+            save(&mut store.state_transfer_donor(), &folder).unwrap_err(),
             verify(&folder).unwrap_err().to_string(),
         ] {
             assert!(error.contains(path.to_str().unwrap()), "{error}");
@@ -211,16 +233,16 @@ fn bit_flip_in_an_incremental_backup_fails_the_next_save() {
         fs::write(path, bytes).unwrap();
         assert!(contents(&folder) == intact);
     }
-    assert_eq!(save(&mut store.donor(), &folder).unwrap().block, 5);
+    assert_eq!(save(&mut store.state_transfer_donor(), &folder).unwrap().last_block, 5);
 }
 
 #[test]
 fn backup_replaces_only_unfinalized_blocks_of_an_engine_driven_chain() {
     let chain = chain_of(u64::MAX, 8);
     let (dir, store) = store_of(&chain, options(30));
-    store.set_finality(Finality { safe: B256::ZERO, finalized: chain.blocks[4].hash() });
+    store.set_finality(FinalityHashes { safe: B256::ZERO, finalized: chain.blocks[4].hash() });
     let folder = dir.path().join("backups");
-    save(&mut store.donor(), &folder).unwrap();
+    save(&mut store.state_transfer_donor(), &folder).unwrap();
     let before = contents(&folder);
     for (common, is_driven, is_accepted) in
         [(0, false, false), (7, false, false), (0, true, false), (3, true, false), (4, true, true)]
@@ -228,9 +250,9 @@ fn backup_replaces_only_unfinalized_blocks_of_an_engine_driven_chain() {
         assert!(contents(&folder) == before);
         let (_dir, other) = store_of(&chain_of(common, 10), options(30));
         let saved = if is_driven {
-            save(&mut Driven(other.donor()), &folder)
+            save(&mut EngineDrivenDonor(other.state_transfer_donor()), &folder)
         } else {
-            save(&mut other.donor(), &folder)
+            save(&mut other.state_transfer_donor(), &folder)
         };
         let is_refused = saved.as_ref().is_err_and(|error| error.contains("does not continue"));
         assert_eq!((saved.is_ok(), is_refused), (is_accepted, !is_accepted), "{common} {saved:?}");
@@ -241,24 +263,24 @@ fn backup_replaces_only_unfinalized_blocks_of_an_engine_driven_chain() {
 #[test]
 fn backup_from_a_pruned_member_is_backfilled_from_an_archive_member() {
     let mut chain = chain_of(u64::MAX, 0);
-    let (dir, pruning) = store_of(&chain, StoreOptions { blocks_kept: 4, ..options(4) });
+    let (dir, pruning) = store_of(&chain, StoreOptions { retained_blocks: 4, ..options(4) });
     for count in [270, 1, 1] {
         (0..count).for_each(|_| pruning.apply(chain.extend_with(StateDiff::default())));
-        while pruning.backlog().blocks > 0 {
+        while pruning.unpersisted_backlog().block_count > 0 {
             pruning.persist().unwrap();
         }
     }
-    while pruning.maintain_blocks(Sealing::All).unwrap() {}
+    while pruning.maintain_blocks(SegmentSealPolicy::AllBlocks).unwrap() {}
     let folder = dir.path().join("backups");
-    let saved = save(&mut pruning.donor(), &folder).unwrap();
+    let saved = save(&mut pruning.state_transfer_donor(), &folder).unwrap();
     assert!(saved.first_block > 1 && !saved.has_all_blocks, "{saved:?}");
 
     chain.extend();
     let (_full_dir, full) = store_of(&chain, options(30));
-    let saved = save(&mut full.donor(), &folder).unwrap();
-    assert_eq!((saved.first_block, saved.has_all_blocks, saved.block), (1, true, 273));
+    let saved = save(&mut full.state_transfer_donor(), &folder).unwrap();
+    assert_eq!((saved.first_block, saved.has_all_blocks, saved.last_block), (1, true, 273));
     let (_target, other) = store_of(&chain_of(0, 0), options(30));
-    other.install(stage_backup_at(&other, &folder).unwrap()).unwrap();
+    other.install_generation(stage_backup_at(&other, &folder).unwrap()).unwrap();
     [1, 20, 273].into_iter().for_each(|number| chain.check_block(&other, number));
 }
 
@@ -266,17 +288,17 @@ fn backup_from_a_pruned_member_is_backfilled_from_an_archive_member() {
 fn member_with_an_older_log_position_cannot_overwrite_a_backup() {
     let (dir, store) = store_of(&chain_of(u64::MAX, 3), options(30));
     let folder = dir.path().join("backups");
-    let mut applied = store.applied();
+    let mut applied = store.applied_position();
     applied.position.as_mut().unwrap().index += 100;
-    store.apply(blockraft_storage::AppliedStep::blank(applied));
-    save(&mut store.donor(), &folder).unwrap();
+    store.apply(blockraft_storage::StateMachineStep::position_only(applied));
+    save(&mut store.state_transfer_donor(), &folder).unwrap();
     let before = contents(&folder);
     // A member that has missed a revert has a later head.
     for head in [3, 5] {
         let (_dir, stale) = store_of(&chain_of(u64::MAX, head), options(30));
-        let error = save(&mut stale.donor(), &folder).unwrap_err();
+        let error = save(&mut stale.state_transfer_donor(), &folder).unwrap_err();
         assert!(error.contains("it has applied the Raft log only up to entry"), "{error}");
         assert!(contents(&folder) == before);
     }
-    save(&mut store.donor(), &folder).unwrap();
+    save(&mut store.state_transfer_donor(), &folder).unwrap();
 }

@@ -12,28 +12,28 @@ use alloy_primitives::{
 };
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, ClusterGenesis,
-    CommittedBlock, LogPosition, MemoryState, PoolChange, PoolRecord, Receipt, SealedBlock,
-    SlotChange, StateDiff, StateError, StateReader, Transaction,
+    CommittedBlock, LogPosition, MemoryState, PoolTransactionRecord, Receipt, SealedBlock,
+    SlotChange, StateDiff, StateReadError, StateReader, StoredPoolChange, Transaction,
 };
 use blockraft_storage::{
-    AppliedStep, Identity, StorageError, Store, StoreOptions, init,
-    transfer::{Staged, backup::BackupReader},
+    NodeIdentity, StateMachineStep, StorageError, Store, StoreOptions, init_datadir,
+    transfer::{StagedGeneration, backup::BackupReader},
 };
-use blockraft_trie::{RootStream, assemble_root};
+use blockraft_trie::{StreamingRootBuilder, assemble_state_root};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 /// MDBX map size: large enough for every test, and small enough to open many stores.
 pub const MAP_BYTES: usize = 1 << 30;
-pub const IDENTITY: Identity = Identity { cluster_id: B256::repeat_byte(0xc1), node_id: 7 };
+pub const IDENTITY: NodeIdentity = NodeIdentity { cluster_id: B256::repeat_byte(0xc1), node_id: 7 };
 
 pub fn options(history_blocks: u64) -> StoreOptions {
     StoreOptions { history_blocks, map_bytes_max: MAP_BYTES, ..StoreOptions::default() }
 }
 
 /// Builds a generation for `store` from the backup file or folder at `path`.
-pub fn stage_backup_at(store: &Store, path: &Path) -> Result<Staged, StorageError> {
-    store.stage_from(BackupReader::open(path)?, &mut |_| {})
+pub fn stage_backup_at(store: &Store, path: &Path) -> Result<StagedGeneration, StorageError> {
+    store.stage_backup(BackupReader::open(path)?, &mut |_| {})
 }
 
 pub fn addresses() -> Vec<Address> {
@@ -65,27 +65,27 @@ pub fn genesis(shards: u8) -> ClusterGenesis {
 }
 
 /// A chain under construction, and the oracle of its state.
-pub struct Chain {
+pub struct ModelChain {
     pub genesis: ClusterGenesis,
     pub rng: SmallRng,
     has_large_blocks: bool,
     /// State after each block, from block 0.
     pub states: Vec<MemoryState>,
     /// The applied step of each block, from block 1.
-    pub steps: Vec<AppliedStep>,
+    pub steps: Vec<StateMachineStep>,
     /// All blocks, from block 0.
     pub blocks: Vec<Arc<SealedBlock>>,
-    pub pool: BTreeMap<AdmissionId, PoolRecord>,
+    pub pool: BTreeMap<AdmissionId, PoolTransactionRecord>,
     /// The pool after each block, from block 0.
-    pub pools: Vec<Vec<PoolRecord>>,
+    pub pools: Vec<Vec<PoolTransactionRecord>>,
     pub next_admission: u64,
 }
 
-impl Chain {
+impl ModelChain {
     pub fn new(seed: u64, shards: u8) -> Self {
         let genesis = genesis(shards);
         let mut state = MemoryState::default();
-        state.apply(&genesis.state());
+        state.apply(&genesis.to_state_diff());
         state.block_hashes.insert(0, genesis.hash());
         let block = SealedBlock {
             header: genesis.header.clone(),
@@ -113,7 +113,7 @@ impl Chain {
     }
 
     pub fn init(&self, datadir: &Path) {
-        init(datadir, &self.genesis, &IDENTITY).unwrap();
+        init_datadir(datadir, &self.genesis, &IDENTITY).unwrap();
     }
 
     pub fn head(&self) -> u64 {
@@ -121,12 +121,12 @@ impl Chain {
     }
 
     /// Adds a random block.
-    pub fn extend(&mut self) -> AppliedStep {
+    pub fn extend(&mut self) -> StateMachineStep {
         let diff = self.random_diff();
         self.extend_with(diff)
     }
 
-    pub fn extend_with(&mut self, diff: StateDiff) -> AppliedStep {
+    pub fn extend_with(&mut self, diff: StateDiff) -> StateMachineStep {
         let number = self.head() + 1;
         let is_large = self.has_large_blocks && number % 7 == 3;
         let count = self.rng.random_range(0..4) + if is_large { 40 } else { 0 };
@@ -157,7 +157,7 @@ impl Chain {
             transactions_root: blockraft_primitives::transactions_root(&transactions),
             receipts_root: blockraft_primitives::receipts_root(&transactions, &receipts),
             base_fee_per_gas: Some(7),
-            logs_bloom: blockraft_primitives::bloom_of(&receipts),
+            logs_bloom: blockraft_primitives::receipts_logs_bloom(&receipts),
             ommers_hash: proofs::calculate_ommers_root(&ommers),
             withdrawals_root: withdrawals
                 .as_ref()
@@ -168,9 +168,9 @@ impl Chain {
             SealedBlock { header: header.seal_slow(), transactions, receipts, ommers, withdrawals };
         let block = Arc::new(block);
         state.block_hashes.insert(number, block.hash());
-        let pool = self.random_pool_changes(number);
-        let step = AppliedStep {
-            applied: AppliedPosition {
+        let pool_changes = self.random_pool_changes(number);
+        let step = StateMachineStep {
+            applied_position: AppliedPosition {
                 position: Some(LogPosition { term: 3, leader: 1, index: 10 * number }),
                 membership: vec![1, 2, 3],
                 next_admission: AdmissionId(self.next_admission),
@@ -180,7 +180,7 @@ impl Chain {
                 diff: Arc::new(diff),
                 access_list: None,
             }),
-            pool,
+            pool_changes,
             settings: None,
             development: None,
         };
@@ -191,33 +191,33 @@ impl Chain {
         step
     }
 
-    fn random_pool_changes(&mut self, number: u64) -> Vec<PoolChange> {
+    fn random_pool_changes(&mut self, number: u64) -> Vec<StoredPoolChange> {
         let mut changes = Vec::new();
         for _ in 0..self.rng.random_range(0..4) {
             let id = AdmissionId(self.next_admission);
             self.next_admission += 1;
             let transaction = self.random_transaction();
-            let record = PoolRecord {
+            let record = PoolTransactionRecord {
                 id,
-                admitted_at: 10 * number - 1,
-                replaced_at: None,
+                admitted_at_index: 10 * number - 1,
+                replaced_at_index: None,
                 transaction,
-                place: None,
+                inherited_position: None,
             };
             self.pool.insert(id, record.clone());
-            changes.push(PoolChange::Put(record));
+            changes.push(StoredPoolChange::Put(record));
         }
         let ids: Vec<AdmissionId> = self.pool.keys().copied().collect();
         for id in ids {
             match self.rng.random_range(0..6) {
                 0 => {
                     self.pool.remove(&id);
-                    changes.push(PoolChange::Remove(id));
+                    changes.push(StoredPoolChange::Remove(id));
                 }
                 1 => {
                     let record = self.pool.get_mut(&id).unwrap();
-                    record.replaced_at = Some(10 * number);
-                    changes.push(PoolChange::Put(record.clone()));
+                    record.replaced_at_index = Some(10 * number);
+                    changes.push(StoredPoolChange::Put(record.clone()));
                 }
                 _ => {}
             }
@@ -313,7 +313,7 @@ impl Chain {
         &self,
         reader: &impl StateReader,
         number: u64,
-    ) -> Result<(), StateError> {
+    ) -> Result<(), StateReadError> {
         let expected = &self.states[number as usize];
         for address in addresses() {
             let account = reader.account(address)?;
@@ -344,7 +344,7 @@ impl Chain {
 
     /// Asserts that `state`, the result of a reverse diff, equals the model's state at block
     /// `number`.
-    pub fn check_same(&self, state: &MemoryState, number: u64) {
+    pub fn check_memory_state(&self, state: &MemoryState, number: u64) {
         let expected = &self.states[number as usize];
         let differing: Vec<_> = addresses()
             .into_iter()
@@ -359,18 +359,20 @@ impl Chain {
     /// Asserts that the store's blocks and states match the model, up to the store's head.
     pub fn check_store(&self, store: &Store, oldest: u64) {
         let head = store.head().number;
-        assert_eq!(store.oldest_state(), oldest);
+        assert_eq!(store.oldest_state_block(), oldest);
         for number in 0..=head {
-            match store.view(number) {
+            match store.state_view(number) {
                 Ok(view) if number >= oldest => self.check_state(&view, number),
-                Err(StateError::Pruned { requested, oldest: reported }) if number < oldest => {
+                Err(StateReadError::Pruned { requested, oldest: reported }) if number < oldest => {
                     assert_eq!((requested, reported), (number, oldest));
                 }
                 other => panic!("view at {number}, oldest {oldest}: {other:?}"),
             }
             self.check_block(store, number);
         }
-        assert!(matches!(store.view(head + 1), Err(StateError::UnknownBlock(n)) if n == head + 1));
+        assert!(
+            matches!(store.state_view(head + 1), Err(StateReadError::UnknownBlock(n)) if n == head + 1)
+        );
         assert_eq!(store.block(head + 1).unwrap(), None);
         assert_eq!(store.header(head + 1).unwrap(), None);
     }
@@ -379,9 +381,9 @@ impl Chain {
         let block = &self.blocks[number as usize];
         assert_eq!(store.block(number).unwrap().as_ref(), Some(block));
         assert_eq!(store.header(number).unwrap().as_ref(), Some(&block.header));
-        assert_eq!(store.number_of(&block.hash()).unwrap(), Some(number));
+        assert_eq!(store.block_number_by_hash(&block.hash()).unwrap(), Some(number));
         for (index, tx) in block.transactions.iter().enumerate() {
-            let location = store.transaction(tx.tx_hash()).unwrap().unwrap();
+            let location = store.transaction_location(tx.tx_hash()).unwrap().unwrap();
             assert_eq!((location.block, location.index), (number, index));
         }
     }
@@ -389,9 +391,9 @@ impl Chain {
     /// Asserts that the persisted flat state, from which a trie is built, equals the model's state
     /// at block `number`.
     pub fn check_flat_state(&self, store: &Store, number: u64) {
-        self.check_walk(store, u64::MAX, number);
-        for number in store.oldest_state()..=number {
-            let view = store.view(number).unwrap();
+        self.check_flat_state_at(store, u64::MAX, number);
+        for number in store.oldest_state_block()..=number {
+            let view = store.state_view(number).unwrap();
             let expected = &self.states[number as usize];
             for address in addresses() {
                 let has_storage = view.has_storage(address).unwrap();
@@ -402,14 +404,14 @@ impl Chain {
 
     /// Asserts that the flat state at a block below the persisted head matches the model.
     pub fn check_past_state(&self, store: &Store, number: u64) {
-        self.check_walk(store, number, number);
+        self.check_flat_state_at(store, number, number);
     }
 
     /// Asserts that the flat state read at block `read_at` equals the model's state at block
     /// `number`.
-    fn check_walk(&self, store: &Store, read_at: u64, number: u64) {
+    fn check_flat_state_at(&self, store: &Store, read_at: u64, number: u64) {
         let expected = &self.states[number as usize];
-        let trie_store = store.trie();
+        let trie_store = store.trie_store();
         let mut found = Vec::new();
         let highest = B256::repeat_byte(0xff);
         for partition in 0..=255 {
@@ -421,14 +423,14 @@ impl Chain {
                 found.push((hashed, account, has_storage));
                 true
             };
-            trie_store.accounts(read_at, from, to, &mut visit).unwrap();
+            trie_store.visit_accounts(read_at, from, to, &mut visit).unwrap();
         }
         assert!(found.is_sorted_by(|a, b| a.0 < b.0));
         let mut accounts = BTreeMap::new();
         for (hashed, account, has_storage) in found {
             let mut slots = BTreeMap::new();
             let mut visit = |slot, value| slots.insert(slot, value).is_none();
-            trie_store.slots(read_at, hashed, B256::ZERO, highest, &mut visit).unwrap();
+            trie_store.visit_slots(read_at, hashed, B256::ZERO, highest, &mut visit).unwrap();
             assert_eq!(has_storage, !slots.is_empty());
             accounts.insert(hashed, (account, slots));
         }
@@ -446,7 +448,7 @@ impl Chain {
 }
 
 fn state_root(state: &MemoryState) -> B256 {
-    let mut streams: Vec<_> = (0..=u8::MAX).map(RootStream::new).collect();
+    let mut streams: Vec<_> = (0..=u8::MAX).map(StreamingRootBuilder::new).collect();
     let accounts = state.accounts.iter().map(|entry| (keccak256(entry.0), entry));
     for (hashed, (address, account)) in accounts.collect::<BTreeMap<_, _>>() {
         let stream = &mut streams[usize::from(hashed[0])];
@@ -457,7 +459,8 @@ fn state_root(state: &MemoryState) -> B256 {
         }
         stream.add_account(hashed, account).unwrap();
     }
-    assemble_root(&streams.into_iter().map(RootStream::finish).collect::<Vec<_>>()).unwrap()
+    assemble_state_root(&streams.into_iter().map(StreamingRootBuilder::finish).collect::<Vec<_>>())
+        .unwrap()
 }
 
 /// Runs the calling test again in a process of its own, because fail points are global. Returns

@@ -1,8 +1,10 @@
 //! An edit of a directory's `genesis.json` is refused exactly if it changes the rules.
 
-use crate::common::{Chain, IDENTITY, options};
+use crate::common::{IDENTITY, ModelChain, options};
 use blockraft_primitives::ClusterGenesis;
-use blockraft_storage::{Maintenance, Store, init, transfer::backup::save_to_file};
+use blockraft_storage::{
+    MaintenanceStore, Store, init_datadir, transfer::backup::save_backup_to_file,
+};
 use serde_json::{Value, json};
 use std::{fs, path::Path, time::Duration};
 use tempfile::TempDir;
@@ -17,7 +19,7 @@ fn edit(datadir: &Path, key: &str, value: Value) {
 
 #[test]
 fn chain_config_edited_in_the_stored_genesis_file_is_reported_wherever_it_is_loaded() {
-    let chain = Chain::new(1, 1);
+    let chain = ModelChain::new(1, 1);
     let dir = TempDir::new().unwrap();
     chain.init(dir.path());
     let original = fs::read(dir.path().join("genesis.json")).unwrap();
@@ -29,16 +31,20 @@ fn chain_config_edited_in_the_stored_genesis_file_is_reported_wherever_it_is_loa
         ("config.blockraft.codeSizeLimit", json!(100)),
         ("gasLimit", json!("0x100000")),
     ] {
-        let mut store = Store::open_with(dir.path(), options(8)).unwrap();
+        let mut store = Store::open_with_options(dir.path(), options(8)).unwrap();
         store.set_node_id(IDENTITY.node_id).unwrap();
         edit(dir.path(), key, value);
-        let saved = save_to_file(&mut store.donor(), &dir.path().join("backup"), &mut |_| {});
+        let saved = save_backup_to_file(
+            &mut store.state_transfer_donor(),
+            &dir.path().join("backup"),
+            &mut |_| {},
+        );
         drop(store);
         for error in [
             saved.unwrap_err().to_string(),
-            Store::open_with(dir.path(), options(8)).unwrap_err().to_string(),
-            Maintenance::open(dir.path(), options(8)).unwrap_err().to_string(),
-            init(dir.path(), &chain.genesis, &IDENTITY).unwrap_err().to_string(),
+            Store::open_with_options(dir.path(), options(8)).unwrap_err().to_string(),
+            MaintenanceStore::open(dir.path(), options(8)).unwrap_err().to_string(),
+            init_datadir(dir.path(), &chain.genesis, &IDENTITY).unwrap_err().to_string(),
         ] {
             assert!(error.contains(key) && error.contains("blockraft settings set"), "{error}");
         }
@@ -48,7 +54,7 @@ fn chain_config_edited_in_the_stored_genesis_file_is_reported_wherever_it_is_loa
 
 #[test]
 fn genesis_keys_without_effect_can_be_edited() {
-    let chain = Chain::new(2, 1);
+    let chain = ModelChain::new(2, 1);
     let dir = TempDir::new().unwrap();
     chain.init(dir.path());
     for (key, value) in [
@@ -59,41 +65,41 @@ fn genesis_keys_without_effect_can_be_edited() {
         ("config.blockraft.gasless", json!(false)),
     ] {
         edit(dir.path(), key, value);
-        Store::open_with(dir.path(), options(8)).expect(key);
+        Store::open_with_options(dir.path(), options(8)).expect(key);
     }
     let path = dir.path().join("genesis.json");
     fs::write(&path, format!("\u{feff}{}", fs::read_to_string(&path).unwrap())).unwrap();
-    let read = blockraft_storage::read_genesis(dir.path()).unwrap().unwrap();
+    let read = blockraft_storage::read_stored_genesis(dir.path()).unwrap().unwrap();
     assert_eq!(read.genesis.config, chain.genesis.genesis.config);
 }
 
 #[test]
 fn edited_genesis_accounts_are_rejected_unless_an_older_release_accepted_them() {
-    let chain = Chain::new(4, 1);
+    let chain = ModelChain::new(4, 1);
     let dir = TempDir::new().unwrap();
     chain.init(dir.path());
     edit(dir.path(), "alloc", json!({}));
-    let error = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
+    let error = Store::open_with_options(dir.path(), options(8)).unwrap_err().to_string();
     assert!(error.contains("alloc: other accounts"), "{error}");
     fs::write(dir.path().join("identity"), json!(IDENTITY).to_string()).unwrap();
     for _ in 0..2 {
-        chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
+        chain.check_store(&Store::open_with_options(dir.path(), options(8)).unwrap(), 0);
     }
     edit(dir.path(), "config.homesteadBlock", json!(100));
-    let error = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
+    let error = Store::open_with_options(dir.path(), options(8)).unwrap_err().to_string();
     assert!(error.contains("config.homesteadBlock: 100"), "{error}");
 }
 
 #[test]
 fn legacy_directory_pins_its_genesis_rules_at_first_start() {
-    let chain = Chain::new(3, 1);
+    let chain = ModelChain::new(3, 1);
     let dir = TempDir::new().unwrap();
     chain.init(dir.path());
     fs::write(dir.path().join("identity"), json!(IDENTITY).to_string()).unwrap();
     edit(dir.path(), "config.homesteadBlock", json!(100));
-    assert_eq!(*Store::open_with(dir.path(), options(8)).unwrap().identity(), IDENTITY);
+    assert_eq!(*Store::open_with_options(dir.path(), options(8)).unwrap().identity(), IDENTITY);
     edit(dir.path(), "config.homesteadBlock", json!(200));
-    let error = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
+    let error = Store::open_with_options(dir.path(), options(8)).unwrap_err().to_string();
     assert!(error.contains("config.homesteadBlock: 200, not 100"), "{error}");
 }
 
@@ -104,7 +110,7 @@ fn large_genesis_alloc_is_verified_again_only_when_the_file_mtime_changes() {
     let file = json!({ "config": { "chainId": 7 }, "gasLimit": "0x100000", "alloc": alloc });
     let genesis = ClusterGenesis::from_file(file.to_string().as_bytes()).unwrap();
     let dir = TempDir::new().unwrap();
-    init(dir.path(), &genesis, &IDENTITY).unwrap();
+    init_datadir(dir.path(), &genesis, &IDENTITY).unwrap();
     let path = dir.path().join("genesis.json");
     let original = fs::read_to_string(&path).unwrap();
     let created = path.metadata().unwrap().modified().unwrap();
@@ -122,7 +128,7 @@ fn large_genesis_alloc_is_verified_again_only_when_the_file_mtime_changes() {
             .unwrap()
             .set_modified(created + Duration::from_secs(seconds))
             .unwrap();
-        let error = Store::open_with(dir.path(), options(8)).err().map(|it| it.to_string());
+        let error = Store::open_with_options(dir.path(), options(8)).err().map(|it| it.to_string());
         assert_eq!(
             error.map(|it| it.contains("alloc: other accounts")),
             is_refused.then_some(true),

@@ -1,17 +1,17 @@
 //! Tests on a full file system: no data is lost, reads continue, and writes resume once there is
 //! space.
 
-use crate::common::{Chain, stage_backup_at};
+use crate::common::{ModelChain, stage_backup_at};
 use blockraft_storage::{
-    LogRecord, Maintenance, PlainTables, StorageError, Store, StoreOptions,
-    transfer::backup::save_to_file,
+    MaintenanceStore, MdbxBaselineTables, RaftLogRecord, StorageError, Store, StoreOptions,
+    transfer::backup::save_backup_to_file,
 };
-use blockraft_test_support::skip;
+use blockraft_test_support::report_skipped_test;
 use std::{fs, path::Path, process::Command};
 use tempfile::TempDir;
 
 /// The requirement of all tests in this file.
-const MOUNTING: &str = "the right to mount a tmpfs";
+const MOUNT_REQUIREMENT: &str = "the right to mount a tmpfs";
 
 /// A file system of a few MiB in memory; unmounted when dropped.
 struct SmallDisk(TempDir);
@@ -42,9 +42,9 @@ impl Drop for SmallDisk {
 #[test]
 fn full_disk_loses_no_data_and_recovers_when_space_is_freed() {
     let Some(disk) = SmallDisk::mount(192) else {
-        return skip(MOUNTING, None);
+        return report_skipped_test(MOUNT_REQUIREMENT, None);
     };
-    let mut chain = Chain::new(31, 2);
+    let mut chain = ModelChain::new(31, 2);
     let datadir = disk.path().join("data");
     chain.init(&datadir);
     let options = StoreOptions {
@@ -52,16 +52,16 @@ fn full_disk_loses_no_data_and_recovers_when_space_is_freed() {
         map_bytes_max: 1 << 28,
         ..StoreOptions::default()
     };
-    let store = Store::open_with(&datadir, options).unwrap();
+    let store = Store::open_with_options(&datadir, options).unwrap();
     for _ in 0..20 {
         store.apply(chain.extend());
     }
     store.persist().unwrap();
-    let durable = store.persisted();
+    let durable = store.persisted_position();
 
     // Another program takes the rest of the disk.
     let filler = disk.path().join("filler");
-    fill(&filler);
+    fill_disk(&filler);
     let full = (0..400).find_map(|_| {
         for _ in 0..20 {
             store.apply(chain.extend());
@@ -70,23 +70,23 @@ fn full_disk_loses_no_data_and_recovers_when_space_is_freed() {
     });
     let full = full.expect("no page can be written any more");
     assert!(matches!(full, StorageError::DiskFull { .. }), "{full:?}");
-    assert!(full.is_full());
-    assert!(store.persist().unwrap_err().is_full(), "still full");
-    assert!(store.backlog().blocks > 0, "what was not written stays queued");
+    assert!(full.is_out_of_space());
+    assert!(store.persist().unwrap_err().is_out_of_space(), "still full");
+    assert!(store.unpersisted_backlog().block_count > 0, "what was not written stays queued");
     let head = store.head().number;
     for number in [0, 10, 20, head / 2, head] {
-        chain.check_state(&store.view(number).unwrap(), number);
+        chain.check_state(&store.state_view(number).unwrap(), number);
         chain.check_block(&store, number);
     }
-    assert!(store.persisted().position >= durable.position);
+    assert!(store.persisted_position().position >= durable.position);
 
-    empty(&filler);
-    while store.backlog().blocks > 0 {
+    truncate_file(&filler);
+    while store.unpersisted_backlog().block_count > 0 {
         store.persist().unwrap();
     }
     chain.check_store(&store, 0);
     drop(store);
-    let store = Store::open_with(&datadir, options).unwrap();
+    let store = Store::open_with_options(&datadir, options).unwrap();
     assert_eq!(store.head().number, head);
     chain.check_flat_state(&store, head);
 }
@@ -94,9 +94,9 @@ fn full_disk_loses_no_data_and_recovers_when_space_is_freed() {
 #[test]
 fn state_download_reserves_disk_space_for_the_log() {
     let Some(disk) = SmallDisk::mount(192) else {
-        return skip(MOUNTING, None);
+        return report_skipped_test(MOUNT_REQUIREMENT, None);
     };
-    let mut chain = Chain::new(32, 2);
+    let mut chain = ModelChain::new(32, 2);
     let datadir = disk.path().join("data");
     chain.init(&datadir);
     let store = Store::open(&datadir).unwrap();
@@ -106,15 +106,18 @@ fn state_download_reserves_disk_space_for_the_log() {
     };
     extend();
     let file = disk.path().join("backup");
-    save_to_file(&mut store.donor(), &file, &mut |_| {}).unwrap();
+    save_backup_to_file(&mut store.state_transfer_donor(), &file, &mut |_| {}).unwrap();
     let filler = disk.path().join("filler");
-    let free = store.disk_space().unwrap().free;
+    let free = store.disk_space().unwrap().free_bytes;
     fs::write(&filler, vec![7; (free - (50 << 20)) as usize]).unwrap();
     let refused = stage_backup_at(&store, &file).unwrap_err();
-    assert!(matches!(refused, StorageError::NoRoom { .. }) && refused.is_full(), "{refused:?}");
+    assert!(
+        matches!(refused, StorageError::InsufficientSpace { .. }) && refused.is_out_of_space(),
+        "{refused:?}"
+    );
     extend();
 
-    empty(&filler);
+    truncate_file(&filler);
     let staged = stage_backup_at(&store, &file).unwrap();
     assert!(staged.store().head().number > 0);
 }
@@ -122,46 +125,46 @@ fn state_download_reserves_disk_space_for_the_log() {
 #[test]
 fn startup_on_a_full_disk_reports_the_volume_and_required_space() {
     let Some(disk) = SmallDisk::mount(64) else {
-        return skip(MOUNTING, None);
+        return report_skipped_test(MOUNT_REQUIREMENT, None);
     };
-    let chain = Chain::new(33, 2);
+    let chain = ModelChain::new(33, 2);
     let datadir = disk.path().join("data");
     chain.init(&datadir);
     drop(Store::open(&datadir).unwrap());
     let filler = disk.path().join("filler");
-    fill(&filler);
+    fill_disk(&filler);
     let refused = Store::open(&datadir).unwrap_err().to_string();
     assert!(refused.starts_with(&datadir.display().to_string()), "{refused}");
     assert!(refused.ends_with("0 MiB are free, 8 MiB are needed"), "{refused}");
     // Tools that look at the directory write through memory maps, too.
-    let refused = Maintenance::open(&datadir, StoreOptions::default()).unwrap_err();
-    assert!(refused.is_full(), "{refused:?}");
-    empty(&filler);
+    let refused = MaintenanceStore::open(&datadir, StoreOptions::default()).unwrap_err();
+    assert!(refused.is_out_of_space(), "{refused:?}");
+    truncate_file(&filler);
     Store::open(&datadir).unwrap();
 }
 
 #[test]
 fn log_append_can_be_retried_after_disk_space_is_freed() {
     let Some(disk) = SmallDisk::mount(64) else {
-        return skip(MOUNTING, None);
+        return report_skipped_test(MOUNT_REQUIREMENT, None);
     };
-    let chain = Chain::new(34, 1);
+    let chain = ModelChain::new(34, 1);
     let datadir = disk.path().join("data");
     chain.init(&datadir);
     let store = Store::open(&datadir).unwrap();
     let log = store.raft_log();
     let filler = disk.path().join("filler");
-    fill(&filler);
-    let record = |index| LogRecord { index, bytes: vec![index as u8; 300_000].into() };
+    fill_disk(&filler);
+    let record = |index| RaftLogRecord { index, bytes: vec![index as u8; 300_000].into() };
     let mut next = 0;
     let mut refused = None;
     while refused.is_none() {
         refused = log.append(&[record(next)]).err();
         next += u64::from(refused.is_none());
     }
-    assert!(refused.unwrap().is_full());
-    assert!(log.append(&[record(next)]).unwrap_err().is_full());
-    empty(&filler);
+    assert!(refused.unwrap().is_out_of_space());
+    assert!(log.append(&[record(next)]).unwrap_err().is_out_of_space());
+    truncate_file(&filler);
     log.append(&[record(next)]).unwrap();
     drop((log, store));
     let log = Store::open(&datadir).unwrap().raft_log();
@@ -172,22 +175,22 @@ fn log_append_can_be_retried_after_disk_space_is_freed() {
 #[test]
 fn partial_write_is_treated_as_a_full_disk() {
     let Some(disk) = SmallDisk::mount(64) else {
-        return skip(MOUNTING, None);
+        return report_skipped_test(MOUNT_REQUIREMENT, None);
     };
     let datadir = disk.path().join("data");
-    Chain::new(35, 1).init(&datadir);
+    ModelChain::new(35, 1).init(&datadir);
     let store = Store::open(&datadir).unwrap();
     let log = store.raft_log();
     let filler = disk.path().join("filler");
     let spare = disk.path().join("spare");
     fs::write(&spare, vec![7; 40_000]).unwrap();
-    fill(&filler);
-    empty(&spare);
-    let record = |index| LogRecord { index, bytes: vec![index as u8; 1000].into() };
+    fill_disk(&filler);
+    truncate_file(&spare);
+    let record = |index| RaftLogRecord { index, bytes: vec![index as u8; 1000].into() };
     let records: Vec<_> = (0..500).map(record).collect();
     let error = log.append(&records).unwrap_err();
-    assert!(error.is_full(), "{error}");
-    empty(&filler);
+    assert!(error.is_out_of_space(), "{error}");
+    truncate_file(&filler);
     log.append(&records).unwrap();
     drop((log, store));
     let log = Store::open(&datadir).unwrap().raft_log();
@@ -197,28 +200,28 @@ fn partial_write_is_treated_as_a_full_disk() {
 #[test]
 fn running_out_of_space_during_page_spill_is_treated_as_a_full_disk() {
     let Some(disk) = SmallDisk::mount(96) else {
-        return skip(MOUNTING, None);
+        return report_skipped_test(MOUNT_REQUIREMENT, None);
     };
-    let tables = PlainTables::open(&disk.path().join("tables"), 1 << 28).unwrap();
+    let tables = MdbxBaselineTables::open(&disk.path().join("tables"), 1 << 28).unwrap();
     let filler = disk.path().join("filler");
     let spare = disk.path().join("spare");
     fs::write(&spare, vec![7; 21_000_000]).unwrap();
-    fill(&filler);
-    empty(&spare);
+    fill_disk(&filler);
+    truncate_file(&spare);
     let records: Vec<_> = (0..40_000_u32).map(|key| (key.to_be_bytes(), [7; 1000])).collect();
     let write = || tables.upsert(&records, &records[..0]);
     let error = write().unwrap_err();
-    assert!(error.is_full(), "{error}");
-    assert_eq!(tables.read(&records[0].0).unwrap(), None);
-    empty(&filler);
+    assert!(error.is_out_of_space(), "{error}");
+    assert_eq!(tables.read_account(&records[0].0).unwrap(), None);
+    truncate_file(&filler);
     write().unwrap();
-    assert!(records.iter().all(|(key, value)| tables.read(key).unwrap().unwrap() == value));
+    assert!(records.iter().all(|(key, value)| tables.read_account(key).unwrap().unwrap() == value));
 }
 
 #[test]
 fn migration_on_a_full_disk_reports_the_remedy_and_resumes_later() {
     let Some(disk) = SmallDisk::mount(160) else {
-        return skip(MOUNTING, None);
+        return report_skipped_test(MOUNT_REQUIREMENT, None);
     };
     let archive =
         concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/compat/850412d/dev-clean.tar.zst");
@@ -226,17 +229,17 @@ fn migration_on_a_full_disk_reports_the_remedy_and_resumes_later() {
         Command::new("tar").args(["--zstd", "-xf", archive, "-C"]).arg(disk.path()).status();
     assert!(unpacked.unwrap().success());
     let filler = disk.path().join("filler");
-    fill(&filler);
+    fill_disk(&filler);
     let filler = fs::File::options().write(true).open(filler).unwrap();
     let release = |bytes| filler.set_len(filler.metadata().unwrap().len() - bytes).unwrap();
-    release(blockraft_primitives::limits::START_DISK_BYTES_MIN);
+    release(blockraft_primitives::limits::STARTUP_FREE_DISK_BYTES_MIN);
 
     let mut messages = Vec::new();
     let store = loop {
         match Store::open(&disk.path().join("data")) {
             Ok(store) => break store,
             Err(error) => {
-                assert!(error.is_full(), "{error}");
+                assert!(error.is_out_of_space(), "{error}");
                 messages.push(error.to_string());
                 release(16 << 10);
             }
@@ -249,7 +252,7 @@ fn migration_on_a_full_disk_reports_the_remedy_and_resumes_later() {
 }
 
 /// Writes until not even one byte more fits.
-fn fill(path: &Path) {
+fn fill_disk(path: &Path) {
     use std::io::Write;
     let mut file = fs::File::create(path).unwrap();
     for size in [1 << 20, 4096, 1] {
@@ -260,6 +263,6 @@ fn fill(path: &Path) {
 
 /// Frees a file's space by truncating it. Removing it would not free the space while a child that
 /// another test is starting has a copy of its descriptor.
-fn empty(path: &Path) {
+fn truncate_file(path: &Path) {
     fs::write(path, []).unwrap();
 }

@@ -1,9 +1,11 @@
 //! Opening a directory deletes no generation until the remaining one is known to be the newest, and
 //! generations stay on their volumes.
 
-use crate::common::{Chain, IDENTITY, options, stage_backup_at};
-use blockraft_storage::{Maintenance, Staging, Store, transfer::backup::save_to_file};
-use blockraft_test_support::ForeignFiles;
+use crate::common::{IDENTITY, ModelChain, options, stage_backup_at};
+use blockraft_storage::{
+    MaintenanceStore, StagingDataDir, Store, transfer::backup::save_backup_to_file,
+};
+use blockraft_test_support::ForeignFileCanaries;
 use std::{
     fs,
     os::unix::fs::symlink,
@@ -13,22 +15,22 @@ use std::{
 use tempfile::TempDir;
 
 /// Returns a chain of six blocks, and a folder with its backup.
-fn backup() -> (Chain, TempDir, PathBuf) {
-    let mut chain = Chain::new(41, 1);
+fn backup() -> (ModelChain, TempDir, PathBuf) {
+    let mut chain = ModelChain::new(41, 1);
     let dir = TempDir::new().unwrap();
     chain.init(dir.path());
-    let store = Store::open_with(dir.path(), options(8)).unwrap();
+    let store = Store::open_with_options(dir.path(), options(8)).unwrap();
     (0..6).for_each(|_| store.apply(chain.extend()));
     let file = dir.path().join("backup");
-    save_to_file(&mut store.donor(), &file, &mut |_| {}).unwrap();
+    save_backup_to_file(&mut store.state_transfer_donor(), &file, &mut |_| {}).unwrap();
     (chain, dir, file)
 }
 
 /// Installs a backup and purges the log up to it, as a state transfer does.
 fn install(datadir: &Path, backup: &Path) {
-    let store = Store::open_with(datadir, options(8)).unwrap();
-    store.install(stage_backup_at(&store, backup).unwrap()).unwrap();
-    store.raft_log().purge_to(store.applied().position.unwrap().index, b"purged").unwrap();
+    let store = Store::open_with_options(datadir, options(8)).unwrap();
+    store.install_generation(stage_backup_at(&store, backup).unwrap()).unwrap();
+    store.raft_log().purge_to(store.applied_position().position.unwrap().index, b"purged").unwrap();
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -62,8 +64,8 @@ fn invalid_pointer_to_the_active_database_directory_is_reported_and_nothing_is_d
                 .unwrap();
             let before = names(dir.path());
             for error in [
-                Store::open_with(dir.path(), options(8)).unwrap_err(),
-                Maintenance::open(dir.path(), options(8)).unwrap_err(),
+                Store::open_with_options(dir.path(), options(8)).unwrap_err(),
+                MaintenanceStore::open(dir.path(), options(8)).unwrap_err(),
             ] {
                 let error = error.to_string();
                 assert!(error.contains("CURRENT") && error.contains("the number 1"), "{error}");
@@ -71,7 +73,7 @@ fn invalid_pointer_to_the_active_database_directory_is_reported_and_nothing_is_d
             assert_eq!(names(dir.path()), before);
         }
         fs::write(&current, "1\n").unwrap();
-        chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
+        chain.check_store(&Store::open_with_options(dir.path(), options(8)).unwrap(), 0);
         assert!(!dir.path().join("chain").exists());
     }
 }
@@ -82,7 +84,7 @@ fn opening_an_outdated_block_database_fails_instead_of_irrecoverably_unwinding_s
     let file = dir.path().join("chain/mdbx.dat");
     let older = dir.path().join("older");
     copy(&file, &older);
-    let store = Store::open_with(dir.path(), options(8)).unwrap();
+    let store = Store::open_with_options(dir.path(), options(8)).unwrap();
     store.apply(chain.extend());
     store.persist().unwrap();
     store.raft_log().purge_to(70, b"purged").unwrap();
@@ -90,10 +92,10 @@ fn opening_an_outdated_block_database_fails_instead_of_irrecoverably_unwinding_s
 
     let newer = dir.path().join("newer");
     fs::rename(&file, &newer).and_then(|()| fs::rename(&older, &file)).unwrap();
-    let error = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
+    let error = Store::open_with_options(dir.path(), options(8)).unwrap_err().to_string();
     assert!(error.contains("chain/mdbx.dat is corrupt: it is an older copy"), "{error}");
     fs::rename(&newer, &file).unwrap();
-    chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
+    chain.check_store(&Store::open_with_options(dir.path(), options(8)).unwrap(), 0);
 }
 
 /// A link to a folder stands in for a mount point, which only root can make. Neither can be removed
@@ -107,7 +109,7 @@ fn chain_database_stays_on_its_disk_volume_through_state_syncs_and_restores() {
     chain.init(dir.path());
     assert!(volume.path().join("mdbx.dat").exists());
     let check = |generation: &str| {
-        chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
+        chain.check_store(&Store::open_with_options(dir.path(), options(8)).unwrap(), 0);
         assert_eq!(names(volume.path()), [generation]);
         let current = fs::read_to_string(dir.path().join("CURRENT")).unwrap();
         assert!(current.trim().parse::<u64>().is_err(), "earlier releases must refuse it");
@@ -117,9 +119,9 @@ fn chain_database_stays_on_its_disk_volume_through_state_syncs_and_restores() {
         install(dir.path(), &file);
         check(generation);
     }
-    let staging = Staging::begin(dir.path(), &chain.genesis, &IDENTITY).unwrap();
+    let staging = StagingDataDir::create(dir.path(), &chain.genesis, &IDENTITY).unwrap();
     install(staging.path(), &file);
-    staging.adopt().unwrap();
+    staging.install().unwrap();
     check("generation-1");
 }
 
@@ -127,13 +129,14 @@ fn chain_database_stays_on_its_disk_volume_through_state_syncs_and_restores() {
 fn unrelated_files_survive_every_database_replacement() {
     let (chain, _backups, file) = backup();
     let restore = |datadir: &Path| {
-        let staging = Staging::begin(datadir, &chain.genesis, &IDENTITY).unwrap();
+        let staging = StagingDataDir::create(datadir, &chain.genesis, &IDENTITY).unwrap();
         install(staging.path(), &file);
-        staging.adopt().unwrap();
+        staging.install().unwrap();
     };
     let transfer = |datadir: &Path| install(datadir, &file);
     let init = |datadir: &Path| chain.init(datadir);
-    let compact = |datadir: &Path| assert!(blockraft_storage::compact(datadir, |_| {}).is_ok());
+    let compact =
+        |datadir: &Path| assert!(blockraft_storage::compact_datadir(datadir, |_| {}).is_ok());
     let steps: [&dyn Fn(&Path); 6] = [&init, &transfer, &compact, &transfer, &restore, &transfer];
     for linked in [&[][..], &["log", "chain", "state-00"]] {
         let dir = TempDir::new().unwrap();
@@ -146,18 +149,18 @@ fn unrelated_files_survive_every_database_replacement() {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
         for step in steps {
-            let foreign = ForeignFiles::plant(dir.path());
+            let foreign = ForeignFileCanaries::plant(dir.path());
             step(dir.path());
-            drop(Maintenance::open(dir.path(), options(8)).unwrap());
-            drop(Store::open_with(dir.path(), options(8)).unwrap());
-            foreign.check().unwrap();
+            drop(MaintenanceStore::open(dir.path(), options(8)).unwrap());
+            drop(Store::open_with_options(dir.path(), options(8)).unwrap());
+            foreign.verify_intact().unwrap();
         }
-        chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
+        chain.check_store(&Store::open_with_options(dir.path(), options(8)).unwrap(), 0);
         assert!(!dir.path().join("generation-1/chain/mdbx.dat").exists());
         assert_eq!(dir.path().join("generation-2/chain").is_symlink(), !linked.is_empty());
 
         fs::remove_file(dir.path().join("genesis.json")).unwrap();
-        let refused = Staging::begin(dir.path(), &chain.genesis, &IDENTITY).unwrap_err();
+        let refused = StagingDataDir::create(dir.path(), &chain.genesis, &IDENTITY).unwrap_err();
         assert!(refused.to_string().contains("the directory holds a chain"), "{refused}");
     }
 }

@@ -1,25 +1,28 @@
 //! The database on disk is never ahead of the log, and a log that ends before it is reported.
 
-use crate::common::{Chain, options};
+use crate::common::{ModelChain, options};
 use blockraft_primitives::{AppliedPosition, LogPosition};
-use blockraft_storage::{AppliedStep, LogRecord, Maintenance, Store};
+use blockraft_storage::{MaintenanceStore, RaftLogRecord, StateMachineStep, Store};
 use std::{fs, path::Path, thread};
 use tempfile::TempDir;
 
-fn record(index: u64) -> LogRecord {
-    LogRecord { index, bytes: b"entry".to_vec().into() }
+fn record(index: u64) -> RaftLogRecord {
+    RaftLogRecord { index, bytes: b"entry".to_vec().into() }
 }
 
 fn apply(store: &Store, index: u64) {
     let position = Some(LogPosition { term: 1, leader: 0, index });
-    store.apply(AppliedStep::blank(AppliedPosition { position, ..store.applied() }));
+    store.apply(StateMachineStep::position_only(AppliedPosition {
+        position,
+        ..store.applied_position()
+    }));
 }
 
 /// Returns a directory whose log and database both end at entry 0.
 fn directory() -> (TempDir, Store) {
     let dir = TempDir::new().unwrap();
-    Chain::new(1, 1).init(dir.path());
-    let store = Store::open_with(dir.path(), options(8)).unwrap();
+    ModelChain::new(1, 1).init(dir.path());
+    let store = Store::open_with_options(dir.path(), options(8)).unwrap();
     store.raft_log().append(&[record(0)]).unwrap();
     apply(&store, 0);
     store.persist().unwrap();
@@ -27,7 +30,7 @@ fn directory() -> (TempDir, Store) {
 }
 
 fn problems(dir: &Path) -> Vec<String> {
-    let damage = Maintenance::open(dir, options(8)).unwrap().check();
+    let damage = MaintenanceStore::open(dir, options(8)).unwrap().quick_damage_check();
     damage.into_iter().map(|damage| damage.problem).collect()
 }
 
@@ -73,11 +76,11 @@ fn log_behind_the_database_is_corruption_except_during_snapshot_install() {
     let is_named = |text: &String| text.contains("0000000001.wal") && text.contains("entry 7");
     assert!(found.len() == 1 && is_named(&found[0]), "{found:?}");
 
-    let log = || Store::open_with(dir.path(), options(8)).unwrap().raft_log();
-    log().begin_install(7).unwrap();
+    let log = || Store::open_with_options(dir.path(), options(8)).unwrap().raft_log();
+    log().start_snapshot_install(7).unwrap();
     assert_eq!(problems(dir.path()), [""; 0]);
     log().purge_to(7, b"id").unwrap();
-    assert_eq!(log().installing(), None);
+    assert_eq!(log().installing_snapshot_index(), None);
     assert_eq!(problems(dir.path()), [""; 0]);
 }
 

@@ -1,11 +1,12 @@
 //! Blocks in segments against a model: sealing, unwinding, pruning, damage and crashes.
 
-use crate::common::{Chain, addresses, options, passes_in_own_process, topics};
+use crate::common::{ModelChain, addresses, options, passes_in_own_process, topics};
 use alloy_consensus::Transaction as _;
 use blockraft_primitives::SealedBlock;
 use blockraft_storage::{
-    AppliedStep, BlockRecord, BlockScrub, Damage, IncludedTransaction, LogMatcher, LogQuery, Order,
-    Sealing, Selector, StorageError, Store, StoreOptions, compact,
+    BlockRecord, BlockScrubCursor, DamageReport, EventLogMatcher, EventLogQuery,
+    IncludedTransaction, SearchOrder, SegmentSealPolicy, StateMachineStep, StorageError, Store,
+    StoreOptions, TransactionSelector, compact_datadir,
 };
 use rand::Rng;
 use std::{
@@ -15,19 +16,19 @@ use std::{
 };
 use tempfile::TempDir;
 
-fn open(chain: &Chain, options: StoreOptions) -> (TempDir, Store) {
+fn open(chain: &ModelChain, options: StoreOptions) -> (TempDir, Store) {
     let dir = TempDir::new().unwrap();
     chain.init(dir.path());
-    let store = Store::open_with(dir.path(), options).unwrap();
+    let store = Store::open_with_options(dir.path(), options).unwrap();
     (dir, store)
 }
 
 fn seal(store: &Store) {
-    while store.maintain_blocks(Sealing::All).unwrap() {}
+    while store.maintain_blocks(SegmentSealPolicy::AllBlocks).unwrap() {}
 }
 
 /// Applies the chain's blocks up to each of `ends`, and seals at all but the last.
-fn fill(store: &Store, chain: &mut Chain, ends: &[u64]) {
+fn apply_and_seal(store: &Store, chain: &mut ModelChain, ends: &[u64]) {
     for end in ends {
         seal(store);
         while chain.head() < *end {
@@ -46,32 +47,32 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     files
 }
 
-fn scrub(store: &Store) -> Vec<Damage> {
-    let mut at = BlockScrub::default();
+fn scrub(store: &Store) -> Vec<DamageReport> {
+    let mut at = BlockScrubCursor::default();
     let mut damage = Vec::new();
     while store.scrub_blocks(&mut at, &mut damage).unwrap() {}
     damage
 }
 
-fn flip(path: &Path, offset: u64) {
+fn flip_bit(path: &Path, offset: u64) {
     let file = fs::File::options().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, offset).unwrap();
     file.write_all_at(&[byte[0] ^ 4], offset).unwrap();
 }
 
-fn heal(store: &Store, peer: &Store) {
+fn repair_from_peer(store: &Store, peer: &Store) {
     let mut source = |blocks| {
         let sent = BlockRecord::encode_all(&peer.block_records(blocks, 3000).unwrap());
         BlockRecord::decode_all(&sent).unwrap()
     };
-    store.heal_blocks(&mut source).unwrap();
-    while store.maintain_blocks(Sealing::Full).unwrap() {}
+    store.repair_blocks(&mut source).unwrap();
+    while store.maintain_blocks(SegmentSealPolicy::FullSegments).unwrap() {}
 }
 
 /// Asserts that every block from `first` on matches the model, and that searches find all of an
 /// account's blocks, in order.
-fn check(chain: &Chain, store: &Store, first: u64) {
+fn check_blocks(chain: &ModelChain, store: &Store, first: u64) {
     (first..=chain.head()).for_each(|number| chain.check_block(store, number));
     chain.blocks[first as usize..].iter().for_each(|block| check_excerpts(store, block).unwrap());
     assert_eq!(store.block(chain.head() + 1).unwrap(), None);
@@ -80,9 +81,9 @@ fn check(chain: &Chain, store: &Store, first: u64) {
             let found = store.blocks_with_account(address, 0..u64::MAX, order).unwrap();
             found.map(Result::unwrap).collect()
         };
-        let found = search(Order::Ascending);
+        let found = search(SearchOrder::Ascending);
         assert!(found.is_sorted_by(|a, b| a < b));
-        assert!(found.iter().rev().eq(&search(Order::Descending)));
+        assert!(found.iter().rev().eq(&search(SearchOrder::Descending)));
         for block in &chain.blocks[first as usize..] {
             let mut txs = block.transactions.iter();
             let is_party = txs.any(|tx| tx.signer() == address || tx.to() == Some(address));
@@ -93,12 +94,12 @@ fn check(chain: &Chain, store: &Store, first: u64) {
 
 /// Asserts that excerpts of a block hold what a scan of the model's block selects.
 fn check_excerpts(store: &Store, block: &SealedBlock) -> Result<(), StorageError> {
-    let check = |selector: Selector<'_>, is_selected: &dyn Fn(&usize) -> bool| {
+    let check = |selector: TransactionSelector<'_>, is_selected: &dyn Fn(&usize) -> bool| {
         let indices = (0..block.transactions.len()).filter(is_selected);
         let expected: Vec<_> = indices
-            .map(|at| IncludedTransaction::of(block, at, block.first_log_index(at)))
+            .map(|at| IncludedTransaction::from_block(block, at, block.first_log_index(at)))
             .collect();
-        let excerpt = store.excerpt(block.number(), selector)?.unwrap();
+        let excerpt = store.block_excerpt(block.number(), selector)?.unwrap();
         assert_eq!(excerpt.transaction_count, block.transactions.len());
         assert_eq!(
             (&excerpt.header, excerpt.transactions),
@@ -107,24 +108,26 @@ fn check_excerpts(store: &Store, block: &SealedBlock) -> Result<(), StorageError
         );
         Ok::<_, StorageError>(())
     };
-    check(Selector::Nothing, &|_| false)?;
+    check(TransactionSelector::Nothing, &|_| false)?;
     for index in 0..=block.transactions.len() {
         for indices in [index..index, index..index + 1, index / 2..index + 2] {
-            check(Selector::Indices(&indices), &|at| indices.contains(at))?;
+            check(TransactionSelector::Indices(&indices), &|at| indices.contains(at))?;
         }
     }
     for (sender, nonce) in block.transactions.iter().map(|tx| (tx.signer(), tx.nonce())) {
         let first = block.transactions.iter().position(|tx| tx.signer() == sender);
-        check(Selector::Nonce(sender, nonce), &|at| {
+        check(TransactionSelector::Nonce(sender, nonce), &|at| {
             let tx = &block.transactions[*at];
             Some(*at) == first || (tx.signer(), tx.nonce()) == (sender, nonce)
         })?;
     }
     for (position, topic) in topics().into_iter().enumerate().take(4) {
-        let mut query =
-            LogQuery { addresses: addresses()[..position * 7].to_vec(), ..LogQuery::default() };
+        let mut query = EventLogQuery {
+            addresses: addresses()[..position * 7].to_vec(),
+            ..EventLogQuery::default()
+        };
         query.topics[position].push(topic);
-        check(Selector::Logs(&LogMatcher::new(query.clone())), &|at| {
+        check(TransactionSelector::Logs(&EventLogMatcher::new(query.clone())), &|at| {
             block.receipts[*at].logs.iter().any(|log| {
                 log.topics().get(position) == Some(&topic)
                     && (position == 0 || query.addresses.contains(&log.address))
@@ -135,15 +138,17 @@ fn check_excerpts(store: &Store, block: &SealedBlock) -> Result<(), StorageError
 }
 
 /// Asserts that every read returns the model's value or an error.
-fn check_nothing_wrong_is_served(chain: &Chain, store: &Store) {
+fn check_nothing_wrong_is_served(chain: &ModelChain, store: &Store) {
     for block in &chain.blocks {
         let number = block.number();
         let _may_fail = check_excerpts(store, block);
         assert!(store.block(number).ok().is_none_or(|got| got.as_ref() == Some(block)));
         assert!(store.header(number).ok().is_none_or(|got| got.as_ref() == Some(&block.header)));
-        assert!(store.number_of(&block.hash()).ok().is_none_or(|got| got == Some(number)));
+        assert!(
+            store.block_number_by_hash(&block.hash()).ok().is_none_or(|got| got == Some(number))
+        );
         for tx in &block.transactions {
-            let found = store.transaction(tx.tx_hash()).ok();
+            let found = store.transaction_location(tx.tx_hash()).ok();
             assert!(found.is_none_or(|at| at.map(|at| at.block) == Some(number)));
         }
     }
@@ -151,38 +156,42 @@ fn check_nothing_wrong_is_served(chain: &Chain, store: &Store) {
 
 #[test]
 fn chain_survives_segment_sealing_unwinds_and_restarts_in_any_order() {
-    let mut chain = Chain::new(1, 1).with_large_blocks();
+    let mut chain = ModelChain::new(1, 1).with_large_blocks();
     let (dir, mut store) = open(&chain, options(u64::MAX));
     for _ in 0..80 {
         match chain.rng.random_range(0..8) {
             0 => {
                 let to = chain.head() - chain.rng.random_range(0..=chain.head().min(12));
-                store.unwind(to, AppliedStep::blank(store.applied())).unwrap();
+                store
+                    .unwind(to, StateMachineStep::position_only(store.applied_position()))
+                    .unwrap();
                 chain.steps.truncate(to as usize);
                 chain.states.truncate(to as usize + 1);
                 for unwound in chain.blocks.split_off(to as usize + 1) {
-                    assert_eq!(store.number_of(&unwound.hash()).unwrap(), None);
+                    assert_eq!(store.block_number_by_hash(&unwound.hash()).unwrap(), None);
                     let mut txs = unwound.transactions.iter();
-                    assert!(txs.all(|tx| store.transaction(tx.tx_hash()).unwrap().is_none()));
+                    assert!(
+                        txs.all(|tx| store.transaction_location(tx.tx_hash()).unwrap().is_none())
+                    );
                 }
             }
             1 => {
                 store.persist().unwrap();
                 drop(store);
-                store = Store::open_with(dir.path(), options(u64::MAX)).unwrap();
-                check(&chain, &store, 0);
+                store = Store::open_with_options(dir.path(), options(u64::MAX)).unwrap();
+                check_blocks(&chain, &store, 0);
             }
             2..5 => {
                 store.persist().unwrap();
                 // It may stop in the middle of a merge.
                 for _ in 0..chain.rng.random_range(1..4) {
-                    store.maintain_blocks(Sealing::All).unwrap();
+                    store.maintain_blocks(SegmentSealPolicy::AllBlocks).unwrap();
                 }
             }
             _ => (0..4).for_each(|_| store.apply(chain.extend())),
         }
     }
-    check(&chain, &store, 0);
+    check_blocks(&chain, &store, 0);
     seal(&store);
     assert_eq!(scrub(&store), []);
     assert!(files(dir.path(), "index").len() < 4 && files(dir.path(), "blocks").len() >= 4);
@@ -190,15 +199,15 @@ fn chain_survives_segment_sealing_unwinds_and_restarts_in_any_order() {
 
 #[test]
 fn bit_flip_in_any_block_file_is_detected_never_served_and_repaired() {
-    check_flipped_bits(Chain::new(2, 1));
-    check_flipped_bits(Chain::new(2, 1).with_large_blocks());
+    check_flipped_bits(ModelChain::new(2, 1));
+    check_flipped_bits(ModelChain::new(2, 1).with_large_blocks());
 }
 
-fn check_flipped_bits(mut chain: Chain) {
+fn check_flipped_bits(mut chain: ModelChain) {
     let (_peer_dir, peer) = open(&chain, options(8));
-    fill(&peer, &mut chain, &[20]);
+    apply_and_seal(&peer, &mut chain, &[20]);
     let (dir, store) = open(&chain, options(8));
-    fill(&store, &mut chain, &[8, 16, 20]);
+    apply_and_seal(&store, &mut chain, &[8, 16, 20]);
     drop(store);
     for (extension, fifth) in
         ["blocks", "index"].into_iter().flat_map(|e| (0..=6).map(move |at| (e, at)))
@@ -206,79 +215,79 @@ fn check_flipped_bits(mut chain: Chain) {
         let file = &files(dir.path(), extension)[0];
         match fifth {
             6 => fs::remove_file(file).unwrap(),
-            _ => flip(file, (fs::metadata(file).unwrap().len() - 1) * fifth / 5),
+            _ => flip_bit(file, (fs::metadata(file).unwrap().len() - 1) * fifth / 5),
         }
-        let store = Store::open_with(dir.path(), options(8)).unwrap();
+        let store = Store::open_with_options(dir.path(), options(8)).unwrap();
         check_nothing_wrong_is_served(&chain, &store);
         assert_ne!(scrub(&store), [], "{extension} {fifth}");
-        heal(&store, &peer);
+        repair_from_peer(&store, &peer);
         assert_eq!((scrub(&store), store.damaged_block_count()), (vec![], 0));
-        check(&chain, &store, 0);
+        check_blocks(&chain, &store, 0);
     }
 }
 
 #[test]
 fn index_built_while_a_block_file_is_missing_reports_the_gap_until_the_file_returns() {
     for restarts in [false, true] {
-        let mut chain = Chain::new(8, 1);
+        let mut chain = ModelChain::new(8, 1);
         let (dir, store) = open(&chain, options(8));
-        fill(&store, &mut chain, &[8, 10]);
+        apply_and_seal(&store, &mut chain, &[8, 10]);
         drop(store);
         let segment = &files(dir.path(), "blocks")[0];
         let moved = dir.path().join("away");
         fs::rename(segment, &moved).unwrap();
         fs::remove_file(&files(dir.path(), "index")[0]).unwrap();
-        let mut store = Store::open_with(dir.path(), options(8)).unwrap();
-        while store.maintain_blocks(Sealing::Full).unwrap() {}
-        let lost = store.number_of(&chain.blocks[3].hash());
+        let mut store = Store::open_with_options(dir.path(), options(8)).unwrap();
+        while store.maintain_blocks(SegmentSealPolicy::FullSegments).unwrap() {}
+        let lost = store.block_number_by_hash(&chain.blocks[3].hash());
         assert!(matches!(lost, Err(StorageError::IndexIncomplete)), "{lost:?}");
         check_nothing_wrong_is_served(&chain, &store);
 
         fs::rename(&moved, segment).unwrap();
-        assert_eq!(store.number_of(&chain.blocks[3].hash()).unwrap(), Some(3));
+        assert_eq!(store.block_number_by_hash(&chain.blocks[3].hash()).unwrap(), Some(3));
         if restarts {
             drop(store);
-            store = Store::open_with(dir.path(), options(8)).unwrap();
+            store = Store::open_with_options(dir.path(), options(8)).unwrap();
         } else {
             assert_ne!(scrub(&store), []);
         }
-        while store.maintain_blocks(Sealing::Full).unwrap() {}
+        while store.maintain_blocks(SegmentSealPolicy::FullSegments).unwrap() {}
         assert_eq!(scrub(&store), []);
-        check(&chain, &store, 0);
+        check_blocks(&chain, &store, 0);
     }
 }
 
 #[test]
 fn index_file_built_for_different_blocks_or_another_chain_is_rebuilt() {
-    let mut chain = Chain::new(9, 1);
-    let mut other = Chain::new(10, 1);
+    let mut chain = ModelChain::new(9, 1);
+    let mut other = ModelChain::new(10, 1);
     let (other_dir, other_store) = open(&other, options(8));
-    fill(&other_store, &mut other, &[6, 12, 13]);
+    apply_and_seal(&other_store, &mut other, &[6, 12, 13]);
     for is_foreign in [false, true] {
         let (dir, store) = open(&chain, options(8));
-        fill(&store, &mut chain, &[6, 12, 13]);
+        apply_and_seal(&store, &mut chain, &[6, 12, 13]);
         drop(store);
         let runs = files(dir.path(), "index");
         let wrong = if is_foreign { &files(other_dir.path(), "index")[1] } else { &runs[0] };
         fs::copy(wrong, &runs[1]).unwrap();
-        let store = Store::open_with(dir.path(), options(8)).unwrap();
+        let store = Store::open_with_options(dir.path(), options(8)).unwrap();
         check_nothing_wrong_is_served(&chain, &store);
         let damage = scrub(&store);
         assert!(damage[0].problem.contains(runs[1].to_str().unwrap()), "{damage:?}");
-        while store.maintain_blocks(Sealing::Full).unwrap() {}
+        while store.maintain_blocks(SegmentSealPolicy::FullSegments).unwrap() {}
         assert_eq!(scrub(&store), []);
-        check(&chain, &store, 0);
+        check_blocks(&chain, &store, 0);
     }
 }
 
 #[test]
 fn corrupt_block_does_not_stop_archiving_and_is_repaired_only_from_the_same_chain() {
-    let mut chain = Chain::new(3, 1);
-    let mut other = Chain::new(4, 1);
+    let mut chain = ModelChain::new(3, 1);
+    let mut other = ModelChain::new(4, 1);
     let (_peer_dir, peer) = open(&chain, options(8));
     let (_other_dir, other_store) = open(&other, options(8));
-    fill(&peer, &mut chain, &[12]);
-    fill(&other_store, &mut other, &[12]);
+    apply_and_seal(&peer, &mut chain, &[12]);
+    apply_and_seal(&other_store, &mut other, &[12]);
     let with_tx = chain.blocks.iter().find(|block| !block.transactions.is_empty()).unwrap();
     let in_body = with_tx.transactions[0].nonce().to_be_bytes().to_vec();
     let in_headers = [5, 12].map(|number| chain.blocks[number].header.extra_data.to_vec());
@@ -286,58 +295,64 @@ fn corrupt_block_does_not_stop_archiving_and_is_repaired_only_from_the_same_chai
         [(&in_body, false), (&in_body, true), (&in_headers[0], true), (&in_headers[1], false)]
     {
         let (dir, store) = open(&chain, options(8));
-        fill(&store, &mut chain, &[12]);
+        apply_and_seal(&store, &mut chain, &[12]);
         drop(store);
         let path = dir.path().join("chain/mdbx.dat");
         let mut stored = vec![0; 1 << 20];
         fs::File::open(&path).unwrap().read_at(&mut stored, 0).unwrap();
         // The first is the row; the head's header has a copy behind it.
         let offsets = stored.windows(8).enumerate().filter(|(_, window)| window == bytes);
-        flip(&path, offsets.map(|(at, _)| at as u64).next().unwrap());
-        let store = Store::open_with(dir.path(), options(8)).unwrap();
+        flip_bit(&path, offsets.map(|(at, _)| at as u64).next().unwrap());
+        let store = Store::open_with_options(dir.path(), options(8)).unwrap();
         if is_sealed {
             seal(&store);
         }
         check_nothing_wrong_is_served(&chain, &store);
         assert_eq!(scrub(&store).len(), 1);
         let refused =
-            store.heal_blocks(&mut |blocks| other_store.block_records(blocks, 1).unwrap());
+            store.repair_blocks(&mut |blocks| other_store.block_records(blocks, 1).unwrap());
         assert!(matches!(refused, Err(StorageError::Corrupt { .. })), "{refused:?}");
-        heal(&store, &peer);
+        repair_from_peer(&store, &peer);
         assert_eq!(scrub(&store), []);
-        check(&chain, &store, 0);
+        check_blocks(&chain, &store, 0);
     }
 }
 
 #[test]
 fn pruned_blocks_return_an_error_and_can_be_backfilled() {
-    let mut chain = Chain::new(5, 1);
+    let mut chain = ModelChain::new(5, 1);
     let (_peer_dir, peer) = open(&chain, options(4));
-    fill(&peer, &mut chain, &[40]);
-    let (dir, store) = open(&chain, StoreOptions { blocks_kept: 10, ..options(4) });
-    fill(&store, &mut chain, &[20, 40, 305, 310]);
+    apply_and_seal(&peer, &mut chain, &[40]);
+    let (dir, store) = open(&chain, StoreOptions { retained_blocks: 10, ..options(4) });
+    apply_and_seal(&store, &mut chain, &[20, 40, 305, 310]);
     seal(&store);
-    assert_eq!(store.first_block().unwrap(), 301);
+    assert_eq!(store.first_available_block().unwrap(), 301);
     assert!(matches!(store.block(300), Err(StorageError::BlockPruned { number: 300, first: 301 })));
     assert!(matches!(store.header(40), Err(StorageError::BlockPruned { .. })));
-    let logs = |from| store.blocks_with_logs(&LogQuery { from, to: 310, ..LogQuery::default() });
+    let logs = |from_block| {
+        store.blocks_with_logs(&EventLogQuery {
+            from_block,
+            to_block: 310,
+            ..EventLogQuery::default()
+        })
+    };
     assert!(logs(0).is_err() && logs(301).is_ok());
     assert_eq!((files(dir.path(), "blocks").len(), store.missing_blocks().unwrap()), (2, 41..41));
     chain.check_block(&store, 0);
-    check(&chain, &store, 301);
+    check_blocks(&chain, &store, 301);
     drop(store);
 
-    let store = Store::open_with(dir.path(), options(4)).unwrap();
+    let store = Store::open_with_options(dir.path(), options(4)).unwrap();
     assert_eq!(store.missing_blocks().unwrap(), 1..41);
-    let unknown = || store.transaction(&Default::default());
+    let unknown = || store.transaction_location(&Default::default());
     assert!(matches!(unknown(), Err(StorageError::IndexIncomplete)));
-    let older = |blocks| store.write_older_blocks(&peer.block_records(blocks, usize::MAX).unwrap());
+    let older = |blocks| store.backfill_blocks(&peer.block_records(blocks, usize::MAX).unwrap());
     assert!(older(1..40).is_err());
     older(25..41).and_then(|()| older(1..25)).unwrap();
     seal(&store);
-    assert_eq!((store.first_block().unwrap(), scrub(&store)), (0, vec![]));
+    assert_eq!((store.first_available_block().unwrap(), scrub(&store)), (0, vec![]));
     assert_eq!(unknown().unwrap(), None);
-    check(&chain, &store, 0);
+    check_blocks(&chain, &store, 0);
 }
 
 #[test]
@@ -346,35 +361,35 @@ fn crash_around_a_segment_catalog_update_loses_and_leaks_no_files() {
         return;
     }
     for point in ["blocks-files-written", "blocks-files-listed"] {
-        let mut chain = Chain::new(6, 1).with_large_blocks();
+        let mut chain = ModelChain::new(6, 1).with_large_blocks();
         let (dir, mut store) = open(&chain, options(8));
-        fill(&store, &mut chain, &[3, 6, 9, 12]);
+        apply_and_seal(&store, &mut chain, &[3, 6, 9, 12]);
         // First in the sealing of the fourth segment, then in the merge of the four runs.
         for _ in 0..2 {
             fail::cfg(point, "return").unwrap();
-            while store.maintain_blocks(Sealing::All).is_ok_and(|worked| worked) {}
+            while store.maintain_blocks(SegmentSealPolicy::AllBlocks).is_ok_and(|worked| worked) {}
             fail::remove(point);
             drop(store);
-            store = Store::open_with(dir.path(), options(8)).unwrap();
-            check(&chain, &store, 0);
-            store.maintain_blocks(Sealing::All).unwrap();
+            store = Store::open_with_options(dir.path(), options(8)).unwrap();
+            check_blocks(&chain, &store, 0);
+            store.maintain_blocks(SegmentSealPolicy::AllBlocks).unwrap();
         }
         seal(&store);
         assert_eq!((files(dir.path(), "blocks").len(), files(dir.path(), "index").len()), (4, 1));
-        check(&chain, &store, 0);
+        check_blocks(&chain, &store, 0);
     }
 }
 
 #[test]
 fn reading_a_tx_from_a_segment_file_decompresses_one_chunk_and_decodes_no_block() {
-    let mut chain = Chain::new(11, 1).with_large_blocks();
+    let mut chain = ModelChain::new(11, 1).with_large_blocks();
     let (dir, store) = open(&chain, options(8));
-    fill(&store, &mut chain, &[4, 5]);
+    apply_and_seal(&store, &mut chain, &[4, 5]);
     drop(store);
-    let store = Store::open_with(dir.path(), options(8)).unwrap();
+    let store = Store::open_with_options(dir.path(), options(8)).unwrap();
     let cached = || store.cache_sizes().iter().map(|(_, bytes)| bytes).sum::<usize>();
     let before = cached();
-    let found = store.transaction(chain.blocks[3].transactions[20].tx_hash()).unwrap();
+    let found = store.transaction_location(chain.blocks[3].transactions[20].tx_hash()).unwrap();
     assert_eq!(found.map(|at| (at.block, at.index)), Some((3, 20)));
     assert!((60_000..100_000).contains(&(cached() - before)), "{:?}", store.cache_sizes());
     assert!(store.block_records(3..4, 0).unwrap()[0].size_bytes() > 200_000);
@@ -382,13 +397,13 @@ fn reading_a_tx_from_a_segment_file_decompresses_one_chunk_and_decodes_no_block(
 
 #[test]
 fn compaction_keeps_chain_and_state() {
-    let mut chain = Chain::new(7, 2);
+    let mut chain = ModelChain::new(7, 2);
     let (dir, store) = open(&chain, options(u64::MAX));
-    fill(&store, &mut chain, &[10, 30]);
+    apply_and_seal(&store, &mut chain, &[10, 30]);
     drop(store);
-    compact(dir.path(), |_| {}).unwrap();
-    let store = Store::open_with(dir.path(), options(u64::MAX)).unwrap();
+    compact_datadir(dir.path(), |_| {}).unwrap();
+    let store = Store::open_with_options(dir.path(), options(u64::MAX)).unwrap();
     assert_eq!(files(dir.path(), "blocks").len(), 2);
-    fill(&store, &mut chain, &[33]);
+    apply_and_seal(&store, &mut chain, &[33]);
     chain.check_store(&store, 0);
 }

@@ -1,21 +1,21 @@
 //! Compares the state at every height with an in-memory model, however much of it is persisted.
 
-use crate::common::{Chain, addresses, options, slots};
+use crate::common::{ModelChain, addresses, options, slots};
 use alloy_primitives::U256;
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader,
+    Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateReadError, StateReader,
 };
-use blockraft_storage::{AppliedStep, Maintenance, Store};
+use blockraft_storage::{MaintenanceStore, StateMachineStep, Store};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tempfile::TempDir;
 
 /// Checks that reads from a store do not depend on when it was persisted or reopened.
 fn check(seed: u64, shards: u8, blocks: u64, history_blocks: u64) {
     let dir = TempDir::new().unwrap();
-    let mut chain = Chain::new(seed, shards);
+    let mut chain = ModelChain::new(seed, shards);
     let mut rng = SmallRng::seed_from_u64(seed ^ 0xff);
     chain.init(dir.path());
-    let mut store = Store::open_with(dir.path(), options(history_blocks)).unwrap();
+    let mut store = Store::open_with_options(dir.path(), options(history_blocks)).unwrap();
     let mut views = Vec::new();
     let mut applied = 0;
     let mut durable = 0;
@@ -25,40 +25,40 @@ fn check(seed: u64, shards: u8, blocks: u64, history_blocks: u64) {
         }
         store.apply(chain.steps[applied as usize].clone());
         applied += 1;
-        views.push(store.view(applied).unwrap());
+        views.push(store.state_view(applied).unwrap());
         if rng.random_ratio(1, 4) {
             let persisted = store.persist().unwrap();
-            assert_eq!(persisted.blocks as u64, applied - durable);
-            assert_eq!(persisted.applied, store.applied());
+            assert_eq!(persisted.block_count as u64, applied - durable);
+            assert_eq!(persisted.applied, store.applied_position());
             durable = applied;
         }
         if rng.random_ratio(1, 15) {
             views.clear();
             drop(store);
-            store = Store::open_with(dir.path(), options(history_blocks)).unwrap();
+            store = Store::open_with_options(dir.path(), options(history_blocks)).unwrap();
             applied = durable;
             assert_eq!(store.head().number, applied);
             assert_eq!(store.pool_records().unwrap(), chain.pools[applied as usize]);
             chain.check_flat_state(&store, applied);
         }
-        let number = rng.random_range(store.oldest_state()..=applied);
-        chain.check_state(&store.view(number).unwrap(), number);
+        let number = rng.random_range(store.oldest_state_block()..=applied);
+        chain.check_state(&store.state_view(number).unwrap(), number);
     }
-    let oldest = store.oldest_state();
+    let oldest = store.oldest_state_block();
     chain.check_store(&store, oldest);
     for view in views.iter().filter(|view| view.number() >= oldest) {
         chain.check_state(view, view.number());
     }
     store.persist().unwrap();
-    let oldest = store.oldest_state();
+    let oldest = store.oldest_state_block();
     assert_eq!(oldest, applied.saturating_sub(history_blocks).min(oldest));
     chain.check_store(&store, oldest);
     chain.check_flat_state(&store, applied);
     for number in oldest..=applied {
-        let diff = store.changes_since(number, usize::MAX).unwrap();
+        let diff = store.reverse_diff_since(number, usize::MAX).unwrap();
         let mut state = chain.states[applied as usize].clone();
         state.apply(&diff);
-        chain.check_same(&state, number);
+        chain.check_memory_state(&state, number);
         chain.check_past_state(&store, number);
     }
     let mut state = chain.states[applied as usize].clone();
@@ -66,7 +66,7 @@ fn check(seed: u64, shards: u8, blocks: u64, history_blocks: u64) {
         let before = store.reverse_diff(number).unwrap();
         before.assert_sorted();
         state.apply(&before);
-        chain.check_same(&state, number - 1);
+        chain.check_memory_state(&state, number - 1);
     }
 }
 
@@ -93,9 +93,9 @@ fn frequently_changed_keys_are_readable_at_every_block() {
     let contract = addresses()[1];
     let slot = slots()[3];
     let dir = TempDir::new().unwrap();
-    let mut chain = Chain::new(8, 1);
+    let mut chain = ModelChain::new(8, 1);
     chain.init(dir.path());
-    let store = Store::open_with(dir.path(), options(u64::MAX)).unwrap();
+    let store = Store::open_with_options(dir.path(), options(u64::MAX)).unwrap();
     let value_at =
         |number: u64| if number.is_multiple_of(7) { U256::ZERO } else { U256::from(number) };
     for number in 1..=BLOCKS {
@@ -124,32 +124,32 @@ fn frequently_changed_keys_are_readable_at_every_block() {
     store.persist().unwrap();
     let check = |head: u64| {
         for number in 1..=head {
-            let view = store.view(number).unwrap();
+            let view = store.state_view(number).unwrap();
             let balance = view.account(account).unwrap().map_or(U256::ZERO, |a| a.balance);
             let expected = value_at(number);
             assert_eq!((balance, view.storage(contract, slot).unwrap()), (expected, expected));
         }
-        assert_eq!(store.view(0).unwrap().account(account).unwrap(), None);
+        assert_eq!(store.state_view(0).unwrap().account(account).unwrap(), None);
     };
     check(BLOCKS);
     for to in [2047, 1024, 33, 32, 3] {
-        let applied = store.applied();
-        store.unwind(to, AppliedStep::blank(applied)).unwrap();
+        let applied = store.applied_position();
+        store.unwind(to, StateMachineStep::position_only(applied)).unwrap();
         check(to);
     }
-    store.unwind(0, AppliedStep::blank(store.applied())).unwrap();
+    store.unwind(0, StateMachineStep::position_only(store.applied_position())).unwrap();
     drop(store);
-    let maintenance = Maintenance::open(dir.path(), options(u64::MAX)).unwrap();
+    let maintenance = MaintenanceStore::open(dir.path(), options(u64::MAX)).unwrap();
     assert_eq!(
-        records(&maintenance),
+        state_record_counts(&maintenance),
         [("accounts", 3), ("storage", 2), ("reverse_diffs", 0), ("removals", 0)]
     );
 }
 
 /// Returns the number of records in each table that holds state or its history, summed over all
 /// shards.
-fn records(maintenance: &Maintenance) -> [(&'static str, u64); 4] {
-    let sizes = maintenance.sizes();
+fn state_record_counts(maintenance: &MaintenanceStore) -> [(&'static str, u64); 4] {
+    let sizes = maintenance.environment_sizes();
     ["accounts", "storage", "reverse_diffs", "removals"].map(|name| {
         let of_shards = sizes.iter().filter(|size| size.name.starts_with("state-"));
         let tables = of_shards.flat_map(|size| &size.tables).filter(|table| table.name == name);
@@ -161,9 +161,9 @@ fn records(maintenance: &Maintenance) -> [(&'static str, u64); 4] {
 fn pruned_history_leaves_no_tombstones() {
     for (seed, shards) in [(61, 1), (62, 4)] {
         let dir = TempDir::new().unwrap();
-        let mut chain = Chain::new(seed, shards);
+        let mut chain = ModelChain::new(seed, shards);
         chain.init(dir.path());
-        let store = Store::open_with(dir.path(), options(0)).unwrap();
+        let store = Store::open_with_options(dir.path(), options(0)).unwrap();
         for _ in 0..60 {
             store.apply(chain.extend());
             store.persist().unwrap();
@@ -175,7 +175,7 @@ fn pruned_history_leaves_no_tombstones() {
         }
         chain.check_flat_state(&store, 62);
         drop(store);
-        let maintenance = Maintenance::open(dir.path(), options(0)).unwrap();
+        let maintenance = MaintenanceStore::open(dir.path(), options(0)).unwrap();
         let state = chain.states.last().unwrap();
         let slots: usize = state.storage.values().map(|slots| slots.len()).sum();
         let expected = [
@@ -184,16 +184,16 @@ fn pruned_history_leaves_no_tombstones() {
             ("reverse_diffs", 0),
             ("removals", 0),
         ];
-        assert_eq!(records(&maintenance), expected);
+        assert_eq!(state_record_counts(&maintenance), expected);
     }
 }
 
 #[test]
 fn unsupported_directory_format_is_rejected_with_a_clear_error() {
     let dir = TempDir::new().unwrap();
-    let chain = Chain::new(9, 1);
+    let chain = ModelChain::new(9, 1);
     chain.init(dir.path());
-    drop(Store::open_with(dir.path(), options(8)).unwrap());
+    drop(Store::open_with_options(dir.path(), options(8)).unwrap());
     // The version in the log: big-endian, behind its name.
     let path = dir.path().join("log/mdbx.dat");
     let mut bytes = std::fs::read(&path).unwrap();
@@ -204,7 +204,7 @@ fn unsupported_directory_format_is_rejected_with_a_clear_error() {
         bytes[at + 10] = 2;
     }
     std::fs::write(&path, bytes).unwrap();
-    let refused = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
+    let refused = Store::open_with_options(dir.path(), options(8)).unwrap_err().to_string();
     assert!(refused.contains("has format version 2, expected 4"), "{refused}");
     assert!(refused.contains("recreate the directory"), "{refused}");
 }
@@ -212,20 +212,20 @@ fn unsupported_directory_format_is_rejected_with_a_clear_error() {
 #[test]
 fn view_outside_the_history_window_reports_pruned_state() {
     let dir = TempDir::new().unwrap();
-    let mut chain = Chain::new(1, 2);
+    let mut chain = ModelChain::new(1, 2);
     chain.init(dir.path());
-    let store = Store::open_with(dir.path(), options(2)).unwrap();
-    let view = store.view(0).unwrap();
+    let store = Store::open_with_options(dir.path(), options(2)).unwrap();
+    let view = store.state_view(0).unwrap();
     for _ in 0..6 {
         store.apply(chain.extend());
         store.persist().unwrap();
     }
     // Pruning lags one persist behind, so that shards can be unwound after a crash.
-    assert_eq!(store.oldest_state(), 4);
+    assert_eq!(store.oldest_state_block(), 4);
     let results: Vec<_> = addresses().into_iter().map(|address| view.account(address)).collect();
     for result in results {
         assert!(
-            matches!(result, Err(StateError::Pruned { requested: 0, oldest: 4 })),
+            matches!(result, Err(StateReadError::Pruned { requested: 0, oldest: 4 })),
             "{result:?}"
         );
     }
@@ -235,9 +235,9 @@ fn view_outside_the_history_window_reports_pruned_state() {
 fn reverse_state_diff_to_an_earlier_block_covers_unpersisted_storage_wipes() {
     for seed in 40..60 {
         let dir = TempDir::new().unwrap();
-        let mut chain = Chain::new(seed, 2);
+        let mut chain = ModelChain::new(seed, 2);
         chain.init(dir.path());
-        let store = Store::open_with(dir.path(), options(u64::MAX)).unwrap();
+        let store = Store::open_with_options(dir.path(), options(u64::MAX)).unwrap();
         for block in 1..=16 {
             store.apply(chain.extend());
             if block == 8 {
@@ -246,8 +246,8 @@ fn reverse_state_diff_to_an_earlier_block_covers_unpersisted_storage_wipes() {
         }
         for number in 0..=16 {
             let mut state = chain.states[16].clone();
-            state.apply(&store.changes_since(number, usize::MAX).unwrap());
-            chain.check_same(&state, number);
+            state.apply(&store.reverse_diff_since(number, usize::MAX).unwrap());
+            chain.check_memory_state(&state, number);
         }
     }
 }
@@ -255,31 +255,31 @@ fn reverse_state_diff_to_an_earlier_block_covers_unpersisted_storage_wipes() {
 #[test]
 fn oversized_change_set_is_reported_as_pruned() {
     let dir = TempDir::new().unwrap();
-    let mut chain = Chain::new(3, 4);
+    let mut chain = ModelChain::new(3, 4);
     chain.init(dir.path());
-    let store = Store::open_with(dir.path(), options(u64::MAX)).unwrap();
+    let store = Store::open_with_options(dir.path(), options(u64::MAX)).unwrap();
     for block in 1..=20 {
         store.apply(chain.extend());
         if block == 10 {
             store.persist().unwrap();
         }
     }
-    let all = store.changes_since(0, usize::MAX).unwrap().key_count();
-    assert!(store.changes_since(0, all + addresses().len() * slots().len()).is_ok());
-    let refused = store.changes_since(0, 10);
-    assert!(matches!(refused, Err(StateError::Pruned { requested: 0, .. })), "{refused:?}");
-    assert!(store.changes_since(20, 0).unwrap().is_empty());
+    let all = store.reverse_diff_since(0, usize::MAX).unwrap().key_count();
+    assert!(store.reverse_diff_since(0, all + addresses().len() * slots().len()).is_ok());
+    let refused = store.reverse_diff_since(0, 10);
+    assert!(matches!(refused, Err(StateReadError::Pruned { requested: 0, .. })), "{refused:?}");
+    assert!(store.reverse_diff_since(20, 0).unwrap().is_empty());
 }
 
 #[test]
 fn concurrent_readers_never_see_a_partly_applied_block() {
     let dir = TempDir::new().unwrap();
-    let mut chain = Chain::new(5, 4);
+    let mut chain = ModelChain::new(5, 4);
     for _ in 0..300 {
         chain.extend();
     }
     chain.init(dir.path());
-    let store = Store::open_with(dir.path(), options(40)).unwrap();
+    let store = Store::open_with_options(dir.path(), options(40)).unwrap();
     let chain = &chain;
     std::thread::scope(|scope| {
         for seed in 0..3 {
@@ -288,13 +288,16 @@ fn concurrent_readers_never_see_a_partly_applied_block() {
                 let mut rng = SmallRng::seed_from_u64(seed);
                 while store.head().number < 300 {
                     let head = store.head().number;
-                    let Ok(view) = store.view(rng.random_range(head.saturating_sub(30)..=head))
+                    let Ok(view) =
+                        store.state_view(rng.random_range(head.saturating_sub(30)..=head))
                     else {
                         continue;
                     };
                     match chain.try_check_state(&view, view.number()) {
                         Ok(()) => {}
-                        Err(StateError::Pruned { oldest, .. }) => assert!(oldest > view.number()),
+                        Err(StateReadError::Pruned { oldest, .. }) => {
+                            assert!(oldest > view.number())
+                        }
                         Err(error) => panic!("{error}"),
                     }
                 }
@@ -302,7 +305,7 @@ fn concurrent_readers_never_see_a_partly_applied_block() {
         }
         let persister = store.clone();
         scope.spawn(move || {
-            while persister.persisted().position.is_none_or(|at| at.index < 3000) {
+            while persister.persisted_position().position.is_none_or(|at| at.index < 3000) {
                 persister.persist().unwrap();
             }
         });
@@ -311,5 +314,5 @@ fn concurrent_readers_never_see_a_partly_applied_block() {
             std::thread::yield_now();
         }
     });
-    chain.check_store(&store, store.oldest_state());
+    chain.check_store(&store, store.oldest_state_block());
 }

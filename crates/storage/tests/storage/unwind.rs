@@ -1,21 +1,22 @@
 //! Tests that after an unwind, the store reads as if the unwound blocks had never been applied.
 
-use crate::common::{Chain, addresses, options};
+use crate::common::{ModelChain, addresses, options};
 use blockraft_primitives::{
-    AdmissionId, AppliedPosition, LogPosition, PoolChange, StateError, StateReader,
+    AdmissionId, AppliedPosition, LogPosition, StateReadError, StateReader, StoredPoolChange,
 };
-use blockraft_storage::{AppliedStep, StorageError, Store};
+use blockraft_storage::{StateMachineStep, StorageError, Store};
 use rand::Rng;
 
 const HISTORY: u64 = 20;
 
 /// Unwinds the reference chain to block `to`, and returns the changes that restore the pool's
 /// records.
-fn unwind_model(chain: &mut Chain, to: u64) -> Vec<PoolChange> {
+fn unwind_model(chain: &mut ModelChain, to: u64) -> Vec<StoredPoolChange> {
     let retained = chain.pools[to as usize].clone();
     let removed = chain.pool.keys().filter(|id| retained.iter().all(|record| record.id != **id));
-    let mut changes: Vec<PoolChange> = removed.map(|id| PoolChange::Remove(*id)).collect();
-    changes.extend(retained.iter().cloned().map(PoolChange::Put));
+    let mut changes: Vec<StoredPoolChange> =
+        removed.map(|id| StoredPoolChange::Remove(*id)).collect();
+    changes.extend(retained.iter().cloned().map(StoredPoolChange::Put));
     chain.pool = retained.into_iter().map(|record| (record.id, record)).collect();
     chain.steps.truncate(to as usize);
     let count = to as usize + 1;
@@ -25,7 +26,7 @@ fn unwind_model(chain: &mut Chain, to: u64) -> Vec<PoolChange> {
     changes
 }
 
-fn position(chain: &Chain, index: u64) -> AppliedPosition {
+fn position(chain: &ModelChain, index: u64) -> AppliedPosition {
     let position = Some(LogPosition { term: 4, leader: 1, index });
     AppliedPosition {
         position,
@@ -38,10 +39,10 @@ fn position(chain: &Chain, index: u64) -> AppliedPosition {
 fn unwind_removes_all_traces_of_the_unwound_blocks() {
     let seed = std::env::var("SEED").map_or(0x75, |seed| seed.parse().unwrap());
     println!("SEED={seed}");
-    let mut chain = Chain::new(seed, 4);
+    let mut chain = ModelChain::new(seed, 4);
     let datadir = tempfile::tempdir().unwrap();
     chain.init(datadir.path());
-    let mut store = Store::open_with(datadir.path(), options(HISTORY)).unwrap();
+    let mut store = Store::open_with_options(datadir.path(), options(HISTORY)).unwrap();
     for round in 0..30 {
         for _ in 0..chain.rng.random_range(1..5) {
             store.apply(chain.extend());
@@ -50,36 +51,44 @@ fn unwind_removes_all_traces_of_the_unwound_blocks() {
             }
         }
         let head = chain.head();
-        let deepest = store.oldest_state().max(head.saturating_sub(6));
+        let deepest = store.oldest_state_block().max(head.saturating_sub(6));
         let to = chain.rng.random_range(deepest..=head);
-        let retained_view = store.view(to).unwrap();
-        let unwound_view = store.view(head).unwrap();
+        let retained_view = store.state_view(to).unwrap();
+        let unwound_view = store.state_view(head).unwrap();
         let unwound: Vec<_> = chain.blocks[to as usize + 1..].to_vec();
-        let pool = unwind_model(&mut chain, to);
+        let pool_changes = unwind_model(&mut chain, to);
         let applied = position(&chain, 1000 + round);
-        store.unwind(to, AppliedStep { pool, ..AppliedStep::blank(applied) }).unwrap();
+        store
+            .unwind(
+                to,
+                StateMachineStep { pool_changes, ..StateMachineStep::position_only(applied) },
+            )
+            .unwrap();
         chain.check_state(&retained_view, to);
 
-        assert_eq!((store.head().number, store.applied()), (to, position(&chain, 1000 + round)));
+        assert_eq!(
+            (store.head().number, store.applied_position()),
+            (to, position(&chain, 1000 + round))
+        );
         store.persist().unwrap();
-        assert_eq!(store.persisted(), position(&chain, 1000 + round));
-        chain.check_store(&store, store.oldest_state());
+        assert_eq!(store.persisted_position(), position(&chain, 1000 + round));
+        chain.check_store(&store, store.oldest_state_block());
         chain.check_flat_state(&store, to);
         chain.check_state(&retained_view, to);
         for block in unwound {
-            assert_eq!(store.number_of(&block.hash()).unwrap(), None);
+            assert_eq!(store.block_number_by_hash(&block.hash()).unwrap(), None);
             for tx in &block.transactions {
-                assert_eq!(store.transaction(tx.tx_hash()).unwrap(), None);
+                assert_eq!(store.transaction_location(tx.tx_hash()).unwrap(), None);
             }
         }
         if head > to {
             let read = unwound_view.account(addresses()[0]);
-            assert!(matches!(read, Err(StateError::UnknownBlock(n)) if n == head), "{read:?}");
+            assert!(matches!(read, Err(StateReadError::UnknownBlock(n)) if n == head), "{read:?}");
         }
         if chain.rng.random_ratio(1, 4) {
             drop((store, retained_view, unwound_view));
-            store = Store::open_with(datadir.path(), options(HISTORY)).unwrap();
-            chain.check_store(&store, store.oldest_state());
+            store = Store::open_with_options(datadir.path(), options(HISTORY)).unwrap();
+            chain.check_store(&store, store.oldest_state_block());
             assert_eq!(store.pool_records().unwrap(), chain.pools[to as usize]);
         }
     }
@@ -87,19 +96,19 @@ fn unwind_removes_all_traces_of_the_unwound_blocks() {
 
 #[test]
 fn unwind_is_limited_to_retained_history() {
-    let mut chain = Chain::new(7, 1);
+    let mut chain = ModelChain::new(7, 1);
     let datadir = tempfile::tempdir().unwrap();
     chain.init(datadir.path());
-    let store = Store::open_with(datadir.path(), options(3)).unwrap();
+    let store = Store::open_with_options(datadir.path(), options(3)).unwrap();
     for _ in 0..10 {
         store.apply(chain.extend());
         store.persist().unwrap();
     }
-    assert_eq!(store.oldest_state(), 7);
+    assert_eq!(store.oldest_state_block(), 7);
     for to in [6, 11] {
-        let refused = store.unwind(to, AppliedStep::blank(position(&chain, 1000)));
+        let refused = store.unwind(to, StateMachineStep::position_only(position(&chain, 1000)));
         assert!(
-            matches!(refused, Err(StorageError::Unwind { oldest: 7, head: 10, .. })),
+            matches!(refused, Err(StorageError::UnwindOutOfRange { oldest: 7, head: 10, .. })),
             "{refused:?}"
         );
     }

@@ -1,8 +1,8 @@
 //! Tests a crash during an unwind.
 
-use crate::common::{Chain, options, passes_in_own_process};
+use crate::common::{ModelChain, options, passes_in_own_process};
 use blockraft_primitives::{AppliedPosition, LogPosition};
-use blockraft_storage::{AppliedStep, StorageError, Store};
+use blockraft_storage::{StateMachineStep, StorageError, Store};
 
 #[test]
 fn opening_the_store_completes_an_interrupted_unwind() {
@@ -10,10 +10,10 @@ fn opening_the_store_completes_an_interrupted_unwind() {
         return;
     }
     for point in ["unwind-chain-written", "unwind-shard-written"] {
-        let mut chain = Chain::new(11, 4);
+        let mut chain = ModelChain::new(11, 4);
         let datadir = tempfile::tempdir().unwrap();
         chain.init(datadir.path());
-        let store = Store::open_with(datadir.path(), options(20)).unwrap();
+        let store = Store::open_with_options(datadir.path(), options(20)).unwrap();
         for _ in 0..8 {
             store.apply(chain.extend());
         }
@@ -21,7 +21,7 @@ fn opening_the_store_completes_an_interrupted_unwind() {
         let position = Some(LogPosition { term: 4, leader: 1, index: 500 });
         let applied = AppliedPosition { position, ..AppliedPosition::default() };
         fail::cfg(point, "return").unwrap();
-        let result = store.unwind(3, AppliedStep::blank(applied.clone()));
+        let result = store.unwind(3, StateMachineStep::position_only(applied.clone()));
         assert!(matches!(result, Err(StorageError::Injected { .. })), "{point}: {result:?}");
         fail::remove(point);
         drop(store);
@@ -29,8 +29,8 @@ fn opening_the_store_completes_an_interrupted_unwind() {
         chain.steps.truncate(3);
         chain.states.truncate(4);
         chain.blocks.truncate(4);
-        let store = Store::open_with(datadir.path(), options(20)).unwrap();
-        assert_eq!(store.applied(), applied, "{point}");
+        let store = Store::open_with_options(datadir.path(), options(20)).unwrap();
+        assert_eq!(store.applied_position(), applied, "{point}");
         chain.check_store(&store, 0);
         chain.check_flat_state(&store, 3);
     }

@@ -1,34 +1,34 @@
 //! Recomputes the dirty references of subtries bottom-up, hashing each layer of nodes in batches.
 
-use super::{Subtrie, SubtrieTop};
+use super::{Subtrie, SubtrieTopNode};
 use crate::{
-    arena::{Kind, Node},
+    arena::{NodeHandle, NodeKind},
     encode::{self, NodeRef},
-    leaf::Leaf,
+    leaf::TrieLeaf,
 };
-use blockraft_keccak::HashBatch;
+use blockraft_keccak::KeccakBatcher;
 
 /// Number of nodes that are prefetched together. They must stay in the CPU cache until they are
 /// encoded.
-const WARM_NODES: usize = 64;
+const PREFETCH_BATCH_NODES: usize = 64;
 
 /// Reusable buffers for [`Subtrie::hash_group`].
 #[derive(Debug)]
-pub(crate) struct HashBuffers {
-    batch: HashBatch,
-    leaves: Vec<StaleNode>,
-    branches: Vec<StaleNode>,
-    message: Vec<u8>,
+pub(crate) struct NodeHashBuffers {
+    batch: KeccakBatcher,
+    leaves: Vec<DirtyNode>,
+    branches: Vec<DirtyNode>,
+    rlp: Vec<u8>,
     value: Vec<u8>,
 }
 
-impl HashBuffers {
+impl NodeHashBuffers {
     pub(crate) fn new() -> Self {
         Self {
-            batch: HashBatch::default(),
+            batch: KeccakBatcher::default(),
             leaves: Vec::new(),
             branches: Vec::new(),
-            message: Vec::with_capacity(600),
+            rlp: Vec::with_capacity(600),
             value: Vec::with_capacity(128),
         }
     }
@@ -36,9 +36,9 @@ impl HashBuffers {
 
 /// A node whose reference must be recomputed.
 #[derive(Clone, Copy, Debug)]
-struct StaleNode {
+struct DirtyNode {
     /// Index of the node's subtrie in the group being hashed.
-    part: u32,
+    subtrie_index: u32,
     node: u32,
     /// Index of the parent branch, which stores the reference.
     parent: u32,
@@ -47,59 +47,68 @@ struct StaleNode {
     /// The number of key nibbles that the node's ancestors consume.
     start: u8,
     /// The node's position in the arena's vectors of children and references.
-    place: u32,
+    position: u32,
 }
 
-impl<L: Leaf> Subtrie<L> {
+impl<L: TrieLeaf> Subtrie<L> {
     /// Recomputes all dirty references of these subtries bottom-up, and returns their tops. They
     /// are hashed together because four messages of the same length cost little more than two.
     pub(crate) fn hash_group(
         subtries: &mut [&mut Self],
-        buffers: &mut HashBuffers,
-    ) -> Vec<SubtrieTop> {
-        let HashBuffers { batch, leaves, branches, message: rlp, value } = buffers;
-        let layers = collect_layers(subtries, leaves, branches);
+        buffers: &mut NodeHashBuffers,
+    ) -> Vec<SubtrieTopNode> {
+        let NodeHashBuffers { batch, leaves, branches, rlp, value } = buffers;
+        let layers = collect_dirty_layers(subtries, leaves, branches);
         for (tag, dirty_node) in leaves.iter().enumerate() {
-            if tag.is_multiple_of(WARM_NODES) {
-                warm_leaves(subtries, &leaves[tag..leaves.len().min(tag + WARM_NODES)]);
+            if tag.is_multiple_of(PREFETCH_BATCH_NODES) {
+                prefetch_leaves(
+                    subtries,
+                    &leaves[tag..leaves.len().min(tag + PREFETCH_BATCH_NODES)],
+                );
             }
-            let subtrie = &mut subtries[dirty_node.part as usize];
+            let subtrie = &mut subtries[dirty_node.subtrie_index as usize];
             let leaf = &subtrie.arena.leaves[dirty_node.node as usize];
-            leaf.encode_value(&subtrie.side, value);
-            encode::leaf(leaf.key(), usize::from(dirty_node.start), value, rlp);
+            leaf.encode_value(&subtrie.side_table, value);
+            encode::encode_leaf(leaf.key(), usize::from(dirty_node.start), value, rlp);
             if rlp.len() < 32 {
-                subtrie.store(dirty_node, &NodeRef::inline(rlp));
+                subtrie.store_ref(dirty_node, &NodeRef::from_inline_rlp(rlp));
             } else {
                 batch.push(tag as u32, rlp, |tag, hash| {
                     let dirty_node = &leaves[tag as usize];
-                    subtries[dirty_node.part as usize].store(dirty_node, &NodeRef::hash(hash));
+                    subtries[dirty_node.subtrie_index as usize]
+                        .store_ref(dirty_node, &NodeRef::from_hash(hash));
                 });
             }
         }
         batch.flush(|tag, hash| {
             let dirty_node = &leaves[tag as usize];
-            subtries[dirty_node.part as usize].store(dirty_node, &NodeRef::hash(hash));
+            subtries[dirty_node.subtrie_index as usize]
+                .store_ref(dirty_node, &NodeRef::from_hash(hash));
         });
         for layer in layers.windows(2).rev() {
             let layer = &branches[layer[0]..layer[1]];
             let mut store = |subtries: &mut [&mut Self], tag: usize, node| {
-                let dirty_node: &StaleNode = &layer[tag];
-                subtries[dirty_node.part as usize].store_branch(dirty_node, node, value);
+                let dirty_node: &DirtyNode = &layer[tag];
+                subtries[dirty_node.subtrie_index as usize]
+                    .store_branch_ref(dirty_node, node, value);
             };
             for (tag, dirty_node) in layer.iter().enumerate() {
-                if tag.is_multiple_of(WARM_NODES) {
-                    warm_refs(subtries, &layer[tag..layer.len().min(tag + WARM_NODES)]);
+                if tag.is_multiple_of(PREFETCH_BATCH_NODES) {
+                    prefetch_child_refs(
+                        subtries,
+                        &layer[tag..layer.len().min(tag + PREFETCH_BATCH_NODES)],
+                    );
                 }
-                subtries[dirty_node.part as usize].encode_branch(dirty_node.node, rlp);
+                subtries[dirty_node.subtrie_index as usize].encode_branch(dirty_node.node, rlp);
                 if rlp.len() < 32 {
-                    store(subtries, tag, NodeRef::inline(rlp));
+                    store(subtries, tag, NodeRef::from_inline_rlp(rlp));
                 } else {
                     batch.push(tag as u32, rlp, |tag, hash| {
-                        store(subtries, tag as usize, NodeRef::hash(hash));
+                        store(subtries, tag as usize, NodeRef::from_hash(hash));
                     });
                 }
             }
-            batch.flush(|tag, hash| store(subtries, tag as usize, NodeRef::hash(hash)));
+            batch.flush(|tag, hash| store(subtries, tag as usize, NodeRef::from_hash(hash)));
         }
         Self::hash_roots(subtries, batch, rlp)
     }
@@ -107,34 +116,35 @@ impl<L: Leaf> Subtrie<L> {
     /// Hashes the root nodes and returns the tops. All other references must be up to date.
     fn hash_roots(
         subtries: &mut [&mut Self],
-        batch: &mut HashBatch,
+        batch: &mut KeccakBatcher,
         rlp: &mut Vec<u8>,
-    ) -> Vec<SubtrieTop> {
-        let mut tops = vec![SubtrieTop::Empty; subtries.len()];
-        let set_node = |top: &mut SubtrieTop, hash| {
-            if let SubtrieTop::Branch { node, .. } = top {
-                *node = NodeRef::hash(hash);
+    ) -> Vec<SubtrieTopNode> {
+        let mut tops = vec![SubtrieTopNode::Empty; subtries.len()];
+        let set_node = |top: &mut SubtrieTopNode, hash| {
+            if let SubtrieTopNode::Branch { node, .. } = top {
+                *node = NodeRef::from_hash(hash);
             }
         };
         for (index, subtrie) in subtries.iter_mut().enumerate() {
             subtrie.root_dirty = false;
-            subtrie.marks = 0;
+            subtrie.dirty_estimate = 0;
             match subtrie.root.kind() {
-                Kind::Empty => {}
-                Kind::Leaf(leaf) => {
+                NodeKind::Empty => {}
+                NodeKind::Leaf(leaf) => {
                     let leaf = &subtrie.arena.leaves[leaf as usize];
                     let mut value = Vec::new();
-                    leaf.encode_value(&subtrie.side, &mut value);
-                    tops[index] = SubtrieTop::Leaf { key: *leaf.key(), value };
+                    leaf.encode_value(&subtrie.side_table, &mut value);
+                    tops[index] = SubtrieTopNode::Leaf { key: *leaf.key(), value };
                 }
-                Kind::Stub(_) => unreachable!("a root is not evicted"),
-                Kind::Branch(root) => {
+                NodeKind::Stub(_) => unreachable!("a root is not evicted"),
+                NodeKind::Branch(root) => {
                     subtrie.encode_branch(root, rlp);
                     let depth = usize::from(subtrie.arena.branches[root as usize].depth);
-                    let key = encode::truncate_key(subtrie.any_key(Kind::Branch(root)), depth);
+                    let key =
+                        encode::truncate_key(subtrie.any_key_below(NodeKind::Branch(root)), depth);
                     // A placeholder, unless the root is short.
-                    let node = NodeRef::inline(&rlp[..rlp.len().min(31)]);
-                    tops[index] = SubtrieTop::Branch { key, depth, node };
+                    let node = NodeRef::from_inline_rlp(&rlp[..rlp.len().min(31)]);
+                    tops[index] = SubtrieTopNode::Branch { key, depth, node };
                     if rlp.len() >= 32 {
                         batch.push(index as u32, rlp, |tag, hash| {
                             set_node(&mut tops[tag as usize], hash);
@@ -147,39 +157,39 @@ impl<L: Leaf> Subtrie<L> {
         tops
     }
 
-    fn collect_children(
+    fn collect_dirty_children(
         &mut self,
         subtrie_index: u32,
         parent: u32,
-        leaves: &mut Vec<StaleNode>,
-        branches: &mut Vec<StaleNode>,
+        leaves: &mut Vec<DirtyNode>,
+        branches: &mut Vec<DirtyNode>,
     ) {
         let branch = &mut self.arena.branches[parent as usize];
-        let mut dirty = std::mem::take(&mut branch.dirty);
+        let mut dirty = std::mem::take(&mut branch.dirty_mask);
         while dirty != 0 {
             let digit = dirty.trailing_zeros() as usize;
             dirty &= dirty - 1;
-            let position = branch.place(digit);
-            let dirty_node = |node| StaleNode {
-                part: subtrie_index,
+            let position = branch.child_position(digit);
+            let dirty_node = |node| DirtyNode {
+                subtrie_index,
                 node,
                 parent,
                 nibble: digit as u8,
                 start: branch.depth + 1,
-                place: position as u32,
+                position: position as u32,
             };
             match self.arena.children[position].kind() {
-                Kind::Leaf(index) => leaves.push(dirty_node(index)),
-                Kind::Branch(index) => branches.push(dirty_node(index)),
-                Kind::Stub(_) => unreachable!("a stub is not changed and does not move"),
-                Kind::Empty => unreachable!("a bit of the mask is a child"),
+                NodeKind::Leaf(index) => leaves.push(dirty_node(index)),
+                NodeKind::Branch(index) => branches.push(dirty_node(index)),
+                NodeKind::Stub(_) => unreachable!("a stub is not changed and does not move"),
+                NodeKind::Empty => unreachable!("a bit of the mask is a child"),
             }
         }
     }
 
-    fn store(&mut self, dirty_node: &StaleNode, node: &NodeRef) {
-        self.arena.refs[dirty_node.place as usize] = *node.bytes();
-        let inline = &mut self.arena.branches[dirty_node.parent as usize].inline;
+    fn store_ref(&mut self, dirty_node: &DirtyNode, node: &NodeRef) {
+        self.arena.child_refs[dirty_node.position as usize] = *node.bytes();
+        let inline = &mut self.arena.branches[dirty_node.parent as usize].inline_mask;
         if node.is_inline() {
             *inline |= 1 << dirty_node.nibble;
         } else {
@@ -188,86 +198,92 @@ impl<L: Leaf> Subtrie<L> {
     }
 
     /// Stores the reference to a branch, or to the extension that leads to it.
-    fn store_branch(&mut self, dirty_node: &StaleNode, node: NodeRef, rlp: &mut Vec<u8>) {
+    fn store_branch_ref(&mut self, dirty_node: &DirtyNode, node: NodeRef, rlp: &mut Vec<u8>) {
         let depth = usize::from(self.arena.branches[dirty_node.node as usize].depth);
         let start = usize::from(dirty_node.start);
         if depth == start {
-            self.store(dirty_node, &node);
+            self.store_ref(dirty_node, &node);
         } else {
-            let key = self.any_key(Kind::Branch(dirty_node.node));
-            encode::extension(key, start, depth, &node, rlp);
-            self.store(dirty_node, &NodeRef::to(rlp));
+            let key = self.any_key_below(NodeKind::Branch(dirty_node.node));
+            encode::encode_extension(key, start, depth, &node, rlp);
+            self.store_ref(dirty_node, &NodeRef::from_rlp(rlp));
         }
     }
 
     pub(crate) fn encode_branch(&self, index: u32, rlp: &mut Vec<u8>) {
         let branch = &self.arena.branches[index as usize];
-        let refs = &self.arena.refs[branch.run as usize..][..branch.child_count()];
-        if branch.inline == 0 {
-            encode::hashed_branch(branch.mask, refs, rlp);
+        let refs = &self.arena.child_refs[branch.run_start as usize..][..branch.child_count()];
+        if branch.inline_mask == 0 {
+            encode::encode_hashed_branch(branch.child_mask, refs, rlp);
             return;
         }
-        let child = |digit| branch.has(digit).then(|| self.arena.child_ref(branch, digit));
-        encode::branch(child, rlp);
+        let child = |digit| branch.has_child(digit).then(|| self.arena.child_ref(branch, digit));
+        encode::encode_branch(child, rlp);
     }
 }
 
 /// Collects the dirty nodes below the roots of `parts` and clears their marks. Branches are grouped
 /// in layers, with each layer's children in the next. Returns the layer boundaries.
-fn collect_layers<L: Leaf>(
+fn collect_dirty_layers<L: TrieLeaf>(
     subtries: &mut [&mut Subtrie<L>],
-    leaves: &mut Vec<StaleNode>,
-    branches: &mut Vec<StaleNode>,
+    leaves: &mut Vec<DirtyNode>,
+    branches: &mut Vec<DirtyNode>,
 ) -> Vec<usize> {
     leaves.clear();
     branches.clear();
     for (index, subtrie) in subtries.iter_mut().enumerate() {
-        if let Kind::Branch(root) = subtrie.root.kind() {
-            subtrie.collect_children(index as u32, root, leaves, branches);
+        if let NodeKind::Branch(root) = subtrie.root.kind() {
+            subtrie.collect_dirty_children(index as u32, root, leaves, branches);
         }
     }
     let mut layers = vec![0];
     let mut next = 0;
     while next < branches.len() {
         layers.push(branches.len());
-        warm_children(subtries, &branches[next..]);
+        prefetch_children(subtries, &branches[next..]);
         while next < layers[layers.len() - 1] {
             let dirty_node = branches[next];
-            let subtrie = &mut subtries[dirty_node.part as usize];
-            subtrie.collect_children(dirty_node.part, dirty_node.node, leaves, branches);
+            let subtrie = &mut subtries[dirty_node.subtrie_index as usize];
+            subtrie.collect_dirty_children(
+                dirty_node.subtrie_index,
+                dirty_node.node,
+                leaves,
+                branches,
+            );
             next += 1;
         }
     }
     layers
 }
 
-/// Prefetches leaves into the CPU cache, like [`Subtrie::warm`].
-fn warm_leaves<L: Leaf>(subtries: &[&mut Subtrie<L>], leaves: &[StaleNode]) {
-    let touch = |seen, dirty_node: &StaleNode| {
-        let arena = &subtries[dirty_node.part as usize].arena;
+/// Prefetches leaves into the CPU cache, like [`Subtrie::prefetch_paths`].
+fn prefetch_leaves<L: TrieLeaf>(subtries: &[&mut Subtrie<L>], leaves: &[DirtyNode]) {
+    let touch = |seen, dirty_node: &DirtyNode| {
+        let arena = &subtries[dirty_node.subtrie_index as usize].arena;
         seen ^ arena.leaves[dirty_node.node as usize].key().0[31]
     };
     std::hint::black_box(leaves.iter().fold(0, touch));
 }
 
-/// Prefetches the child handles of branches into the CPU cache, like [`Subtrie::warm`].
-fn warm_children<L: Leaf>(subtries: &[&mut Subtrie<L>], branches: &[StaleNode]) {
-    let touch = |seen, dirty_node: &StaleNode| {
-        let arena = &subtries[dirty_node.part as usize].arena;
+/// Prefetches the child handles of branches into the CPU cache, like [`Subtrie::prefetch_paths`].
+fn prefetch_children<L: TrieLeaf>(subtries: &[&mut Subtrie<L>], branches: &[DirtyNode]) {
+    let touch = |seen, dirty_node: &DirtyNode| {
+        let arena = &subtries[dirty_node.subtrie_index as usize].arena;
         let branch = &arena.branches[dirty_node.node as usize];
-        let child = arena.children[branch.run as usize + branch.child_count() / 2];
-        seen ^ u8::from(child == Node::EMPTY)
+        let child = arena.children[branch.run_start as usize + branch.child_count() / 2];
+        seen ^ u8::from(child == NodeHandle::EMPTY)
     };
     std::hint::black_box(branches.iter().fold(0, touch));
 }
 
-/// Prefetches the child references of branches into the CPU cache, like [`Subtrie::warm`].
-fn warm_refs<L: Leaf>(subtries: &[&mut Subtrie<L>], branches: &[StaleNode]) {
+/// Prefetches the child references of branches into the CPU cache, like
+/// [`Subtrie::prefetch_paths`].
+fn prefetch_child_refs<L: TrieLeaf>(subtries: &[&mut Subtrie<L>], branches: &[DirtyNode]) {
     let mut seen = 0;
     for dirty_node in branches {
-        let arena = &subtries[dirty_node.part as usize].arena;
+        let arena = &subtries[dirty_node.subtrie_index as usize].arena;
         let branch = &arena.branches[dirty_node.node as usize];
-        let refs = &arena.refs[branch.run as usize..][..branch.child_count()];
+        let refs = &arena.child_refs[branch.run_start as usize..][..branch.child_count()];
         // Two references are one cache line.
         for pair in refs.chunks(2) {
             seen ^= pair[0][0];

@@ -5,25 +5,25 @@
 //! below it changes. The disk's content below a stub is therefore current, however far it lags
 //! elsewhere. Reloaded nodes must hash to the parent's reference.
 
-use super::{Subtrie, Walk};
+use super::{Subtrie, TrieWalk};
 use crate::{
     TrieError,
-    arena::{Kind, Node, Stub},
+    arena::{NodeHandle, NodeKind, NodeStub},
     encode::{self, NodeRef},
-    leaf::Leaf,
-    tick::Tick,
+    leaf::TrieLeaf,
+    tick::TrieTick,
 };
 use alloy_primitives::B256;
 
 /// The context of a change to a subtrie: the current tick, and a way to reload stubs.
-pub(crate) trait Context<L: Leaf>: Sync {
+pub(crate) trait UpdateContext<L: TrieLeaf>: Sync {
     /// The tick of the change.
-    fn clock(&self) -> Tick;
+    fn clock(&self) -> TrieTick;
 
     /// Loads the trie of a stub whose reference at nibble `start` is `expected`.
-    fn read_back(
+    fn load_stub(
         &self,
-        stub: &Stub,
+        stub: &NodeStub,
         start: usize,
         expected: NodeRef,
     ) -> Result<Subtrie<L>, TrieError>;
@@ -31,75 +31,75 @@ pub(crate) trait Context<L: Leaf>: Sync {
 
 /// The update context of a trie that is entirely in memory and has no stubs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CompleteTrie;
+pub(crate) struct InMemoryUpdateContext;
 
-impl<L: Leaf> Context<L> for CompleteTrie {
-    fn clock(&self) -> Tick {
-        Tick::ZERO
+impl<L: TrieLeaf> UpdateContext<L> for InMemoryUpdateContext {
+    fn clock(&self) -> TrieTick {
+        TrieTick::ZERO
     }
 
-    fn read_back(&self, _: &Stub, _: usize, _: NodeRef) -> Result<Subtrie<L>, TrieError> {
+    fn load_stub(&self, _: &NodeStub, _: usize, _: NodeRef) -> Result<Subtrie<L>, TrieError> {
         unreachable!("this trie has no stubs")
     }
 }
 
 /// The bounds that determine which nodes may be evicted.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Eviction {
+pub(crate) struct EvictionBounds {
     /// The tick up to which changes are in the flat state on disk.
-    pub(crate) persisted: Tick,
+    pub(crate) persisted: TrieTick,
     /// The tick up to which changes are in the branch table on disk.
-    pub(crate) flushed: Tick,
+    pub(crate) flushed: TrieTick,
 }
 
-impl<L: Leaf> Subtrie<L> {
+impl<L: TrieLeaf> Subtrie<L> {
     /// Walks towards `key`, reloading the stubs on the path.
-    pub(crate) fn reveal(
+    pub(crate) fn reload_path(
         &mut self,
         key: &B256,
-        context: &impl Context<L>,
-    ) -> Result<Walk, TrieError> {
+        context: &impl UpdateContext<L>,
+    ) -> Result<TrieWalk, TrieError> {
         loop {
             let walk = self.walk(key);
-            let Kind::Stub(stub) = walk.end else { return Ok(walk) };
-            self.read_back(walk.path(), stub, context)?;
+            let NodeKind::Stub(stub) = walk.end_node else { return Ok(walk) };
+            self.reload_stub(walk.path(), stub, context)?;
         }
     }
 
     /// Reloads the sibling of the leaf of `key` if it is the only one, because it moves up when the
     /// leaf is removed.
-    pub(crate) fn reveal_sibling(
+    pub(crate) fn reload_only_sibling(
         &mut self,
-        walk: &Walk,
+        walk: &TrieWalk,
         key: &B256,
-        context: &impl Context<L>,
+        context: &impl UpdateContext<L>,
     ) -> Result<(), TrieError> {
         let Some(parent) = walk.path().last() else { return Ok(()) };
         let branch = self.arena.branches[*parent as usize];
         if branch.child_count() > 2 {
             return Ok(());
         }
-        let digit = encode::nibble(key, usize::from(branch.depth));
-        let sibling = (branch.mask & !(1 << digit)).trailing_zeros() as usize;
-        match self.arena.children[branch.place(sibling)].kind() {
-            Kind::Stub(stub) => self.read_back(walk.path(), stub, context),
+        let digit = encode::nibble_at(key, usize::from(branch.depth));
+        let sibling = (branch.child_mask & !(1 << digit)).trailing_zeros() as usize;
+        match self.arena.children[branch.child_position(sibling)].kind() {
+            NodeKind::Stub(stub) => self.reload_stub(walk.path(), stub, context),
             _ => Ok(()),
         }
     }
 
     /// Replaces a stub under the last branch of `path` by its node, whose children may be stubs
     /// again.
-    pub(crate) fn read_back(
+    pub(crate) fn reload_stub(
         &mut self,
         path: &[u32],
         index: u32,
-        context: &impl Context<L>,
+        context: &impl UpdateContext<L>,
     ) -> Result<(), TrieError> {
         let parent = self.arena.branches[*path.last().expect("a root is not evicted") as usize];
         let stub = self.arena.stubs[index as usize];
         let depth = usize::from(parent.depth);
-        let expected = self.arena.child_ref(&parent, encode::nibble(&stub.key, depth));
-        let mut loaded = context.read_back(&stub, depth + 1, expected)?;
+        let expected = self.arena.child_ref(&parent, encode::nibble_at(&stub.key, depth));
+        let mut loaded = context.load_stub(&stub, depth + 1, expected)?;
         self.arena.remove_stub(index);
         let node = loaded.move_node(loaded.root, self, None);
         self.set_child(path, &stub.key, node);
@@ -107,7 +107,7 @@ impl<L: Leaf> Subtrie<L> {
     }
 
     /// Evicts nodes below the root of a hashed trie, and frees their memory.
-    pub(crate) fn evict(&mut self, bounds: &Eviction) {
+    pub(crate) fn evict(&mut self, bounds: &EvictionBounds) {
         assert!(!self.root_dirty, "a trie is hashed before an eviction");
         let mut old = std::mem::take(self);
         self.root_dirty = false;
@@ -118,40 +118,45 @@ impl<L: Leaf> Subtrie<L> {
     /// `eviction` allows to evict.
     pub(crate) fn move_node(
         &mut self,
-        node: Node,
+        node: NodeHandle,
         to: &mut Self,
-        bounds: Option<&Eviction>,
-    ) -> Node {
+        bounds: Option<&EvictionBounds>,
+    ) -> NodeHandle {
         let index = match node.kind() {
-            Kind::Empty => return Node::EMPTY,
-            Kind::Leaf(index) => {
-                let leaf = self.arena.leaves[index as usize].move_to(&mut self.side, &mut to.side);
+            NodeKind::Empty => return NodeHandle::EMPTY,
+            NodeKind::Leaf(index) => {
+                let leaf = self.arena.leaves[index as usize]
+                    .move_to(&mut self.side_table, &mut to.side_table);
                 return to.arena.insert_leaf(leaf);
             }
-            Kind::Stub(index) => return to.arena.insert_stub(self.arena.stubs[index as usize]),
-            Kind::Branch(index) => index,
+            NodeKind::Stub(index) => return to.arena.insert_stub(self.arena.stubs[index as usize]),
+            NodeKind::Branch(index) => index,
         };
         let branch = self.arena.branches[index as usize];
-        let run = branch.run as usize;
+        let run = branch.run_start as usize;
         let count = branch.child_count();
-        let mut children = [Node::EMPTY; 16];
+        let mut children = [NodeHandle::EMPTY; 16];
         for (offset, child) in children.iter_mut().enumerate().take(count) {
             let old = self.arena.children[run + offset];
-            *child = match bounds.and_then(|bounds| self.stub_for(old, bounds)) {
+            *child = match bounds.and_then(|bounds| self.stub_if_evictable(old, bounds)) {
                 Some(stub) => to.arena.insert_stub(stub),
                 None => self.move_node(old, to, bounds),
             };
         }
-        to.arena.insert_copy(&branch, &children[..count], &self.arena.refs[run..run + count])
+        to.arena.insert_branch_copy(
+            &branch,
+            &children[..count],
+            &self.arena.child_refs[run..run + count],
+        )
     }
 
     /// Returns the stub that replaces a node, or `None` if the node must stay in memory. A leaf
     /// without storage is no larger than a stub, and stays.
-    fn stub_for(&mut self, node: Node, bounds: &Eviction) -> Option<Stub> {
+    fn stub_if_evictable(&mut self, node: NodeHandle, bounds: &EvictionBounds) -> Option<NodeStub> {
         let changed = self.last_change(node).filter(|changed| *changed <= bounds.persisted)?;
-        let key = *self.any_key(node.kind());
-        let depth = self.depth_of(node) as u8;
+        let key = *self.any_key_below(node.kind());
+        let depth = self.node_depth(node) as u8;
         let weight = self.weight(node);
-        (!weight.is_heavy() || changed <= bounds.flushed).then_some(Stub { key, depth, weight })
+        (!weight.is_heavy() || changed <= bounds.flushed).then_some(NodeStub { key, depth, weight })
     }
 }

@@ -13,7 +13,7 @@ use blockraft_primitives::{
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::collections::BTreeMap;
 
-pub fn rng(seed: u64) -> SmallRng {
+pub fn seeded_rng(seed: u64) -> SmallRng {
     println!("seed {seed}");
     SmallRng::seed_from_u64(seed)
 }
@@ -45,21 +45,28 @@ pub fn expected_storage_root(state: &MemoryState, address: Address) -> B256 {
 
 /// Parameters of randomly generated state diffs.
 #[derive(Clone, Copy, Debug)]
-pub struct Mix {
+pub struct DiffProfile {
     /// Numbers of accounts and slots to draw from.
     pub accounts: u64,
     pub slots: u64,
     /// Maximum number of slots that one account change writes.
-    pub slots_at_once: usize,
+    pub slots_per_change_max: usize,
     /// Probabilities, in percent, of deleting an account, wiping its storage, and zeroing a slot.
-    pub deletions: u32,
-    pub wipes: u32,
-    pub zeros: u32,
+    pub deletion_percent: u32,
+    pub wipe_percent: u32,
+    pub zero_percent: u32,
 }
 
-impl Default for Mix {
+impl Default for DiffProfile {
     fn default() -> Self {
-        Self { accounts: 300, slots: 40, slots_at_once: 8, deletions: 15, wipes: 10, zeros: 40 }
+        Self {
+            accounts: 300,
+            slots: 40,
+            slots_per_change_max: 8,
+            deletion_percent: 15,
+            wipe_percent: 10,
+            zero_percent: 40,
+        }
     }
 }
 
@@ -75,11 +82,11 @@ pub fn random_account(rng: &mut SmallRng) -> Account {
     Account { nonce: rng.random::<u64>() >> rng.random_range(0..64), balance, code_hash }
 }
 
-pub fn random_slots(rng: &mut SmallRng, mix: &Mix) -> Vec<SlotChange> {
-    let count = rng.random_range(0..=mix.slots_at_once);
+pub fn random_slots(rng: &mut SmallRng, mix: &DiffProfile) -> Vec<SlotChange> {
+    let count = rng.random_range(0..=mix.slots_per_change_max);
     let slots: BTreeMap<U256, U256> = (0..count)
         .map(|_| {
-            let zero = rng.random_range(0..100) < mix.zeros;
+            let zero = rng.random_range(0..100) < mix.zero_percent;
             let value = if zero {
                 U256::ZERO
             } else {
@@ -92,13 +99,18 @@ pub fn random_slots(rng: &mut SmallRng, mix: &Mix) -> Vec<SlotChange> {
 }
 
 /// A diff that touches `count` accounts, or fewer if one is drawn twice.
-pub fn random_diff(rng: &mut SmallRng, state: &MemoryState, mix: &Mix, count: usize) -> StateDiff {
+pub fn random_diff(
+    rng: &mut SmallRng,
+    state: &MemoryState,
+    mix: &DiffProfile,
+    count: usize,
+) -> StateDiff {
     let mut accounts = BTreeMap::new();
     for _ in 0..count {
         let address = address(rng.random_range(0..mix.accounts));
         let exists = state.accounts.contains_key(&address);
         let dice = rng.random_range(0..100);
-        let (change, storage) = if dice < mix.deletions {
+        let (change, storage) = if dice < mix.deletion_percent {
             (AccountChange::Deleted, Vec::new())
         } else if exists && dice % 3 == 0 {
             (AccountChange::Unchanged, random_slots(rng, mix))
@@ -106,7 +118,7 @@ pub fn random_diff(rng: &mut SmallRng, state: &MemoryState, mix: &Mix, count: us
             (AccountChange::Set(random_account(rng)), random_slots(rng, mix))
         };
         let storage_wiped =
-            change == AccountChange::Deleted || rng.random_range(0..100) < mix.wipes;
+            change == AccountChange::Deleted || rng.random_range(0..100) < mix.wipe_percent;
         accounts.insert(address, AccountDiff { address, change, storage_wiped, storage });
     }
     let diff = StateDiff { accounts: accounts.into_values().collect(), codes: Vec::new() };
@@ -115,7 +127,7 @@ pub fn random_diff(rng: &mut SmallRng, state: &MemoryState, mix: &Mix, count: us
 }
 
 /// Returns the diff that undoes `diff`, which changed `before` into `after`.
-pub fn inverse(diff: &StateDiff, before: &MemoryState, after: &MemoryState) -> StateDiff {
+pub fn inverse_diff(diff: &StateDiff, before: &MemoryState, after: &MemoryState) -> StateDiff {
     let accounts = diff.accounts.iter().map(|change| {
         let address = change.address;
         let old_slots = before.storage.get(&address).cloned().unwrap_or_default();

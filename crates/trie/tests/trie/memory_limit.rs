@@ -1,13 +1,16 @@
 //! A disk-backed trie has the same roots and proofs as an in-memory one, across evictions, flushes,
 //! unwinds and crashes.
 
-use crate::common::{Mix, address, expected_root, inverse, random_account, random_diff, rng};
+use crate::common::{
+    DiffProfile, address, expected_root, inverse_diff, random_account, random_diff, seeded_rng,
+};
 use alloy_primitives::{B256, U256, keccak256};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, MemoryState, SlotChange, StateDiff,
 };
 use blockraft_trie::{
-    BuiltSubtrie, MemoryBudget, RecordUpdate, StateTrie, Tick, TrieError, TriePath, TrieSource,
+    BranchTableUpdate, BuiltSubtrie, StateTrie, TrieError, TrieMemoryBudget, TriePath, TrieSource,
+    TrieTick,
 };
 use rand::{Rng, rngs::SmallRng};
 use std::{
@@ -19,21 +22,21 @@ use std::{
     },
 };
 
-type Key = (B256, Option<B256>);
-type Table = BTreeMap<TriePath, Vec<u8>>;
-type Accounts = BTreeMap<B256, (Account, BTreeMap<B256, U256>)>;
+type AccountAndSlotKey = (B256, Option<B256>);
+type BranchTable = BTreeMap<TriePath, Vec<u8>>;
+type HashedAccounts = BTreeMap<B256, (Account, BTreeMap<B256, U256>)>;
 
 /// An in-memory stand-in for the flat state and the branch table on disk.
 #[derive(Debug, Default)]
-struct Disk {
-    accounts: RwLock<Accounts>,
-    table: RwLock<Table>,
-    stale: RwLock<BTreeSet<Key>>,
+struct MockDisk {
+    accounts: RwLock<HashedAccounts>,
+    table: RwLock<BranchTable>,
+    stale: RwLock<BTreeSet<AccountAndSlotKey>>,
     flat_reads: AtomicUsize,
     record_reads: AtomicUsize,
 }
 
-impl Disk {
+impl MockDisk {
     fn persist(&self, diff: &StateDiff) {
         let mut accounts = self.accounts.write().unwrap();
         for change in &diff.accounts {
@@ -58,7 +61,7 @@ impl Disk {
         }
     }
 
-    fn write(&self, update: RecordUpdate) {
+    fn write(&self, update: BranchTableUpdate) {
         let mut table = self.table.write().unwrap();
         assert!(update.records.is_sorted_by(|a, b| a.0 < b.0));
         let below = table.range(update.prefix.clone()..).map(|(path, _)| path.clone());
@@ -75,14 +78,14 @@ impl Disk {
 
     /// Opens a trie and brings the table up to date.
     fn open(self: &Arc<Self>, budget_bytes: usize) -> StateTrie {
-        let budget = MemoryBudget::new(budget_bytes);
+        let budget = TrieMemoryBudget::new(budget_bytes);
         let sink = |update| {
             self.write(update);
             Ok(())
         };
         let load = |prefix| {
             let mut built = BuiltSubtrie::load(prefix, &**self, &budget, Some(&sink)).unwrap();
-            self.write(built.records());
+            self.write(built.branch_records());
             built
         };
         let trie = StateTrie::open((0..=u8::MAX).map(load), self.clone());
@@ -95,7 +98,7 @@ impl Disk {
         (self.flat_reads.swap(0, Ordering::Relaxed), self.record_reads.swap(0, Ordering::Relaxed))
     }
 
-    fn table_from_scratch(&self) -> Table {
+    fn table_from_scratch(&self) -> BranchTable {
         let accounts = RwLock::new(self.accounts.read().unwrap().clone());
         let other = Arc::new(Self { accounts, ..Self::default() });
         other.open(usize::MAX);
@@ -107,8 +110,8 @@ impl Disk {
     }
 }
 
-impl TrieSource for Disk {
-    fn accounts(
+impl TrieSource for MockDisk {
+    fn visit_accounts(
         &self,
         from: B256,
         to: B256,
@@ -120,7 +123,7 @@ impl TrieSource for Disk {
         Ok(())
     }
 
-    fn slots(
+    fn visit_slots(
         &self,
         account: B256,
         from: B256,
@@ -134,7 +137,7 @@ impl TrieSource for Disk {
         Ok(())
     }
 
-    fn first_record(&self, prefix: &[u8]) -> Result<Option<(TriePath, Vec<u8>)>, TrieError> {
+    fn first_branch_record(&self, prefix: &[u8]) -> Result<Option<(TriePath, Vec<u8>)>, TrieError> {
         let table = self.table.read().unwrap();
         let found =
             table.range(prefix.to_vec()..).next().filter(|(path, _)| path.starts_with(prefix));
@@ -142,7 +145,7 @@ impl TrieSource for Disk {
         Ok(found.map(|(path, value)| (path.clone(), value.clone())))
     }
 
-    fn is_stale(&self, account: Option<B256>, from: B256, to: B256) -> bool {
+    fn has_stale_keys(&self, account: Option<B256>, from: B256, to: B256) -> bool {
         let range = match account {
             Some(account) => (account, Some(from))..=(account, Some(to)),
             None => (from, None)..=(to, Some(B256::repeat_byte(0xff))),
@@ -152,33 +155,33 @@ impl TrieSource for Disk {
 }
 
 /// A disk-backed trie and an in-memory reference, with a node's bookkeeping.
-struct Model {
+struct DiskBackedTrieModel {
     state: MemoryState,
-    whole: StateTrie,
+    reference: StateTrie,
     trie: StateTrie,
-    disk: Arc<Disk>,
+    disk: Arc<MockDisk>,
     /// The diffs that the disk lacks, each with the tick after it.
-    unpersisted: Vec<(StateDiff, Tick)>,
-    persisted: Tick,
-    flushed: [Tick; 256],
+    unpersisted: Vec<(StateDiff, TrieTick)>,
+    persisted: TrieTick,
+    flushed: [TrieTick; 256],
     /// The diffs that undo the last blocks.
     inverses: Vec<StateDiff>,
 }
 
-impl Model {
+impl DiskBackedTrieModel {
     fn new(genesis: &StateDiff, budget_bytes: usize) -> Self {
         let mut state = MemoryState::default();
         let mut reference = StateTrie::new();
         state.apply(genesis);
         reference.update(genesis);
-        let disk = Arc::new(Disk::default());
+        let disk = Arc::new(MockDisk::default());
         disk.persist(genesis);
         let trie = disk.open(budget_bytes);
-        let persisted = Tick::LOADED;
-        let flushed = [Tick::LOADED; 256];
+        let persisted = TrieTick::LOADED;
+        let flushed = [TrieTick::LOADED; 256];
         let unpersisted = Vec::new();
         let inverses = Vec::new();
-        Self { state, whole: reference, trie, disk, unpersisted, persisted, flushed, inverses }
+        Self { state, reference, trie, disk, unpersisted, persisted, flushed, inverses }
     }
 
     /// Applies a diff, and returns its inverse.
@@ -189,7 +192,7 @@ impl Model {
             before.storage.extend(self.state.storage.get(address).map(|s| (*address, s.clone())));
         }
         self.state.apply(diff);
-        let mut undo = inverse(diff, &before, &self.state);
+        let mut undo = inverse_diff(diff, &before, &self.state);
         let mut stale = self.disk.stale.write().unwrap();
         for account in &mut undo.accounts {
             let now = self.state.storage.get(&account.address);
@@ -202,10 +205,10 @@ impl Model {
                 .extend(account.storage.iter().map(|s| (key, Some(keccak256(B256::from(s.slot))))));
         }
         drop(stale);
-        self.whole.update(diff);
-        self.trie.push(diff).unwrap();
-        assert_eq!(self.trie.root(), self.whole.root());
-        self.unpersisted.push((diff.clone(), self.trie.tick()));
+        self.reference.update(diff);
+        self.trie.try_update(diff).unwrap();
+        assert_eq!(self.trie.root(), self.reference.root());
+        self.unpersisted.push((diff.clone(), self.trie.advance_clock()));
         undo
     }
 
@@ -230,17 +233,17 @@ impl Model {
 
     fn flush(&mut self, mut is_chosen: impl FnMut() -> bool) {
         self.persist(usize::MAX);
-        let tick = self.trie.tick();
+        let tick = self.trie.advance_clock();
         for prefix in (0..=u8::MAX).filter(|_| is_chosen()) {
             let since = std::mem::replace(&mut self.flushed[usize::from(prefix)], tick);
-            self.disk.write(self.trie.records(prefix, since));
+            self.disk.write(self.trie.branch_records_since(prefix, since));
             self.disk.stale.write().unwrap().retain(|(account, _)| account[0] != prefix);
         }
     }
 
     fn evict(&mut self, partitions: usize) {
         for _ in 0..partitions {
-            while self.trie.evict(self.persisted, &self.flushed).finished.is_none() {}
+            while self.trie.evict(self.persisted, &self.flushed).finished_partition.is_none() {}
         }
     }
 
@@ -248,22 +251,26 @@ impl Model {
     fn crash(&mut self, budget_bytes: usize) {
         self.persist(usize::MAX);
         self.trie = self.disk.open(budget_bytes);
-        self.persisted = Tick::LOADED;
-        self.flushed = [Tick::LOADED; 256];
-        assert_eq!(self.trie.root(), self.whole.root());
+        self.persisted = TrieTick::LOADED;
+        self.flushed = [TrieTick::LOADED; 256];
+        assert_eq!(self.trie.root(), self.reference.root());
     }
 
     fn check_proof(&mut self, account: u64, slots: &[U256]) {
         let proof = self.trie.prove(address(account), slots).unwrap();
-        assert_eq!(proof, self.whole.prove(address(account), slots).unwrap(), "account {account}");
+        assert_eq!(
+            proof,
+            self.reference.prove(address(account), slots).unwrap(),
+            "account {account}"
+        );
     }
 }
 
 /// Runs a random history. At its end the table is the one that a build from scratch gives.
-fn check_history(seed: u64, mix: Mix, diff_len_max: usize, steps: usize) {
-    let rng = &mut rng(seed);
+fn check_history(seed: u64, mix: DiffProfile, diff_len_max: usize, steps: usize) {
+    let rng = &mut seeded_rng(seed);
     let genesis = random_diff(rng, &MemoryState::default(), &mix, mix.accounts as usize);
-    let mut model = Model::new(&genesis, 0);
+    let mut model = DiskBackedTrieModel::new(&genesis, 0);
     for _ in 0..steps {
         let count = rng.random_range(1..=diff_len_max);
         model.apply(&random_diff(rng, &model.state, &mix, count));
@@ -284,7 +291,7 @@ fn check_history(seed: u64, mix: Mix, diff_len_max: usize, steps: usize) {
 }
 
 /// Returns a diff that sets random accounts without storage.
-fn accounts(rng: &mut SmallRng, numbers: impl Iterator<Item = u64>) -> StateDiff {
+fn accounts_diff(rng: &mut SmallRng, numbers: impl Iterator<Item = u64>) -> StateDiff {
     let account = |number| AccountDiff {
         address: address(number),
         change: AccountChange::Set(random_account(rng)),
@@ -295,8 +302,8 @@ fn accounts(rng: &mut SmallRng, numbers: impl Iterator<Item = u64>) -> StateDiff
 }
 
 /// Returns a diff that sets a range of slots of account 0 to `value`.
-fn slots(rng: &mut SmallRng, numbers: Range<u64>, value: u64) -> StateDiff {
-    let mut diff = accounts(rng, 0..1);
+fn slots_diff(rng: &mut SmallRng, numbers: Range<u64>, value: u64) -> StateDiff {
+    let mut diff = accounts_diff(rng, 0..1);
     let slot = |slot| SlotChange { slot: U256::from(slot), value: U256::from(value) };
     diff.accounts[0].storage = numbers.map(slot).collect();
     diff
@@ -305,7 +312,12 @@ fn slots(rng: &mut SmallRng, numbers: Range<u64>, value: u64) -> StateDiff {
 #[test]
 fn deletions_collapse_branches_with_evicted_siblings() {
     for seed in 0..6 {
-        let mix = Mix { accounts: 600, slots: 12, deletions: 40, ..Mix::default() };
+        let mix = DiffProfile {
+            accounts: 600,
+            slots: 12,
+            deletion_percent: 40,
+            ..DiffProfile::default()
+        };
         check_history(seed, mix, 60, 30);
     }
 }
@@ -313,15 +325,29 @@ fn deletions_collapse_branches_with_evicted_siblings() {
 #[test]
 fn root_and_branch_cache_stay_correct_as_storage_grows_and_shrinks() {
     for seed in 10..16 {
-        let mix = Mix { accounts: 150, slots: 130, slots_at_once: 150, ..Mix::default() };
+        let mix = DiffProfile {
+            accounts: 150,
+            slots: 130,
+            slots_per_change_max: 150,
+            ..DiffProfile::default()
+        };
         check_history(seed, mix, 12, 30);
     }
 }
 
 #[test]
 fn root_and_branch_cache_stay_correct_for_large_contracts() {
-    for (seed, slots, slots_at_once) in [(20, 900, 500), (21, 4_000, 2_000), (22, 30_000, 12_000)] {
-        let mix = Mix { accounts: 3, slots, slots_at_once, deletions: 3, wipes: 3, zeros: 40 };
+    for (seed, slots, slots_per_change_max) in
+        [(20, 900, 500), (21, 4_000, 2_000), (22, 30_000, 12_000)]
+    {
+        let mix = DiffProfile {
+            accounts: 3,
+            slots,
+            slots_per_change_max,
+            deletion_percent: 3,
+            wipe_percent: 3,
+            zero_percent: 40,
+        };
         check_history(seed, mix, 2, 16);
     }
 }
@@ -333,10 +359,10 @@ fn cached_branches_below_extension_nodes_split_and_merge() {
     let is_close = |slot: &u64| keccak256(B256::from(U256::from(*slot)))[0] == 0x5a;
     let numbers: Vec<u64> = (0..).filter(is_close).take(90).chain(1 << 40..(1 << 40) + 3).collect();
     for seed in 30..36 {
-        let rng = &mut rng(seed);
-        let mut model = Model::new(&StateDiff::default(), 0);
+        let rng = &mut seeded_rng(seed);
+        let mut model = DiskBackedTrieModel::new(&StateDiff::default(), 0);
         for _ in 0..25 {
-            let mut diff = accounts(rng, 0..1);
+            let mut diff = accounts_diff(rng, 0..1);
             let share = [0.03, 0.9][rng.random_range(0..2)];
             let zeros = rng.random_range(0.0..0.4);
             for (at, slot) in numbers.iter().enumerate() {
@@ -359,14 +385,14 @@ fn cached_branches_below_extension_nodes_split_and_merge() {
 
 #[test]
 fn trie_startup_reads_one_record_per_partition_plus_recent_changes() {
-    let rng = &mut rng(40);
-    let mut model = Model::new(&accounts(rng, 1..30_000), 0);
+    let rng = &mut seeded_rng(40);
+    let mut model = DiskBackedTrieModel::new(&accounts_diff(rng, 1..30_000), 0);
     assert!(model.trie.memory_bytes() < 600_000, "{}", model.trie.memory_bytes());
     model.disk.take_reads();
     model.crash(0);
     assert_eq!(model.disk.take_reads(), (0, 256));
 
-    model.apply(&accounts(rng, 1..11));
+    model.apply(&accounts_diff(rng, 1..11));
     model.disk.take_reads();
     model.crash(0);
     let (flat, records) = model.disk.take_reads();
@@ -375,12 +401,12 @@ fn trie_startup_reads_one_record_per_partition_plus_recent_changes() {
 
 #[test]
 fn frequently_updated_storage_trie_is_still_evicted() {
-    let rng = &mut rng(41);
-    let mut model = Model::new(&slots(rng, 0..40_000, 1), usize::MAX);
+    let rng = &mut seeded_rng(41);
+    let mut model = DiskBackedTrieModel::new(&slots_diff(rng, 0..40_000, 1), usize::MAX);
     let whole_bytes = model.trie.memory_bytes();
     for block in 0..3 {
         model.flush(|| true);
-        model.apply(&slots(rng, block * 20..block * 20 + 20, 2));
+        model.apply(&slots_diff(rng, block * 20..block * 20 + 20, 2));
         model.evict(256);
         let bytes = model.trie.memory_bytes();
         assert!(bytes < whole_bytes / 5, "{bytes} of {whole_bytes}");
@@ -395,8 +421,8 @@ fn frequently_updated_storage_trie_is_still_evicted() {
 
 #[test]
 fn corrupt_trie_record_is_rebuilt_from_flat_state() {
-    let rng = &mut rng(42);
-    let mut model = Model::new(&slots(rng, 0..3_000, 1), 0);
+    let rng = &mut seeded_rng(42);
+    let mut model = DiskBackedTrieModel::new(&slots_diff(rng, 0..3_000, 1), 0);
     let table = model.disk.table.read().unwrap().clone();
     assert_eq!(table.len(), 17);
     for round in 0..12 {
@@ -416,17 +442,17 @@ fn corrupt_trie_record_is_rebuilt_from_flat_state() {
 
 #[test]
 fn flat_state_mismatching_the_trie_is_rejected() {
-    let mut model = Model::new(&slots(&mut rng(43), 0..200, 1), 0);
-    model.disk.persist(&slots(&mut rng(43), 5..6, 2));
+    let mut model = DiskBackedTrieModel::new(&slots_diff(&mut seeded_rng(43), 0..200, 1), 0);
+    model.disk.persist(&slots_diff(&mut seeded_rng(43), 5..6, 2));
     let refused = model.trie.prove(address(0), &[U256::from(5)]);
-    assert!(matches!(refused, Err(TrieError::FlatStateDiffers { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(TrieError::FlatStateMismatch { .. })), "{refused:?}");
 }
 
 #[test]
 fn applying_transaction_writes_incrementally_yields_the_block_state_root() {
     for seed in 80..90 {
-        let mut rng = rng(seed);
-        let mix = Mix { accounts: 200, deletions: 20, ..Mix::default() };
+        let mut rng = seeded_rng(seed);
+        let mix = DiffProfile { accounts: 200, deletion_percent: 20, ..DiffProfile::default() };
         let mut state = MemoryState::default();
         let mut streamed = StateTrie::new();
         let mut reference = StateTrie::new();
@@ -435,7 +461,7 @@ fn applying_transaction_writes_incrementally_yields_the_block_state_root() {
             for _ in 0..20 {
                 let diff = random_diff(&mut rng, &state, &mix, 5);
                 state.apply(&diff);
-                streamed.push(&diff).unwrap();
+                streamed.try_update(&diff).unwrap();
                 reference.update(&diff);
                 reference.root();
             }

@@ -2,7 +2,8 @@
 //! sizes and the order of operations.
 
 use crate::common::{
-    Mix, address, expected_root, expected_storage_root, inverse, random_account, random_diff, rng,
+    DiffProfile, address, expected_root, expected_storage_root, inverse_diff, random_account,
+    random_diff, seeded_rng,
 };
 use alloy_primitives::{B256, U256};
 use alloy_trie::EMPTY_ROOT_HASH;
@@ -17,8 +18,13 @@ fn with_threads<R: Send>(threads: usize, run: impl FnOnce() -> R + Send) -> R {
 }
 
 /// Applies random diffs of these sizes and compares each root.
-fn check(seed: u64, mix: Mix, sizes: impl Fn(&mut SmallRng) -> usize, steps: usize) {
-    let mut rng = rng(seed);
+fn check_random_diffs(
+    seed: u64,
+    mix: DiffProfile,
+    sizes: impl Fn(&mut SmallRng) -> usize,
+    steps: usize,
+) {
+    let mut rng = seeded_rng(seed);
     let mut state = MemoryState::default();
     let mut trie = StateTrie::new();
     for step in 0..steps {
@@ -39,24 +45,31 @@ fn the_empty_state_has_the_empty_root() {
 #[test]
 fn root_matches_the_reference_under_small_account_churn() {
     for seed in 0..60 {
-        let mix = Mix { accounts: 6, slots: 5, deletions: 45, ..Mix::default() };
-        check(seed, mix, |rng| rng.random_range(1..4), 60);
+        let mix =
+            DiffProfile { accounts: 6, slots: 5, deletion_percent: 45, ..DiffProfile::default() };
+        check_random_diffs(seed, mix, |rng| rng.random_range(1..4), 60);
     }
 }
 
 #[test]
 fn root_matches_the_reference_under_large_account_churn() {
     for seed in 100..110 {
-        check(seed, Mix::default(), |rng| rng.random_range(1..120), 25);
+        check_random_diffs(seed, DiffProfile::default(), |rng| rng.random_range(1..120), 25);
     }
 }
 
 #[test]
 fn mostly_cleared_storage_trie_collapses_correctly() {
     for seed in 200..210 {
-        let mix =
-            Mix { accounts: 3, slots: 60, slots_at_once: 40, deletions: 3, wipes: 3, zeros: 70 };
-        check(seed, mix, |rng| rng.random_range(1..3), 60);
+        let mix = DiffProfile {
+            accounts: 3,
+            slots: 60,
+            slots_per_change_max: 40,
+            deletion_percent: 3,
+            wipe_percent: 3,
+            zero_percent: 70,
+        };
+        check_random_diffs(seed, mix, |rng| rng.random_range(1..3), 60);
     }
 }
 
@@ -73,9 +86,13 @@ fn root_matches_the_reference_for_any_batch_size_and_thread_count() {
         (2, 50_000),
         (4, 50_000),
     ] {
-        let mix = Mix { accounts: 3 * size as u64, slots_at_once: 3, ..Mix::default() };
+        let mix = DiffProfile {
+            accounts: 3 * size as u64,
+            slots_per_change_max: 3,
+            ..DiffProfile::default()
+        };
         let steps = if size < 10_000 { 6 } else { 2 };
-        with_threads(threads, || check(7 + size as u64, mix, |_| size, steps));
+        with_threads(threads, || check_random_diffs(7 + size as u64, mix, |_| size, steps));
     }
 }
 
@@ -83,15 +100,15 @@ fn root_matches_the_reference_for_any_batch_size_and_thread_count() {
 fn partitioned_storage_trie_has_the_correct_root() {
     for (threads, seed) in [(1, 300), (2, 301), (4, 302)] {
         with_threads(threads, || {
-            let mix = Mix {
+            let mix = DiffProfile {
                 accounts: 2,
                 slots: 60_000,
-                slots_at_once: 12_000,
-                deletions: 0,
-                wipes: 5,
-                zeros: 30,
+                slots_per_change_max: 12_000,
+                deletion_percent: 0,
+                wipe_percent: 5,
+                zero_percent: 30,
             };
-            check(seed, mix, |_| 2, 12);
+            check_random_diffs(seed, mix, |_| 2, 12);
         });
     }
 }
@@ -124,12 +141,12 @@ fn large_storage_trie_can_shrink_to_empty() {
 
 #[test]
 fn incremental_trie_updates_match_applying_a_single_merged_diff() {
-    let mut rng = rng(400);
+    let mut rng = seeded_rng(400);
     let mut state = MemoryState::default();
     let mut trie = StateTrie::new();
     for _ in 0..20 {
         for _ in 0..50 {
-            let diff = random_diff(&mut rng, &state, &Mix::default(), 3);
+            let diff = random_diff(&mut rng, &state, &DiffProfile::default(), 3);
             state.apply(&diff);
             trie.update(&diff);
         }
@@ -140,11 +157,11 @@ fn incremental_trie_updates_match_applying_a_single_merged_diff() {
 #[test]
 fn applying_a_diff_is_idempotent_and_its_inverse_restores_the_root() {
     for seed in 500..510 {
-        let mut rng = rng(seed);
+        let mut rng = seeded_rng(seed);
         let mut before = MemoryState::default();
         let mut trie = StateTrie::new();
         for _ in 0..20 {
-            let diff = random_diff(&mut rng, &before, &Mix::default(), 60);
+            let diff = random_diff(&mut rng, &before, &DiffProfile::default(), 60);
             let mut after = before.clone();
             after.apply(&diff);
             let old_root = trie.root();
@@ -152,7 +169,7 @@ fn applying_a_diff_is_idempotent_and_its_inverse_restores_the_root() {
             let root = trie.root();
             trie.update(&diff);
             assert_eq!(trie.root(), root);
-            trie.update(&inverse(&diff, &before, &after));
+            trie.update(&inverse_diff(&diff, &before, &after));
             assert_eq!(trie.root(), old_root);
             trie.update(&diff);
             assert_eq!(trie.root(), root);
@@ -197,11 +214,11 @@ fn an_account_destroyed_and_recreated_in_one_diff_keeps_no_old_slot() {
 
 #[test]
 fn trie_reads_return_written_values() {
-    let mut rng = rng(600);
+    let mut rng = seeded_rng(600);
     let mut state = MemoryState::default();
     let mut trie = StateTrie::new();
     for _ in 0..30 {
-        let diff = random_diff(&mut rng, &state, &Mix::default(), 50);
+        let diff = random_diff(&mut rng, &state, &DiffProfile::default(), 50);
         state.apply(&diff);
         trie.update(&diff);
     }
@@ -219,7 +236,7 @@ fn trie_reads_return_written_values() {
 fn state_root_is_independent_of_thread_count() {
     let root = |threads| {
         with_threads(threads, || {
-            let mut rng = rng(700);
+            let mut rng = seeded_rng(700);
             let accounts = (0..5_000).map(|n| AccountDiff {
                 address: address(n),
                 change: AccountChange::Set(random_account(&mut rng)),

@@ -1,16 +1,18 @@
 //! Tries built from flat state, and the roots of subtries.
 
-use crate::common::{Mix, expected_root, random_diff, rng};
+use crate::common::{DiffProfile, expected_root, random_diff, seeded_rng};
 use alloy_primitives::{B256, U256, keccak256};
 use blockraft_primitives::{Account, MemoryState};
-use blockraft_trie::{RootStream, StateTrie, SubtrieBuilder, TrieError, assemble_root};
+use blockraft_trie::{
+    StateTrie, StreamingRootBuilder, SubtrieBuilder, TrieError, assemble_state_root,
+};
 use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 
 type FlatAccounts = BTreeMap<B256, (Account, BTreeMap<B256, U256>)>;
 
 /// Converts a state to its flat form, sorted by hashed address and hashed slot.
-fn flat(state: &MemoryState) -> FlatAccounts {
+fn to_flat_state(state: &MemoryState) -> FlatAccounts {
     let accounts = state.accounts.iter().map(|(address, account)| {
         let slots = state.storage.get(address).into_iter().flatten();
         let slots = slots.map(|(slot, value)| (keccak256(B256::from(*slot)), *value)).collect();
@@ -19,7 +21,7 @@ fn flat(state: &MemoryState) -> FlatAccounts {
     accounts.collect()
 }
 
-fn build(flat: &FlatAccounts) -> StateTrie {
+fn build_trie(flat: &FlatAccounts) -> StateTrie {
     StateTrie::build(|prefix, builder: &mut SubtrieBuilder| {
         for (key, (account, slots)) in flat.iter().filter(|(key, _)| key.0[0] == prefix) {
             builder.add_account(*key, account, slots.iter().map(|(k, v)| (*k, *v)))?;
@@ -30,8 +32,8 @@ fn build(flat: &FlatAccounts) -> StateTrie {
 }
 
 /// Returns a state after four random diffs of `count` accounts, and its trie built by updates.
-fn random_state(seed: u64, count: usize, mix: Mix) -> (MemoryState, StateTrie) {
-    let mut rng = rng(seed);
+fn random_state(seed: u64, count: usize, mix: DiffProfile) -> (MemoryState, StateTrie) {
+    let mut rng = seeded_rng(seed);
     let mut state = MemoryState::default();
     let mut trie = StateTrie::new();
     for _ in 0..4 {
@@ -45,12 +47,12 @@ fn random_state(seed: u64, count: usize, mix: Mix) -> (MemoryState, StateTrie) {
 #[test]
 fn a_trie_built_from_flat_state_equals_one_made_by_updates() {
     for (seed, count) in [(1, 1), (2, 3), (3, 40), (4, 3_000)] {
-        let mix = Mix { accounts: 10_000, ..Mix::default() };
+        let mix = DiffProfile { accounts: 10_000, ..DiffProfile::default() };
         let (mut state, mut updated) = random_state(seed, count, mix);
-        let mut built = build(&flat(&state));
+        let mut built = build_trie(&to_flat_state(&state));
         assert_eq!(built.root(), expected_root(&state));
         assert_eq!(updated.root(), expected_root(&state));
-        let mut rng = rng(seed);
+        let mut rng = seeded_rng(seed);
         for _ in 0..3 {
             let diff = random_diff(&mut rng, &state, &mix, 200);
             state.apply(&diff);
@@ -64,16 +66,16 @@ fn a_trie_built_from_flat_state_equals_one_made_by_updates() {
 fn subtrie_roots_computed_from_sorted_leaves_match_the_in_memory_trie() {
     for (seed, count) in [(6, 0), (7, 2), (8, 1_000)] {
         let (state, mut trie) =
-            random_state(seed, count, Mix { accounts: 10_000, ..Mix::default() });
-        let mut streams: Vec<_> = (0..=u8::MAX).map(RootStream::new).collect();
-        for (key, (account, slots)) in flat(&state) {
+            random_state(seed, count, DiffProfile { accounts: 10_000, ..DiffProfile::default() });
+        let mut streams: Vec<_> = (0..=u8::MAX).map(StreamingRootBuilder::new).collect();
+        for (key, (account, slots)) in to_flat_state(&state) {
             let stream = &mut streams[usize::from(key[0])];
             slots.into_iter().for_each(|(slot, value)| stream.add_slot(slot, value).unwrap());
             stream.add_account(key, &account).unwrap();
             let twice = stream.add_account(key, &account);
-            assert_eq!(twice, Err(TrieError::LeafOrder { prefix: key[0], key }));
+            assert_eq!(twice, Err(TrieError::LeafOutOfOrder { prefix: key[0], key }));
         }
-        let roots: Vec<_> = streams.into_iter().map(RootStream::finish).collect();
+        let roots: Vec<_> = streams.into_iter().map(StreamingRootBuilder::finish).collect();
         assert_eq!(roots, trie.subtrie_roots());
     }
 }
@@ -83,7 +85,7 @@ fn streaming_trie_root_is_correct_when_its_input_exceeds_the_buffer() {
     // Keys with few distinct nibbles have long common prefixes, which give extensions and uneven
     // subtries.
     for (seed, count, mask) in [(9, 2_048, 0xff), (10, 7_000, 0xff), (11, 5_000, 0x10)] {
-        let mut rng = rng(seed);
+        let mut rng = seeded_rng(seed);
         let mut keys = || -> BTreeSet<B256> {
             let key = |_| B256::from(rng.random::<[u8; 32]>()) & B256::repeat_byte(mask);
             (0..count).map(key).collect()
@@ -91,7 +93,7 @@ fn streaming_trie_root_is_correct_when_its_input_exceeds_the_buffer() {
         let slots: Vec<_> = keys().into_iter().zip((1..).map(U256::from::<u64>)).collect();
         let in_partition = |key: B256| key & !B256::right_padding_from(&[0xff]);
         let accounts: BTreeSet<B256> = keys().into_iter().map(in_partition).collect();
-        let mut stream = RootStream::new(0);
+        let mut stream = StreamingRootBuilder::new(0);
         let mut builder = SubtrieBuilder::new(0);
         for (index, key) in accounts.into_iter().enumerate() {
             let slots = &slots[..if index == 30 { slots.len() } else { index % 3 }];
@@ -105,16 +107,16 @@ fn streaming_trie_root_is_correct_when_its_input_exceeds_the_buffer() {
 
 #[test]
 fn large_storage_trie_is_partitioned_when_built() {
-    let mix = Mix {
+    let mix = DiffProfile {
         accounts: 3,
         slots: 40_000,
-        slots_at_once: 40_000,
-        deletions: 0,
-        wipes: 0,
-        ..Mix::default()
+        slots_per_change_max: 40_000,
+        deletion_percent: 0,
+        wipe_percent: 0,
+        ..DiffProfile::default()
     };
     let (state, _) = random_state(5, 3, mix);
-    assert_eq!(build(&flat(&state)).root(), expected_root(&state));
+    assert_eq!(build_trie(&to_flat_state(&state)).root(), expected_root(&state));
 }
 
 #[test]
@@ -129,26 +131,29 @@ fn unsorted_or_wrongly_partitioned_flat_state_is_rejected() {
     builder.add_account(key(7, 2), &account, []).unwrap();
     for wrong in [key(7, 2), key(7, 1), key(8, 3)] {
         let error = builder.add_account(wrong, &account, []).unwrap_err();
-        assert_eq!(error, TrieError::LeafOrder { prefix: 7, key: wrong });
+        assert_eq!(error, TrieError::LeafOutOfOrder { prefix: 7, key: wrong });
     }
     let slots = [(key(1, 0), U256::ONE), (key(0, 0), U256::ONE)];
     let error = builder.add_account(key(7, 9), &account, slots).unwrap_err();
-    assert_eq!(error, TrieError::LeafOrder { prefix: 7, key: key(0, 0) });
+    assert_eq!(error, TrieError::LeafOutOfOrder { prefix: 7, key: key(0, 0) });
 }
 
 #[test]
 fn state_root_is_derived_from_all_subtrie_roots() {
     for (seed, count) in [(10, 0), (11, 1), (12, 2), (13, 20), (14, 2_000)] {
-        let mix = Mix { accounts: 5_000, ..Mix::default() };
+        let mix = DiffProfile { accounts: 5_000, ..DiffProfile::default() };
         let (state, mut trie) = random_state(seed, count, mix);
         let mut roots = trie.subtrie_roots();
         roots.reverse();
-        assert_eq!(assemble_root(&roots), Ok(expected_root(&state)));
-        assert_eq!(trie.check_root(expected_root(&state)), Ok(()));
+        assert_eq!(assemble_state_root(&roots), Ok(expected_root(&state)));
+        assert_eq!(trie.verify_root(expected_root(&state)), Ok(()));
         let got = expected_root(&state);
         let expected = B256::repeat_byte(1);
-        assert_eq!(trie.check_root(expected), Err(TrieError::RootMismatch { got, expected }));
+        assert_eq!(trie.verify_root(expected), Err(TrieError::RootMismatch { got, expected }));
         roots.pop();
-        assert_eq!(assemble_root(&roots), Err(TrieError::IncompleteRoots { got: 255, given: 255 }));
+        assert_eq!(
+            assemble_state_root(&roots),
+            Err(TrieError::IncompleteSubtrieRoots { got: 255, given: 255 })
+        );
     }
 }

@@ -6,7 +6,7 @@
 use crate::reference_trie::reference_root;
 use alloy_primitives::{B256, Bytes, hex, keccak256};
 use blockraft_test_support::packs;
-use blockraft_trie::RawTrie;
+use blockraft_trie::RawValueTrie;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ fn writes(test: &Value) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 /// Applies the writes to an arena trie, computing the root after every `every` writes.
 fn arena_root(writes: &[(Vec<u8>, Vec<u8>)], every: usize) -> B256 {
-    let mut trie = RawTrie::default();
+    let mut trie = RawValueTrie::default();
     for (index, (key, value)) in writes.iter().enumerate() {
         trie.set(B256::from_slice(key), Bytes::copy_from_slice(value));
         if index % every == 0 {
@@ -45,7 +45,7 @@ fn arena_root(writes: &[(Vec<u8>, Vec<u8>)], every: usize) -> B256 {
 #[test]
 fn ethereum_trie_tests_produce_the_expected_roots() {
     let is_test = |name: &str| name.contains("/TrieTests/") && name.ends_with(".json");
-    let Some(files) = packs::files("ethereum-tests.tar.zst", is_test) else { return };
+    let Some(files) = packs::stream_suite_files("ethereum-tests.tar.zst", is_test) else { return };
     let files: Vec<_> = files.collect();
     assert!(!files.is_empty(), "the pack has TrieTests");
     let mut by_definition = 0;

@@ -18,7 +18,7 @@ const BLOB_FEE_MIN: u128 = 1;
 
 /// Loads the KZG trusted setup, which takes seconds the first time. Otherwise the first blob check
 /// loads it.
-pub fn load_trusted_setup() -> &'static KzgSettings {
+pub fn load_kzg_trusted_setup() -> &'static KzgSettings {
     // Skip the precomputed tables for proof generation: they take 96 MiB and add 50% to the load
     // time.
     c_kzg::ethereum_kzg_settings(0)
@@ -26,15 +26,15 @@ pub fn load_trusted_setup() -> &'static KzgSettings {
 
 /// Checks the blobs of a transaction, and returns it with the kind of proofs that the hardfork
 /// requires. Its hash stays the same.
-pub(super) fn verified(
+pub(super) fn verify_and_convert_sidecar(
     signed: Signed<TxEip4844Variant>,
     osaka: bool,
 ) -> Result<Signed<TxEip4844Variant>, BlobError> {
-    check(signed.tx(), osaka)?;
+    check_sidecar(signed.tx(), osaka)?;
     let (mut tx, signature, hash) = signed.into_parts();
     if osaka && let TxEip4844Variant::TxEip4844WithSidecar(with_blobs) = tx {
         let sidecar =
-            with_blobs.sidecar.try_convert_into_eip7594_with_settings(load_trusted_setup());
+            with_blobs.sidecar.try_convert_into_eip7594_with_settings(load_kzg_trusted_setup());
         let sidecar = sidecar.map_err(|error| BlobError::Kzg(error.to_string()))?;
         tx = TxEip4844WithSidecar { tx: with_blobs.tx, sidecar }.into();
     }
@@ -42,7 +42,7 @@ pub(super) fn verified(
 }
 
 /// Checks a transaction's blobs in geth's order: the cheap checks first and the proofs last.
-fn check(tx: &TxEip4844Variant, osaka: bool) -> Result<(), BlobError> {
+fn check_sidecar(tx: &TxEip4844Variant, osaka: bool) -> Result<(), BlobError> {
     let sidecar = tx.sidecar().ok_or(BlobError::MissingSidecar)?;
     if sidecar.is_eip7594() && !osaka {
         return Err(BlobError::SidecarVersion { want: 0, got: 1 });
@@ -52,20 +52,20 @@ fn check(tx: &TxEip4844Variant, osaka: bool) -> Result<(), BlobError> {
         return Err(BlobError::FeeTooLow { fee_cap, needed: BLOB_FEE_MIN });
     }
     let hashes = tx.blob_versioned_hashes().unwrap_or_default();
-    check_counts(sidecar, hashes.len() as u64)?;
-    check_hashes(sidecar, hashes)?;
+    check_sidecar_counts(sidecar, hashes.len() as u64)?;
+    check_hashes_and_proof_count(sidecar, hashes)?;
     sidecar
-        .validate(hashes, load_trusted_setup())
+        .validate(hashes, load_kzg_trusted_setup())
         .map_err(|error| BlobError::Kzg(error.to_string()))
 }
 
 /// Returns the maximum blob fee of a transaction, in wei.
-pub(crate) fn blob_cost(blobs: usize, max_fee_per_blob_gas: u128) -> U256 {
+pub(crate) fn max_blob_cost(blobs: usize, max_fee_per_blob_gas: u128) -> U256 {
     U256::from(blobs as u64 * DATA_GAS_PER_BLOB) * U256::from(max_fee_per_blob_gas)
 }
 
 /// Checks the number of blob hashes in a transaction.
-pub(super) fn check_count(hash_count: u64) -> Result<(), BlobError> {
+pub(super) fn check_blob_count(hash_count: u64) -> Result<(), BlobError> {
     if hash_count == 0 {
         return Err(BlobError::NoBlobs);
     }
@@ -76,8 +76,11 @@ pub(super) fn check_count(hash_count: u64) -> Result<(), BlobError> {
     Ok(())
 }
 
-fn check_counts(sidecar: &BlobTransactionSidecarVariant, hash_count: u64) -> Result<(), BlobError> {
-    check_count(hash_count)?;
+fn check_sidecar_counts(
+    sidecar: &BlobTransactionSidecarVariant,
+    hash_count: u64,
+) -> Result<(), BlobError> {
+    check_blob_count(hash_count)?;
     let blobs = sidecar.blobs().len() as u64;
     if blobs != hash_count {
         return Err(BlobError::BlobCount { blobs, hashes: hash_count });
@@ -89,7 +92,10 @@ fn check_counts(sidecar: &BlobTransactionSidecarVariant, hash_count: u64) -> Res
     Ok(())
 }
 
-fn check_hashes(sidecar: &BlobTransactionSidecarVariant, hashes: &[B256]) -> Result<(), BlobError> {
+fn check_hashes_and_proof_count(
+    sidecar: &BlobTransactionSidecarVariant,
+    hashes: &[B256],
+) -> Result<(), BlobError> {
     for (index, (named, commitment)) in hashes.iter().zip(sidecar.commitments()).enumerate() {
         let computed = kzg_to_versioned_hash(commitment.as_slice());
         if computed != *named {

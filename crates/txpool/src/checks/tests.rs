@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::{BLOCK_GAS, osaka, rules, rules_of};
+use crate::testing::{BLOCK_GAS_LIMIT, osaka, rules, rules_of};
 use alloy_consensus::{
     SignableTransaction, TxEip1559, TxEip2930, TxEip7702, crypto::SECP256K1N_HALF,
 };
@@ -8,7 +8,7 @@ use alloy_genesis::ChainConfig;
 use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256, address, b256, hex};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_test_support::CHAIN_ID;
+use blockraft_test_support::TEST_CHAIN_ID;
 
 mod blobs;
 
@@ -29,7 +29,7 @@ where
 
 fn legacy() -> TxLegacy {
     TxLegacy {
-        chain_id: Some(CHAIN_ID),
+        chain_id: Some(TEST_CHAIN_ID),
         gas_price: 1,
         gas_limit: 21_000,
         to: TxKind::Call(Address::ZERO),
@@ -39,7 +39,7 @@ fn legacy() -> TxLegacy {
 
 fn eip1559() -> TxEip1559 {
     TxEip1559 {
-        chain_id: CHAIN_ID,
+        chain_id: TEST_CHAIN_ID,
         gas_limit: 21_000,
         max_fee_per_gas: 2,
         max_priority_fee_per_gas: 1,
@@ -52,7 +52,7 @@ fn eip7702() -> TxEip7702 {
     let authorization = Authorization { chain_id: U256::ZERO, address: Address::ZERO, nonce: 0 };
     let signature = signer().sign_hash_sync(&authorization.signature_hash()).unwrap();
     TxEip7702 {
-        chain_id: CHAIN_ID,
+        chain_id: TEST_CHAIN_ID,
         gas_limit: 46_000,
         max_fee_per_gas: 1,
         authorization_list: vec![authorization.into_signed(signature)],
@@ -61,7 +61,7 @@ fn eip7702() -> TxEip7702 {
 }
 
 fn verdict(tx: impl Into<TxEnvelope>, rules: &AdmissionRules) -> Result<(), PoolError> {
-    decode(&tx.into().encoded_2718(), rules).map(|_| ())
+    decode_raw_transaction(&tx.into().encoded_2718(), rules).map(|_| ())
 }
 
 #[track_caller]
@@ -70,41 +70,41 @@ fn assert_refusal(tx: TxEnvelope, text: &str) {
 }
 
 #[track_caller]
-fn garbage(raw: &[u8], text: &str) {
-    assert_eq!(decode(raw, &rules()).unwrap_err().to_string(), text);
+fn assert_decode_error(raw: &[u8], text: &str) {
+    assert_eq!(decode_raw_transaction(raw, &rules()).unwrap_err().to_string(), text);
 }
 
 #[test]
 fn every_transaction_type_decodes_and_recovers_its_sender() {
-    let eip2930 = TxEip2930 { chain_id: CHAIN_ID, gas_price: 1, ..TxEip2930::default() };
+    let eip2930 = TxEip2930 { chain_id: TEST_CHAIN_ID, gas_price: 1, ..TxEip2930::default() };
     let eip2930 = TxEip2930 { gas_limit: 21_000, to: TxKind::Call(Address::ZERO), ..eip2930 };
     for tx in [sign(legacy()), sign(eip2930), sign(eip1559()), sign(eip7702())] {
-        let decoded = decode(&tx.encoded_2718(), &rules()).unwrap();
+        let decoded = decode_raw_transaction(&tx.encoded_2718(), &rules()).unwrap();
         assert_eq!((decoded.inner(), decoded.signer()), (&tx, signer().address()));
     }
 }
 
 #[test]
 fn undecodable_transaction_bytes_are_rejected() {
-    garbage(&[], "typed transaction too short");
-    garbage(&[0x02], "typed transaction too short");
-    garbage(&[0x00, 0xc0], "transaction type not supported");
-    garbage(&[0x05, 0xc0], "transaction type not supported");
-    garbage(&[0x7f, 0xc0], "transaction type not supported");
-    garbage(&[0x02, 0x80], "rlp: expected input list");
-    garbage(&[0x02, 0xc1, 0x80], "rlp: value size exceeds available input length");
-    garbage(&[0xc0], "rlp: value size exceeds available input length");
-    garbage(&[0x80], "rlp: expected input list");
-    garbage(&[0xf8, 0xff, 0x01], "rlp: value size exceeds available input length");
-    garbage(
+    assert_decode_error(&[], "typed transaction too short");
+    assert_decode_error(&[0x02], "typed transaction too short");
+    assert_decode_error(&[0x00, 0xc0], "transaction type not supported");
+    assert_decode_error(&[0x05, 0xc0], "transaction type not supported");
+    assert_decode_error(&[0x7f, 0xc0], "transaction type not supported");
+    assert_decode_error(&[0x02, 0x80], "rlp: expected input list");
+    assert_decode_error(&[0x02, 0xc1, 0x80], "rlp: value size exceeds available input length");
+    assert_decode_error(&[0xc0], "rlp: value size exceeds available input length");
+    assert_decode_error(&[0x80], "rlp: expected input list");
+    assert_decode_error(&[0xf8, 0xff, 0x01], "rlp: value size exceeds available input length");
+    assert_decode_error(
         &vec![0xc0; limits::TX_SIZE_MAX + 1],
         "oversized data: transaction size 131073, limit 131072",
     );
     let mut raw = sign(eip1559()).encoded_2718();
     raw.push(0);
-    garbage(&raw, "rlp: input contains more than one value");
+    assert_decode_error(&raw, "rlp: input contains more than one value");
     raw.truncate(raw.len() - 2);
-    assert!(matches!(decode(&raw, &rules()), Err(PoolError::Rlp(_))));
+    assert!(matches!(decode_raw_transaction(&raw, &rules()), Err(PoolError::Rlp(_))));
 }
 
 /// Every truncation is refused, every corrupted byte is refused or yields another transaction, and
@@ -114,13 +114,13 @@ fn corrupted_bytes_never_decode_to_the_original_transaction() {
     for tx in [sign(legacy()), sign(eip1559()), sign(eip7702())] {
         let raw = tx.encoded_2718();
         for len in 0..raw.len() {
-            assert!(parse(&raw[..len], &rules()).is_err());
+            assert!(parse_raw_transaction(&raw[..len], &rules()).is_err());
         }
         for at in 0..raw.len() {
             for flip in [0x01, 0x80, 0xff] {
                 let mut damaged = raw.clone();
                 damaged[at] ^= flip;
-                if let Ok(other) = parse(&damaged, &rules()) {
+                if let Ok(other) = parse_raw_transaction(&damaged, &rules()) {
                     assert_ne!(other.tx_hash(), tx.tx_hash());
                     assert_eq!(other.encoded_2718(), damaged);
                 }
@@ -136,7 +136,7 @@ fn a_transaction_must_be_signed_for_this_chain() {
         "only replay-protected (EIP-155) transactions allowed over RPC",
     );
     let mut lenient = rules();
-    lenient.submission.unprotected = true;
+    lenient.submission.allows_unprotected = true;
     assert_eq!(verdict(sign(TxLegacy { chain_id: None, ..legacy() }), &lenient), Ok(()));
     let text = "invalid sender: invalid chain id for signer: have 1 want 1337";
     assert_refusal(sign(TxLegacy { chain_id: Some(1), ..legacy() }), text);
@@ -180,7 +180,7 @@ fn transaction_fee_above_the_node_cap_is_rejected() {
 }
 
 /// A transaction for chain 1 with a 242-bit gas price.
-const WIDE: [u8; 128] = hex!(
+const OVERSIZED_FEE_TX: [u8; 128] = hex!(
     "f87e809f031eea408f8e1799cb883da2927b1336521d73c2c14accfebb70d5c5ae46698252089409"
     "5e7baea6a6c7c4c2dfeb977efac326af552d87808026a098ff921201554726367d2be8c804a7ff89"
     "ccf285ebc57dff8ae4c44b9c19ac4aa01887321be575c8095f789dd4c743dfe42c1820f9231f98a9"
@@ -190,29 +190,31 @@ const WIDE: [u8; 128] = hex!(
 #[test]
 fn unpayable_transaction_reports_fee_cap_or_insufficient_funds() {
     let mut rules = AdmissionRules { chain_id: 1, ..rules() };
-    let text = |raw: &[u8], rules: &AdmissionRules| decode(raw, rules).unwrap_err().to_string();
-    let capped = text(&WIDE, &rules);
+    let text = |raw: &[u8], rules: &AdmissionRules| {
+        decode_raw_transaction(raw, rules).unwrap_err().to_string()
+    };
+    let capped = text(&OVERSIZED_FEE_TX, &rules);
     assert!(capped.starts_with("tx fee ("), "{capped}");
     assert!(capped.ends_with(" ether) exceeds the configured cap (1.00 ether)"), "{capped}");
     rules.submission.fee_cap = None;
-    let unpaid = text(&WIDE, &rules);
+    let unpaid = text(&OVERSIZED_FEE_TX, &rules);
     assert!(unpaid.starts_with("insufficient funds for gas * price + value: tx cost "), "{unpaid}");
     let elsewhere = AdmissionRules { chain_id: 7, ..rules.clone() };
     let expected = "invalid sender: invalid chain id for signer: have 1 want 7";
-    assert_eq!(text(&WIDE, &elsewhere), expected);
+    assert_eq!(text(&OVERSIZED_FEE_TX, &elsewhere), expected);
     let UnpayableTransaction { hash, sender, .. } =
-        check_unpayable(&WIDE, &rules).unwrap().unwrap();
-    assert_eq!(hash, keccak256(WIDE));
+        validate_unpayable_transaction(&OVERSIZED_FEE_TX, &rules).unwrap().unwrap();
+    assert_eq!(hash, keccak256(OVERSIZED_FEE_TX));
     assert_eq!(sender, address!("9da8eb227a1fe47eaf51fee029673adeae485006"));
 
     // Two more bytes make the gas price wider than 256 bits.
-    let mut wider = WIDE.to_vec();
+    let mut wider = OVERSIZED_FEE_TX.to_vec();
     wider.splice(3..4, [0xa0 + 1, 1, 1]);
     wider[1] += 2;
     assert_eq!(text(&wider, &rules), "max fee per gas higher than 2^256-1");
     // Bytes that would not decode with a lower fee either keep their decoding error.
-    let cut = &WIDE[..WIDE.len() - 1];
-    assert_eq!(check_unpayable(cut, &rules), None);
+    let cut = &OVERSIZED_FEE_TX[..OVERSIZED_FEE_TX.len() - 1];
+    assert_eq!(validate_unpayable_transaction(cut, &rules), None);
     assert_eq!(text(cut, &rules), "rlp: value size exceeds available input length");
 }
 
@@ -238,9 +240,9 @@ fn zero_fee_transaction_is_rejected_unless_gas_is_free() {
     let tx = || sign(TxEip1559 { max_fee_per_gas: 0, max_priority_fee_per_gas: 0, ..eip1559() });
     assert_refusal(tx(), "transaction underpriced");
     let spec = ChainSpec::new(&osaka()).unwrap();
-    let head = Header { gas_limit: BLOCK_GAS, ..Header::default() };
+    let head = Header { gas_limit: BLOCK_GAS_LIMIT, ..Header::default() };
     let gasless = ClusterOptions { gasless: true, ..ClusterOptions::default() };
-    assert_eq!(verdict(tx(), &AdmissionRules::at(&spec, &head, &gasless)), Ok(()));
+    assert_eq!(verdict(tx(), &AdmissionRules::after_head(&spec, &head, &gasless)), Ok(()));
 }
 
 #[test]
@@ -250,8 +252,8 @@ fn gas_limit_must_not_exceed_transaction_and_block_caps() {
     assert_eq!(verdict(tx(16_777_216), &rules()), Ok(()));
 
     let prague = rules_of(&ChainConfig { osaka_time: None, ..osaka() });
-    assert_eq!(verdict(tx(BLOCK_GAS), &prague), Ok(()));
-    assert_eq!(verdict(tx(BLOCK_GAS + 1), &prague), Err(PoolError::BlockGasLimit));
+    assert_eq!(verdict(tx(BLOCK_GAS_LIMIT), &prague), Ok(()));
+    assert_eq!(verdict(tx(BLOCK_GAS_LIMIT + 1), &prague), Err(PoolError::BlockGasLimit));
 }
 
 #[test]
@@ -291,7 +293,7 @@ fn transaction_type_is_rejected_before_its_hardfork() {
         "transaction type not supported: type 4 rejected, pool not yet in Prague"
     );
     let istanbul = ChainConfig {
-        chain_id: CHAIN_ID,
+        chain_id: TEST_CHAIN_ID,
         homestead_block: Some(0),
         eip150_block: Some(0),
         eip158_block: Some(0),
@@ -318,7 +320,7 @@ fn amsterdam_intrinsic_gas_depends_on_recipient_and_value() {
     };
     let lacks = |gas, needed| Err(PoolError::IntrinsicGas { gas, needed });
     assert_eq!(verdict(tx(20_000_000), &amsterdam), Ok(()));
-    assert_eq!(verdict(tx(BLOCK_GAS + 1), &amsterdam), Err(PoolError::BlockGasLimit));
+    assert_eq!(verdict(tx(BLOCK_GAS_LIMIT + 1), &amsterdam), Err(PoolError::BlockGasLimit));
     let own = signer().address();
     let other = Address::repeat_byte(9);
     assert_eq!([to(own, 1, 12_000), to(own, 1, 11_999)], [Ok(()), lacks(11_999, 12_000)]);

@@ -3,8 +3,8 @@
 //! such fees, so these transactions are checked from their bytes.
 
 use super::{
-    AdmissionRules, check_chain_id, check_fee_cap, check_gas, check_limits, check_type,
-    check_unprotected, decode_envelope,
+    AdmissionRules, check_chain_id, check_fee_cap, check_field_limits, check_gas_limit,
+    check_replay_protection, check_tx_type, decode_envelope,
 };
 use crate::PoolError;
 use alloy_consensus::{Transaction as _, TxEnvelope, TxType, crypto::secp256k1};
@@ -26,45 +26,45 @@ pub struct UnpayableTransaction {
     pub cost: U256,
     /// The transaction with the highest fees that alloy's type can hold. The signature does not
     /// cover this form.
-    pub narrowed: TxEnvelope,
+    pub with_clamped_fees: TxEnvelope,
 }
 
 /// Validates a raw transaction that has a fee wider than 128 bits and would decode with a lower
 /// one. Returns `None` for any other input.
-pub fn check_unpayable(
+pub fn validate_unpayable_transaction(
     raw: &[u8],
     rules: &AdmissionRules,
 ) -> Option<Result<UnpayableTransaction, PoolError>> {
-    let wide = WideTransaction::read(raw)?;
-    Some(wide.check(rules).map(|(sender, cost)| UnpayableTransaction {
+    let wide = OversizedFeeTransaction::decode(raw)?;
+    Some(wide.validate(rules).map(|(sender, cost)| UnpayableTransaction {
         hash: keccak256(raw),
         sender,
         cost,
-        narrowed: wide.narrowed,
+        with_clamped_fees: wide.with_clamped_fees,
     }))
 }
 
 /// Returns the gateway's error for a transaction with a fee wider than 128 bits, or `None` for any
 /// other input.
-pub(super) fn refusal(raw: &[u8], rules: &AdmissionRules) -> Option<PoolError> {
-    let verdict = check_unpayable(raw, rules)?;
+pub(super) fn oversized_fee_error(raw: &[u8], rules: &AdmissionRules) -> Option<PoolError> {
+    let verdict = validate_unpayable_transaction(raw, rules)?;
     Some(match verdict {
         Ok(UnpayableTransaction { cost, .. }) => PoolError::Unpayable { cost },
         Err(error) => error,
     })
 }
 
-struct WideTransaction {
-    narrowed: TxEnvelope,
+struct OversizedFeeTransaction {
+    with_clamped_fees: TxEnvelope,
     /// The fee cap, or `None` if it exceeds 256 bits.
     fee_cap: Option<U256>,
     tip: Option<U256>,
     /// The hash that the signature covers.
-    signed: B256,
+    signature_hash: B256,
 }
 
-impl WideTransaction {
-    fn read(raw: &[u8]) -> Option<Self> {
+impl OversizedFeeTransaction {
+    fn decode(raw: &[u8]) -> Option<Self> {
         let (tx_type, list) = match raw.first()? {
             tx_type @ 0..=0x7f => (TxType::try_from(*tx_type).ok()?, &raw[1..]),
             _ => (TxType::Legacy, raw),
@@ -77,11 +77,11 @@ impl WideTransaction {
             TxType::Eip4844 => return None,
         };
         let prefix = &raw[..raw.len() - list.len()];
-        let mut fields = fields(list)?;
+        let mut fields = split_rlp_list(list)?;
         let signed_count = fields.len().checked_sub(SIGNATURE_FIELD_COUNT)?;
         let original = fields[..signed_count].to_vec();
-        let tip = fee(fields.get(tip_index)?)?;
-        let fee_cap = fee(fields.get(fee_cap_index)?)?;
+        let tip = decode_fee(fields.get(tip_index)?)?;
+        let fee_cap = decode_fee(fields.get(fee_cap_index)?)?;
         let is_wide = |fee: Option<U256>| fee.is_none_or(|fee| fee > U256::from(u128::MAX));
         if !is_wide(tip) && !is_wide(fee_cap) {
             return None;
@@ -92,42 +92,44 @@ impl WideTransaction {
                 fields[index] = &highest;
             }
         }
-        let narrowed = decode_envelope(&[prefix, &list_of(&fields)].concat(), TX_SIZE_MAX).ok()?;
-        let signature_hash = match (tx_type, narrowed.chain_id()) {
+        let with_clamped_fees =
+            decode_envelope(&[prefix, &encode_rlp_list(&fields)].concat(), TX_SIZE_MAX).ok()?;
+        let signature_hash = match (tx_type, with_clamped_fees.chain_id()) {
             (TxType::Legacy, Some(chain_id)) => {
                 let tail = [alloy_rlp::encode(chain_id), vec![0x80], vec![0x80]];
                 let tail = tail.iter().map(Vec::as_slice);
                 let all: Vec<&[u8]> = original.iter().copied().chain(tail).collect();
-                keccak256(list_of(&all))
+                keccak256(encode_rlp_list(&all))
             }
-            _ => keccak256([prefix, &list_of(&original)].concat()),
+            _ => keccak256([prefix, &encode_rlp_list(&original)].concat()),
         };
-        Some(Self { narrowed, fee_cap, tip, signed: signature_hash })
+        Some(Self { with_clamped_fees, fee_cap, tip, signature_hash })
     }
 
     /// Applies the same checks as for other transactions, in the same order. Returns the sender and
     /// the cost.
-    fn check(&self, rules: &AdmissionRules) -> Result<(Address, U256), PoolError> {
-        let Self { narrowed: tx, fee_cap, tip, .. } = self;
+    fn validate(&self, rules: &AdmissionRules) -> Result<(Address, U256), PoolError> {
+        let Self { with_clamped_fees: tx, fee_cap, tip, .. } = self;
         let gas = U256::from(tx.gas_limit());
         let fee = fee_cap.unwrap_or(U256::MAX).saturating_mul(gas);
         check_fee_cap(fee, rules.submission)?;
-        check_unprotected(tx, rules.submission)?;
-        check_type(tx, rules)?;
+        check_replay_protection(tx, rules.submission)?;
+        check_tx_type(tx, rules)?;
         check_chain_id(tx, rules)?;
         let fee_cap = fee_cap.ok_or(PoolError::FeeVeryHigh)?;
         let tip = tip.ok_or(PoolError::TipVeryHigh)?;
         if tip > fee_cap {
             return Err(PoolError::TipAboveFeeCap);
         }
-        check_limits(tx, rules)?;
-        check_gas(tx, rules)?;
-        let recover = if rules.forks.homestead {
+        check_field_limits(tx, rules)?;
+        check_gas_limit(tx, rules)?;
+        let recover = if rules.hardforks.homestead {
             secp256k1::recover_signer
         } else {
             secp256k1::recover_signer_unchecked
         };
-        let sender = recover(tx.signature(), self.signed).map_err(|_| PoolError::Signature)?;
+        let sender =
+            recover(tx.signature(), self.signature_hash).map_err(|_| PoolError::Signature)?;
         let cost = fee_cap.checked_mul(gas).and_then(|fee| fee.checked_add(tx.value()));
         // A cost beyond 256 bits is reported as the maximum.
         let cost = cost.ok_or(PoolError::Unpayable { cost: U256::MAX })?;
@@ -136,7 +138,7 @@ impl WideTransaction {
 }
 
 /// Decodes a fee: `None` if the field is not a number, `Some(None)` if it exceeds 256 bits.
-fn fee(mut field: &[u8]) -> Option<Option<U256>> {
+fn decode_fee(mut field: &[u8]) -> Option<Option<U256>> {
     let header = Header::decode(&mut field).ok().filter(|header| !header.list)?;
     if header.payload_length != field.len() || field.first() == Some(&0) {
         return None;
@@ -145,7 +147,7 @@ fn fee(mut field: &[u8]) -> Option<Option<U256>> {
 }
 
 /// Splits an RLP list into its encoded fields. Returns `None` unless the list spans exactly `list`.
-fn fields(mut list: &[u8]) -> Option<Vec<&[u8]>> {
+fn split_rlp_list(mut list: &[u8]) -> Option<Vec<&[u8]>> {
     let header = Header::decode(&mut list).ok().filter(|header| header.list)?;
     if header.payload_length != list.len() {
         return None;
@@ -161,7 +163,7 @@ fn fields(mut list: &[u8]) -> Option<Vec<&[u8]>> {
     Some(fields)
 }
 
-fn list_of(fields: &[&[u8]]) -> Vec<u8> {
+fn encode_rlp_list(fields: &[&[u8]]) -> Vec<u8> {
     let payload_length = fields.iter().map(|field| field.len()).sum();
     let mut out = Vec::with_capacity(payload_length + 9);
     Header { list: true, payload_length }.encode(&mut out);

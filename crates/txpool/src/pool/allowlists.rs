@@ -1,24 +1,24 @@
 //! Enforces the allowlists of senders and deployers.
 
-use super::{Departure, Pool};
+use super::{PoolRemovalReason, TransactionPool};
 use crate::PoolError;
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, address};
-use blockraft_primitives::{AdmissionId, Allowlist, Allowlists, PoolChange, Transaction};
+use blockraft_primitives::{AdmissionId, Allowlist, Allowlists, StoredPoolChange, Transaction};
 
 /// The deterministic deployment proxy, through which `forge script` creates contracts.
 const CREATE2_DEPLOYER: Address = address!("0x4e59b44847b379578588920cA78FbF26c0B4956C");
 
-impl Pool {
+impl TransactionPool {
     /// Removes the transactions that the lists do not allow. No block can include them afterwards,
     /// because a block that was cut before a change of settings is rejected.
-    pub fn remove_unauthorized(&mut self, lists: &Allowlists) -> Vec<PoolChange> {
+    pub fn remove_unauthorized(&mut self, lists: &Allowlists) -> Vec<StoredPoolChange> {
         let denied =
             self.live_transactions().filter(|(_, tx)| check_allowlists(tx, lists).is_err());
         let denied: Vec<AdmissionId> = denied.map(|(id, _)| id).collect();
         let mut changes = Vec::with_capacity(denied.len());
         for id in denied {
-            self.drop_one(id, Departure::NotAuthorized, &mut changes);
+            self.drop_transaction(id, PoolRemovalReason::NotAuthorized, &mut changes);
         }
         changes
     }
@@ -47,13 +47,15 @@ mod tests {
     use PoolError::{DeploymentNotAllowed, SenderNotAuthorized};
     use alloy_consensus::TxEip1559;
     use alloy_primitives::TxKind;
-    use blockraft_primitives::AdmitBatch;
-    use blockraft_test_support::{CHAIN_ID, sender, transfer, unsigned_transaction};
+    use blockraft_primitives::AdmissionBatch;
+    use blockraft_test_support::{
+        TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_transfer,
+    };
 
-    const RICH: u64 = 1_000_000_000_000;
+    const LARGE_BALANCE: u64 = 1_000_000_000_000;
 
     fn list(senders: &[u64]) -> Option<Allowlist> {
-        Some(Allowlist::new(senders.iter().copied().map(sender)).unwrap())
+        Some(Allowlist::new(senders.iter().copied().map(test_sender_address)).unwrap())
     }
 
     fn rules_with(senders: Option<Allowlist>, deployers: Option<Allowlist>) -> AdmissionRules {
@@ -64,7 +66,7 @@ mod tests {
 
     fn send_to(from: u64, nonce: u64, to: TxKind) -> Transaction {
         let tx = TxEip1559 {
-            chain_id: CHAIN_ID,
+            chain_id: TEST_CHAIN_ID,
             nonce,
             gas_limit: 100_000,
             max_fee_per_gas: 1_000,
@@ -91,10 +93,10 @@ mod tests {
         ] {
             let rules = rules_with(senders, deployers);
             let tx = send_to(1, 0, to);
-            let mut pool = Pool::new();
-            assert_eq!(pool.check_early(&tx, account(0, RICH), &rules), expected);
-            let batch = AdmitBatch { transactions: vec![tx] };
-            let admitted = pool.admit(1, &batch, |_| account(0, RICH), &rules);
+            let mut pool = TransactionPool::new();
+            assert_eq!(pool.precheck_transaction(&tx, account(0, LARGE_BALANCE), &rules), expected);
+            let batch = AdmissionBatch { transactions: vec![tx] };
+            let admitted = pool.admit(1, &batch, |_| account(0, LARGE_BALANCE), &rules);
             assert_eq!(admitted.verdicts[0].clone().map(drop), expected, "{to:?}");
         }
     }
@@ -102,25 +104,25 @@ mod tests {
     #[test]
     fn denied_transactions_leave_the_pool_and_do_not_return() {
         let transactions = vec![
-            transfer(1, 0, 1_000),
-            transfer(1, 5, 1_000),
+            unsigned_transfer(1, 0, 1_000),
+            unsigned_transfer(1, 5, 1_000),
             send_to(2, 0, TxKind::Create),
-            transfer(2, 1, 1_000),
+            unsigned_transfer(2, 1, 1_000),
         ];
-        let mut pool = Pool::new();
-        let batch = AdmitBatch { transactions: transactions.clone() };
-        pool.admit(1, &batch, |_| account(0, RICH), &rules());
+        let mut pool = TransactionPool::new();
+        let batch = AdmissionBatch { transactions: transactions.clone() };
+        pool.admit(1, &batch, |_| account(0, LARGE_BALANCE), &rules());
 
         let rules = rules_with(list(&[2]), list(&[]));
         assert_eq!(pool.remove_unauthorized(&rules.allowlists).len(), 3);
         for tx in &transactions[..3] {
-            assert_eq!(pool.departure(tx.tx_hash()), Some(Departure::NotAuthorized));
+            assert_eq!(pool.removal_reason(tx.tx_hash()), Some(PoolRemovalReason::NotAuthorized));
         }
-        assert_eq!(pool.content_from(sender(2)).queued, transactions[3..]);
+        assert_eq!(pool.content_from(test_sender_address(2)).queued, transactions[3..]);
 
-        pool.unwind(2, transactions[..3].to_vec(), |_| account(0, RICH), &rules);
+        pool.unwind(2, transactions[..3].to_vec(), |_| account(0, LARGE_BALANCE), &rules);
         assert_eq!(pool.transactions().cloned().collect::<Vec<_>>(), transactions[3..]);
-        pool.replace(3, transactions.clone(), |_| account(0, RICH), &rules);
+        pool.replace_content(3, transactions.clone(), |_| account(0, LARGE_BALANCE), &rules);
         assert_eq!(pool.transactions().cloned().collect::<Vec<_>>(), transactions[3..]);
     }
 }

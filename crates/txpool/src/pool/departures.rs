@@ -3,12 +3,12 @@
 //! This information is only reported to clients. It is kept in memory and affects no decision.
 
 use alloy_primitives::{B256, map::B256Map};
-use blockraft_primitives::{DropReason, limits::POOL_DEPARTURE_COUNT_MAX};
+use blockraft_primitives::{TransactionDropReason, limits::POOL_REMOVAL_REASON_COUNT_MAX};
 use std::collections::VecDeque;
 
 /// The reason for which a transaction left the pool without being included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Departure {
+pub enum PoolRemovalReason {
     /// A transaction with the same nonce and higher fees took its place.
     Replaced {
         /// The replacement's hash.
@@ -24,7 +24,7 @@ pub enum Departure {
     /// The transaction waited behind a nonce gap for its whole lifetime.
     Expired,
     /// A block dropped the transaction instead of including it.
-    Dropped(DropReason),
+    Dropped(TransactionDropReason),
     /// A client of a development chain removed the transaction, or its block was unwound and it was
     /// not readmitted.
     Removed,
@@ -34,18 +34,18 @@ pub enum Departure {
 
 /// The reasons for the latest removals from the pool, by transaction hash.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Departures {
+pub(super) struct PoolRemovalHistory {
     /// The sequence number and reason of each transaction's latest removal. A transaction that is
     /// resubmitted can be removed again.
-    by_hash: B256Map<(u64, Departure)>,
+    by_hash: B256Map<(u64, PoolRemovalReason)>,
     /// The removals in order, oldest first.
     order: VecDeque<(u64, B256)>,
 }
 
-impl Departures {
-    pub(super) fn record(&mut self, hash: B256, reason: Departure) {
+impl PoolRemovalHistory {
+    pub(super) fn record(&mut self, hash: B256, reason: PoolRemovalReason) {
         let sequence = self.order.back().map_or(0, |(last, _)| last + 1);
-        if self.order.len() == POOL_DEPARTURE_COUNT_MAX
+        if self.order.len() == POOL_REMOVAL_REASON_COUNT_MAX
             && let Some((oldest, hash)) = self.order.pop_front()
             && self.by_hash.get(&hash).is_some_and(|(latest, _)| *latest == oldest)
         {
@@ -55,7 +55,7 @@ impl Departures {
         self.by_hash.insert(hash, (sequence, reason));
     }
 
-    pub(super) fn get(&self, hash: &B256) -> Option<Departure> {
+    pub(super) fn get(&self, hash: &B256) -> Option<PoolRemovalReason> {
         self.by_hash.get(hash).map(|(_, reason)| *reason)
     }
 }
@@ -68,12 +68,16 @@ mod tests {
     #[test]
     fn pool_removal_history_evicts_oldest_and_refreshes_repeated_entries() {
         let hash = |n: usize| B256::from(U256::from(n));
-        let mut history = Departures::default();
-        (0..POOL_DEPARTURE_COUNT_MAX).for_each(|n| history.record(hash(n), Departure::Evicted));
-        history.record(hash(1), Departure::Expired);
-        history.record(hash(usize::MAX), Departure::Removed);
+        let mut history = PoolRemovalHistory::default();
+        (0..POOL_REMOVAL_REASON_COUNT_MAX)
+            .for_each(|n| history.record(hash(n), PoolRemovalReason::Evicted));
+        history.record(hash(1), PoolRemovalReason::Expired);
+        history.record(hash(usize::MAX), PoolRemovalReason::Removed);
         let known = [0, 1, 2].map(|n| history.get(&hash(n)));
-        assert_eq!(known, [None, Some(Departure::Expired), Some(Departure::Evicted)]);
-        assert_eq!(history.by_hash.len(), POOL_DEPARTURE_COUNT_MAX);
+        assert_eq!(
+            known,
+            [None, Some(PoolRemovalReason::Expired), Some(PoolRemovalReason::Evicted)]
+        );
+        assert_eq!(history.by_hash.len(), POOL_REMOVAL_REASON_COUNT_MAX);
     }
 }

@@ -1,12 +1,12 @@
 //! Changes to the pool by clients of a development chain. Blocks that were cut before such a change
 //! are not applied.
 
-use super::{Departure, Pool};
+use super::{PoolRemovalReason, TransactionPool};
 use crate::AdmissionRules;
 use alloy_primitives::{Address, B256};
-use blockraft_primitives::{Account, AdmissionId, AdmitBatch, PoolChange, Transaction};
+use blockraft_primitives::{Account, AdmissionBatch, AdmissionId, StoredPoolChange, Transaction};
 
-impl Pool {
+impl TransactionPool {
     /// All live transactions, in the order of their admission.
     pub fn transactions(&self) -> impl Iterator<Item = &Transaction> {
         self.live_transactions().map(|(_, tx)| tx)
@@ -17,45 +17,45 @@ impl Pool {
         &mut self,
         index: u64,
         should_drop: impl Fn(&Transaction) -> bool,
-    ) -> (Vec<B256>, Vec<PoolChange>) {
+    ) -> (Vec<B256>, Vec<StoredPoolChange>) {
         let mut changes = Vec::new();
-        self.forget_retired(index, &mut changes);
+        self.prune_retired(index, &mut changes);
         let selected = self.live_transactions().filter(|(_, tx)| should_drop(tx));
         let selected: Vec<(AdmissionId, B256)> =
             selected.map(|(id, tx)| (id, *tx.tx_hash())).collect();
         for (id, _) in &selected {
-            self.drop_one(*id, Departure::Removed, &mut changes);
+            self.drop_transaction(*id, PoolRemovalReason::Removed, &mut changes);
         }
         (selected.into_iter().map(|(_, hash)| hash).collect(), changes)
     }
 
     /// Replaces the pool's content with the valid ones of these transactions, at log index `index`.
-    /// `account_of` reads the state of the last block, and `rules` are those on top of it.
-    pub fn replace(
+    /// `from_account_info` reads the state of the last block, and `rules` are those on top of it.
+    pub fn replace_content(
         &mut self,
         index: u64,
         transactions: Vec<Transaction>,
         account_of: impl FnMut(Address) -> Account,
         rules: &AdmissionRules,
-    ) -> Vec<PoolChange> {
-        let mut changes: Vec<PoolChange> =
-            self.records.keys().map(|id| PoolChange::Remove(*id)).collect();
-        let mut removal_history = std::mem::take(&mut self.departures);
+    ) -> Vec<StoredPoolChange> {
+        let mut changes: Vec<StoredPoolChange> =
+            self.records.keys().map(|id| StoredPoolChange::Remove(*id)).collect();
+        let mut removal_history = std::mem::take(&mut self.removal_history);
         self.transactions()
-            .for_each(|tx| removal_history.record(*tx.tx_hash(), Departure::Removed));
+            .for_each(|tx| removal_history.record(*tx.tx_hash(), PoolRemovalReason::Removed));
         *self = Self {
             next_id: self.next_id,
-            departures: removal_history,
+            removal_history,
             capacity: self.capacity,
             ..Self::default()
         };
-        let admitted = self.admit(index, &AdmitBatch { transactions }, account_of, rules);
+        let admitted = self.admit(index, &AdmissionBatch { transactions }, account_of, rules);
         changes.extend(admitted.changes);
         changes
     }
 
     pub(super) fn live_transactions(&self) -> impl Iterator<Item = (AdmissionId, &Transaction)> {
-        let live = self.records.values().filter(|entry| entry.record.replaced_at.is_none());
+        let live = self.records.values().filter(|entry| entry.record.replaced_at_index.is_none());
         live.map(|entry| (entry.record.id, &entry.record.transaction))
     }
 }
@@ -64,29 +64,37 @@ impl Pool {
 mod tests {
     use super::*;
     use crate::testing::{account, rules};
-    use blockraft_test_support::{sender, transfer};
+    use blockraft_test_support::{test_sender_address, unsigned_transfer};
 
-    const RICH: u64 = 1_000_000_000_000;
+    const LARGE_BALANCE: u64 = 1_000_000_000_000;
 
     #[test]
     fn dev_commands_drop_and_reinsert_pooled_transactions() {
-        let txs: Vec<Transaction> =
-            [(1, 0), (1, 1), (2, 0)].map(|(from, nonce)| transfer(from, nonce, 1_000)).to_vec();
-        let mut pool = Pool::new();
-        let batch = AdmitBatch { transactions: txs.clone() };
-        pool.admit(1, &batch, |_| account(0, RICH), &rules());
+        let txs: Vec<Transaction> = [(1, 0), (1, 1), (2, 0)]
+            .map(|(from, nonce)| unsigned_transfer(from, nonce, 1_000))
+            .to_vec();
+        let mut pool = TransactionPool::new();
+        let batch = AdmissionBatch { transactions: txs.clone() };
+        pool.admit(1, &batch, |_| account(0, LARGE_BALANCE), &rules());
 
         let (dropped, changes) = pool.drop_transactions(2, |tx| tx.tx_hash() == txs[0].tx_hash());
         assert_eq!((dropped, changes.len()), (vec![*txs[0].tx_hash()], 1));
         // The one behind it waits now.
-        assert_eq!(pool.status(), (1, 1));
-        let (dropped, _) = pool.drop_transactions(3, |tx| tx.signer() == sender(1));
-        assert_eq!((dropped, pool.status()), (vec![*txs[1].tx_hash()], (1, 0)));
+        assert_eq!(pool.executable_and_queued_counts(), (1, 1));
+        let (dropped, _) = pool.drop_transactions(3, |tx| tx.signer() == test_sender_address(1));
+        assert_eq!(
+            (dropped, pool.executable_and_queued_counts()),
+            (vec![*txs[1].tx_hash()], (1, 0))
+        );
 
-        let changes = pool.replace(4, txs[..2].to_vec(), |_| account(0, RICH), &rules());
+        let changes =
+            pool.replace_content(4, txs[..2].to_vec(), |_| account(0, LARGE_BALANCE), &rules());
         assert_eq!(changes.len(), 3);
         assert_eq!(pool.transactions().cloned().collect::<Vec<_>>(), txs[..2]);
         let records = pool.records().cloned().collect();
-        assert_eq!(Pool::restore(records, pool.next_id(), |_| account(0, RICH)), pool);
+        assert_eq!(
+            TransactionPool::restore(records, pool.next_id(), |_| account(0, LARGE_BALANCE)),
+            pool
+        );
     }
 }

@@ -5,20 +5,20 @@
 //! gap closed. Next are the highest nonces of the sender whose next transaction pays least, because
 //! they would wait longest.
 
-use super::{Departure, Pool};
+use super::{PoolRemovalReason, TransactionPool};
 use crate::PoolError;
 use alloy_consensus::Transaction as _;
-use blockraft_primitives::{AdmissionId, PoolChange, Transaction, limits};
+use blockraft_primitives::{AdmissionId, StoredPoolChange, Transaction, limits};
 
 /// Bounds on a pool's transactions: their number, their bytes, and the number behind nonce gaps.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Capacity {
+pub(super) struct PoolCapacity {
     pub(super) count: usize,
     pub(super) bytes: usize,
     pub(super) gapped: usize,
 }
 
-impl Default for Capacity {
+impl Default for PoolCapacity {
     fn default() -> Self {
         Self {
             count: limits::POOL_TX_COUNT_MAX,
@@ -28,7 +28,7 @@ impl Default for Capacity {
     }
 }
 
-impl Capacity {
+impl PoolCapacity {
     /// The level above which eviction starts, before admission has to reject everything.
     fn high_watermark(&self) -> Self {
         Self { count: self.count / 32 * 31, bytes: self.bytes / 32 * 31, ..*self }
@@ -41,84 +41,87 @@ impl Capacity {
     }
 }
 
-impl Pool {
+impl TransactionPool {
     /// Limits the pool to `count` transactions, a quarter of them behind nonce gaps. Simulators use
     /// it to reach eviction quickly.
     pub fn with_capacity(self, count: usize) -> Self {
-        Self { capacity: Capacity { count, gapped: count / 4, ..self.capacity }, ..self }
+        Self { capacity: PoolCapacity { count, gapped: count / 4, ..self.capacity }, ..self }
     }
 
     /// Whether a `MakeRoom` entry is due.
     pub fn needs_eviction(&self) -> bool {
-        let Capacity { count, bytes, gapped } = self.capacity.high_watermark();
-        let is_full = self.records.len() > count || self.bytes > bytes;
-        let can_evict = !self.retired.is_empty() || self.exceeds(&self.capacity.low_watermark());
+        let PoolCapacity { count, bytes, gapped } = self.capacity.high_watermark();
+        let is_full = self.records.len() > count || self.size_bytes > bytes;
+        let can_evict =
+            !self.retired.is_empty() || self.exceeds_capacity(&self.capacity.low_watermark());
         self.gapped_count() > gapped || (is_full && can_evict)
     }
 
     /// Applies the `MakeRoom` entry at log index `index`. Every block that is applied later was cut
     /// from a pool that had applied at least `pool_index`.
-    pub fn make_room(&mut self, index: u64, pool_index: u64) -> Vec<PoolChange> {
+    pub fn evict_to_low_watermark(&mut self, index: u64, pool_index: u64) -> Vec<StoredPoolChange> {
         self.evict_down_to(&self.capacity.low_watermark(), index, pool_index)
     }
 
     pub(super) fn evict_down_to(
         &mut self,
-        capacity: &Capacity,
+        capacity: &PoolCapacity,
         index: u64,
         pool_index: u64,
-    ) -> Vec<PoolChange> {
+    ) -> Vec<StoredPoolChange> {
         let mut changes = Vec::new();
-        self.forget_retired(pool_index, &mut changes);
-        for id in self.gapped().collect::<Vec<_>>() {
-            if self.gapped_count() <= capacity.gapped && !self.exceeds(capacity) {
+        self.prune_retired(pool_index, &mut changes);
+        for id in self.gapped_ids().collect::<Vec<_>>() {
+            if self.gapped_count() <= capacity.gapped && !self.exceeds_capacity(capacity) {
                 break;
             }
-            self.evict(id, index, Departure::Evicted, &mut changes);
+            self.evict(id, index, PoolRemovalReason::Evicted, &mut changes);
         }
-        while self.exceeds(capacity)
-            && let Some(id) = self.last_of_cheapest()
+        while self.exceeds_capacity(capacity)
+            && let Some(id) = self.cheapest_sender_last_id()
         {
-            self.evict(id, index, Departure::Evicted, &mut changes);
+            self.evict(id, index, PoolRemovalReason::Evicted, &mut changes);
         }
         changes
     }
 
     /// Refuses a transaction that would be the next one evicted.
-    pub(super) fn check_rank(&self, tx: &Transaction) -> Result<(), PoolError> {
-        if !self.exceeds(&self.capacity.low_watermark()) {
+    pub(super) fn check_not_next_to_evict(&self, tx: &Transaction) -> Result<(), PoolError> {
+        if !self.exceeds_capacity(&self.capacity.low_watermark()) {
             return Ok(());
         }
-        let Some(((lowest_fee_cap, _), _)) = self.offers().by_fee.first_key_value() else {
+        let Some(((lowest_fee_cap, _), _)) = self.selection_index().by_fee.first_key_value() else {
             return Ok(());
         };
-        let sender = self.senders.get(&tx.signer()).filter(|sender| tx.nonce() > sender.nonce);
+        let sender =
+            self.senders.get(&tx.signer()).filter(|sender| tx.nonce() > sender.state_nonce);
         let head = sender.and_then(|sender| sender.summary().head);
         let fee_cap = head.map_or_else(|| tx.max_fee_per_gas(), |head| head.fee_cap);
         if fee_cap > *lowest_fee_cap { Ok(()) } else { Err(PoolError::PoolFull) }
     }
 
     /// Returns the live transactions behind nonce gaps, oldest first.
-    pub(super) fn gapped(&self) -> impl Iterator<Item = AdmissionId> {
+    pub(super) fn gapped_ids(&self) -> impl Iterator<Item = AdmissionId> {
         let is_gapped =
             |tx: &Transaction| self.next_nonce(tx.signer()).is_some_and(|next| tx.nonce() > next);
-        let live = self.records().filter(|record| record.replaced_at.is_none());
+        let live = self.records().filter(|record| record.replaced_at_index.is_none());
         let gapped = live.filter(move |record| is_gapped(&record.transaction));
         gapped.map(|record| record.id).take(self.gapped_count())
     }
 
     fn gapped_count(&self) -> usize {
-        self.by_hash.len() - self.executable
+        self.ids_by_hash.len() - self.executable_count
     }
 
     /// Whether the live transactions exceed the capacity in number or bytes.
-    fn exceeds(&self, capacity: &Capacity) -> bool {
-        self.by_hash.len() > capacity.count || self.bytes - self.retired_bytes > capacity.bytes
+    fn exceeds_capacity(&self, capacity: &PoolCapacity) -> bool {
+        self.ids_by_hash.len() > capacity.count
+            || self.size_bytes - self.retired_bytes > capacity.bytes
     }
 
-    fn last_of_cheapest(&self) -> Option<AdmissionId> {
-        let sender = self.senders.get(self.offers().by_fee.values().next()?)?;
-        sender.slots.back().map(|entry| entry.id)
+    fn cheapest_sender_last_id(&self) -> Option<AdmissionId> {
+        let sender = self.senders.get(self.selection_index().by_fee.values().next()?)?;
+        sender.entries.back().map(|entry| entry.id)
     }
 
     /// Retires a transaction. Its record stays, because a proposed block may contain it.
@@ -126,10 +129,10 @@ impl Pool {
         &mut self,
         id: AdmissionId,
         index: u64,
-        reason: Departure,
-        changes: &mut Vec<PoolChange>,
+        reason: PoolRemovalReason,
+        changes: &mut Vec<StoredPoolChange>,
     ) {
-        let tx = self.by_id(id).expect("it was found in the pool").clone();
+        let tx = self.get_by_id(id).expect("it was found in the pool").clone();
         self.remove_live(&tx);
         changes.push(self.retire_record(id, index, reason));
     }

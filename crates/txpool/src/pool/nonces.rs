@@ -1,12 +1,12 @@
 //! Nonces that pooled authorizations will use (EIP-7702), and the pending nonce that follows from
 //! them.
 
-use super::Pool;
+use super::TransactionPool;
 use alloy_consensus::{Transaction as _, crypto::secp256k1::recover_signer};
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{AdmissionId, Transaction};
 
-impl Pool {
+impl TransactionPool {
     /// Returns the nonce for an account's next transaction: the first that neither the state, nor
     /// its pooled transactions, nor pooled authorizations use. An authorization in another sender's
     /// transaction counts only while that transaction is executable and pays `base_fee`, so that a
@@ -14,7 +14,7 @@ impl Pool {
     pub fn pending_nonce(&self, address: Address, state_nonce: u64, base_fee: u128) -> u64 {
         let sender = self.senders.get(&address);
         let will_run = |id: AdmissionId| {
-            self.by_id(id).is_some_and(|tx| {
+            self.get_by_id(id).is_some_and(|tx| {
                 let is_executable = self.next_nonce(tx.signer()) > Some(tx.nonce());
                 tx.signer() == address || (is_executable && tx.max_fee_per_gas() >= base_fee)
             })
@@ -22,10 +22,10 @@ impl Pool {
         let is_taken = |nonce: u64| {
             let carriers =
                 (address, nonce, AdmissionId(0))..=(address, nonce, AdmissionId(u64::MAX));
-            sender.is_some_and(|sender| sender.slot(nonce).is_some())
+            sender.is_some_and(|sender| sender.get(nonce).is_some())
                 || self.authorizations.range(carriers).any(|(.., id)| will_run(*id))
         };
-        let mut nonce = sender.map_or(state_nonce, |sender| sender.next.max(state_nonce));
+        let mut nonce = sender.map_or(state_nonce, |sender| sender.next_nonce.max(state_nonce));
         while nonce < u64::MAX && is_taken(nonce) {
             nonce += 1;
         }
@@ -33,7 +33,7 @@ impl Pool {
     }
 
     /// Returns whether a live transaction waits for a nonce that nothing in the pool will use.
-    pub fn is_behind_gap(&self, tx: &Transaction, base_fee: u128) -> bool {
+    pub fn is_behind_nonce_gap(&self, tx: &Transaction, base_fee: u128) -> bool {
         tx.nonce() >= self.pending_nonce(tx.signer(), 0, base_fee)
     }
 }
@@ -54,7 +54,7 @@ pub(super) fn authorized_nonces(tx: &Transaction) -> Vec<(Address, u64)> {
 
 /// Returns the sender's nonce after the transaction, whose [`authorized_nonces`] are given: the
 /// sender's own authorizations use one each.
-pub(super) fn nonce_after(tx: &Transaction, authorized: &[(Address, u64)]) -> u64 {
+pub(super) fn sender_nonce_after(tx: &Transaction, authorized: &[(Address, u64)]) -> u64 {
     let first = tx.nonce().saturating_add(1);
     authorized.iter().fold(first, |next, used| next + u64::from(*used == (tx.signer(), next)))
 }

@@ -1,22 +1,24 @@
 use super::*;
 use crate::{
     PoolError,
-    testing::{BLOCK_GAS, account, rules},
+    testing::{BLOCK_GAS_LIMIT, account, rules},
 };
 use alloy_consensus::{
     Header, SignableTransaction, TxEip1559, TxEip4844, TxEnvelope, transaction::Recovered,
 };
 use alloy_primitives::U256;
 use blockraft_primitives::{
-    AccountChange, AccountDiff, AdmitBatch, BlockEntry, ClusterVersion, DropReason,
-    DroppedTransaction, StateDiff, limits,
+    AccountChange, AccountDiff, AdmissionBatch, BlockEntry, ClusterVersion, DroppedTransaction,
+    StateDiff, TransactionDropReason, limits,
 };
-use blockraft_test_support::{CHAIN_ID, sender, transfer, unsigned_transaction};
+use blockraft_test_support::{
+    TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_transfer,
+};
 
 mod model;
 mod wallets;
 
-const RICH: u64 = 1_000_000_000_000;
+const LARGE_BALANCE: u64 = 1_000_000_000_000;
 
 fn id(id: u64) -> AdmissionId {
     AdmissionId(id)
@@ -24,16 +26,17 @@ fn id(id: u64) -> AdmissionId {
 
 /// A pool under test, with the account state and the log index of the last entry.
 #[derive(Clone, Debug, Default)]
-struct Fixture {
-    pool: Pool,
+struct PoolFixture {
+    pool: TransactionPool,
     accounts: BTreeMap<Address, Account>,
     index: u64,
     version: ClusterVersion,
 }
 
-impl Fixture {
+impl PoolFixture {
     fn new(balances: &[(u64, u64)]) -> Self {
-        let accounts = balances.iter().map(|(s, b)| (sender(*s), account(0, *b))).collect();
+        let accounts =
+            balances.iter().map(|(s, b)| (test_sender_address(*s), account(0, *b))).collect();
         Self { accounts, version: ClusterVersion::LATEST, ..Self::default() }
     }
 
@@ -41,9 +44,9 @@ impl Fixture {
         self.apply(transactions).verdicts
     }
 
-    fn apply(&mut self, transactions: &[Transaction]) -> AdmitResult {
+    fn apply(&mut self, transactions: &[Transaction]) -> PoolAdmissionResult {
         self.index += 1;
-        let batch = AdmitBatch { transactions: transactions.to_vec() };
+        let batch = AdmissionBatch { transactions: transactions.to_vec() };
         let accounts = &self.accounts;
         let account_of = |a| accounts.get(&a).copied().unwrap_or_default();
         let mut rules = rules();
@@ -60,18 +63,18 @@ impl Fixture {
     fn entry(&self, ids: &[u64], dropped: &[u64], balances: &[(u64, u64)]) -> BlockEntry {
         let mut accounts = BTreeMap::new();
         for (s, balance) in balances {
-            let nonce = self.accounts.get(&sender(*s)).map_or(0, |a| a.nonce);
-            accounts.insert(sender(*s), account(nonce, *balance));
+            let nonce = self.accounts.get(&test_sender_address(*s)).map_or(0, |a| a.nonce);
+            accounts.insert(test_sender_address(*s), account(nonce, *balance));
         }
         for &i in ids {
-            let tx = self.pool.by_id(id(i)).expect("the block names what the pool holds");
+            let tx = self.pool.get_by_id(id(i)).expect("the block names what the pool holds");
             let before = self.accounts.get(&tx.signer()).copied().unwrap_or_default();
             let entry = accounts.entry(tx.signer()).or_insert(before);
             entry.nonce = entry.nonce.max(tx.nonce() + 1);
         }
         let dropped = dropped
             .iter()
-            .map(|i| DroppedTransaction { id: id(*i), reason: DropReason::Poison })
+            .map(|i| DroppedTransaction { id: id(*i), reason: TransactionDropReason::Poison })
             .collect();
         BlockEntry {
             header: Header::default(),
@@ -80,13 +83,13 @@ impl Fixture {
             receipts: Vec::new(),
             diff: diff_of(&accounts).into(),
             pool_index: self.index,
-            subtrie_roots: Default::default(),
+            legacy_subtrie_roots: Default::default(),
             access_list: None,
         }
     }
 
-    fn include(&mut self, entry: &BlockEntry) -> Result<IncludeResult, IncludeError> {
-        let included = self.pool.include(self.index + 1, entry)?;
+    fn include(&mut self, entry: &BlockEntry) -> Result<BlockInclusionResult, BlockInclusionError> {
+        let included = self.pool.include_block(self.index + 1, entry)?;
         self.index += 1;
         for change in &entry.diff.accounts {
             if let AccountChange::Set(account) = change.change {
@@ -97,7 +100,7 @@ impl Fixture {
     }
 
     fn candidate_ids(&self, base_fee: u128, count: usize) -> Vec<u64> {
-        ids_of(&self.pool.candidates(base_fee, count, BLOCK_GAS))
+        ids_of(&self.pool.block_candidates(base_fee, count, BLOCK_GAS_LIMIT))
     }
 }
 
@@ -117,16 +120,16 @@ fn ids_of(candidates: &[(AdmissionId, Transaction)]) -> Vec<u64> {
 
 #[test]
 fn admitted_transaction_is_retrievable_and_a_block_candidate() {
-    let mut fixture = Fixture::new(&[(0, RICH)]);
-    let tx = transfer(0, 0, 10);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
+    let tx = unsigned_transfer(0, 0, 10);
     assert_eq!(fixture.admit_one(&tx), Ok(id(0)));
-    assert_eq!(fixture.pool.by_hash(tx.tx_hash()), Some((id(0), &tx)));
-    assert_eq!(fixture.pool.by_id(id(0)), Some(&tx));
-    assert_eq!(fixture.pool.next_nonce(sender(0)), Some(1));
-    assert_eq!(fixture.pool.next_nonce(sender(1)), None);
-    assert_eq!(fixture.pool.status(), (1, 0));
-    assert_eq!((fixture.pool.len(), fixture.pool.bytes()), (1, tx.encode_2718_len()));
-    assert_eq!(fixture.pool.candidates(10, 9, BLOCK_GAS), [(id(0), tx)]);
+    assert_eq!(fixture.pool.get_by_hash(tx.tx_hash()), Some((id(0), &tx)));
+    assert_eq!(fixture.pool.get_by_id(id(0)), Some(&tx));
+    assert_eq!(fixture.pool.next_nonce(test_sender_address(0)), Some(1));
+    assert_eq!(fixture.pool.next_nonce(test_sender_address(1)), None);
+    assert_eq!(fixture.pool.executable_and_queued_counts(), (1, 0));
+    assert_eq!((fixture.pool.len(), fixture.pool.size_bytes()), (1, tx.encode_2718_len()));
+    assert_eq!(fixture.pool.block_candidates(10, 9, BLOCK_GAS_LIMIT), [(id(0), tx)]);
     assert!(fixture.pool.has_executable(10));
     assert!(!fixture.pool.has_executable(11));
     assert_eq!(fixture.candidate_ids(11, 9), [0u64; 0]);
@@ -135,21 +138,25 @@ fn admitted_transaction_is_retrievable_and_a_block_candidate() {
 #[test]
 fn pool_rejections_state_the_cause() {
     let cost = U256::from(210_000);
-    let mut fixture = Fixture::new(&[(0, 210_000 * 3), (1, 210_000 - 1)]);
+    let mut fixture = PoolFixture::new(&[(0, 210_000 * 3), (1, 210_000 - 1)]);
     fixture.version = ClusterVersion::V1;
-    fixture.accounts.insert(sender(2), account(5, RICH));
-    let gas = TxEip1559 { chain_id: CHAIN_ID, gas_limit: BLOCK_GAS + 1, ..TxEip1559::default() };
+    fixture.accounts.insert(test_sender_address(2), account(5, LARGE_BALANCE));
+    let gas = TxEip1559 {
+        chain_id: TEST_CHAIN_ID,
+        gas_limit: BLOCK_GAS_LIMIT + 1,
+        ..TxEip1559::default()
+    };
     let verdicts = fixture.admit(&[
-        transfer(0, 0, 10),
-        transfer(0, 0, 10),
-        transfer(0, 0, 9),
-        transfer(0, 65, 1),
-        transfer(0, 66, 1),
-        transfer(0, 1, 1),
-        transfer(0, 2, 30),
-        transfer(0, 0, 30),
-        transfer(1, 0, 10),
-        transfer(2, 4, 10),
+        unsigned_transfer(0, 0, 10),
+        unsigned_transfer(0, 0, 10),
+        unsigned_transfer(0, 0, 9),
+        unsigned_transfer(0, 65, 1),
+        unsigned_transfer(0, 66, 1),
+        unsigned_transfer(0, 1, 1),
+        unsigned_transfer(0, 2, 30),
+        unsigned_transfer(0, 0, 30),
+        unsigned_transfer(1, 0, 10),
+        unsigned_transfer(2, 4, 10),
         unsigned_transaction(2, gas),
     ]);
     let queued = U256::from(231_000);
@@ -184,9 +191,13 @@ fn pool_rejections_state_the_cause() {
 
 #[test]
 fn queued_transactions_do_not_prevent_filling_a_nonce_gap() {
-    let mut fixture = Fixture::new(&[(0, 210_000 * 3)]);
+    let mut fixture = PoolFixture::new(&[(0, 210_000 * 3)]);
     // The sender can pay for either transaction, but not for both.
-    let verdicts = fixture.admit(&[transfer(0, 1, 20), transfer(0, 0, 20), transfer(0, 2, 1)]);
+    let verdicts = fixture.admit(&[
+        unsigned_transfer(0, 1, 20),
+        unsigned_transfer(0, 0, 20),
+        unsigned_transfer(0, 2, 1),
+    ]);
     let balance = U256::from(630_000);
     let queued = U256::from(840_000);
     let refused = PoolError::QueuedFunds { balance, queued, cost: U256::from(21_000) };
@@ -195,9 +206,9 @@ fn queued_transactions_do_not_prevent_filling_a_nonce_gap() {
 
 #[test]
 fn queued_transactions_become_pending_when_the_nonce_gap_is_filled() {
-    let mut fixture = Fixture::new(&[(0, RICH)]);
-    let [first, second, third, fifth] = [0, 1, 2, 4].map(|nonce| transfer(0, nonce, 10));
-    let replacement = transfer(0, 1, 20);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
+    let [first, second, third, fifth] = [0, 1, 2, 4].map(|nonce| unsigned_transfer(0, nonce, 10));
+    let replacement = unsigned_transfer(0, 1, 20);
     let rows = [
         (vec![third.clone(), second.clone(), fifth], vec![]),
         (vec![first.clone()], vec![first, second, third]),
@@ -206,15 +217,20 @@ fn queued_transactions_become_pending_when_the_nonce_gap_is_filled() {
     for (sent, promoted) in rows {
         let admitted = fixture.apply(&sent);
         assert!(admitted.verdicts.iter().all(Result::is_ok), "{:?}", admitted.verdicts);
-        assert_eq!(admitted.readied, promoted);
+        assert_eq!(admitted.promoted, promoted);
     }
 }
 
 #[test]
 fn pool_prevalidation_rejects_a_used_nonce_but_accepts_any_future_nonce() {
-    let fixture = Fixture::new(&[]);
-    let early =
-        |nonce| fixture.pool.check_early(&transfer(0, nonce, 10), account(3, RICH), &rules());
+    let fixture = PoolFixture::new(&[]);
+    let early = |nonce| {
+        fixture.pool.precheck_transaction(
+            &unsigned_transfer(0, nonce, 10),
+            account(3, LARGE_BALANCE),
+            &rules(),
+        )
+    };
     assert_eq!(early(500), Ok(()));
     assert_eq!(early(3), Ok(()));
     assert_eq!(early(2), Err(PoolError::NonceTooLow { next: 3, nonce: 2 }));
@@ -222,14 +238,19 @@ fn pool_prevalidation_rejects_a_used_nonce_but_accepts_any_future_nonce() {
 
 #[test]
 fn prevalidated_transaction_batch_returns_results_in_submission_order() {
-    let fixture = Fixture::new(&[(0, RICH)]);
+    let fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
     let account_of = |a| fixture.accounts.get(&a).copied().unwrap_or_default();
-    let batch = vec![transfer(1, 0, 10), transfer(0, 0, 10), transfer(1, 1, 10), transfer(0, 1, 1)];
-    let prechecked = fixture.pool.precheck(batch.clone(), account_of, |_| false, &rules());
+    let batch = vec![
+        unsigned_transfer(1, 0, 10),
+        unsigned_transfer(0, 0, 10),
+        unsigned_transfer(1, 1, 10),
+        unsigned_transfer(0, 1, 1),
+    ];
+    let prechecked = fixture.pool.precheck_batch(batch.clone(), account_of, |_| false, &rules());
     assert_eq!(prechecked.passed, [batch[1].clone(), batch[3].clone()]);
     let funds = || Err(PoolError::Funds { balance: U256::ZERO, cost: U256::from(210_000) });
     assert_eq!(
-        prechecked.verdicts(vec![Ok(()), Err(PoolError::PoolFull)], |_| false),
+        prechecked.merge_verdicts(vec![Ok(()), Err(PoolError::PoolFull)], |_| false),
         [funds(), Ok(()), funds(), Err(PoolError::PoolFull)]
     );
 }
@@ -237,7 +258,7 @@ fn prevalidated_transaction_batch_returns_results_in_submission_order() {
 /// Returns a blob transaction with the given fee caps for gas and for blob gas.
 fn blob(from: u64, nonce: u64, fee: u128, blob_fee: u128) -> Transaction {
     let tx = TxEip4844 {
-        chain_id: CHAIN_ID,
+        chain_id: TEST_CHAIN_ID,
         nonce,
         gas_limit: 21_000,
         max_fee_per_gas: fee,
@@ -248,21 +269,22 @@ fn blob(from: u64, nonce: u64, fee: u128, blob_fee: u128) -> Transaction {
     };
     let signature = alloy_primitives::Signature::new(U256::from(from + 1), U256::from(1), false);
     let envelope = TxEnvelope::from(tx.into_signed(signature));
-    std::sync::Arc::new(Recovered::new_unchecked(envelope, sender(from)))
+    std::sync::Arc::new(Recovered::new_unchecked(envelope, test_sender_address(from)))
 }
 
 #[test]
 fn sender_cannot_mix_blob_and_non_blob_transactions() {
-    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
     fixture.admit_one(&blob(0, 0, 10, 1)).unwrap();
-    assert_eq!(fixture.admit_one(&transfer(0, 1, 10)), Err(PoolError::AddressReserved));
-    fixture.admit_one(&transfer(1, 0, 10)).unwrap();
+    assert_eq!(fixture.admit_one(&unsigned_transfer(0, 1, 10)), Err(PoolError::AddressReserved));
+    fixture.admit_one(&unsigned_transfer(1, 0, 10)).unwrap();
     assert_eq!(fixture.admit_one(&blob(1, 1, 10, 1)), Err(PoolError::AddressReserved));
 }
 
 #[test]
 fn blob_transactions_are_capped_and_cluster_version_1_forbids_nonce_gaps() {
-    let mut fixture = Fixture { version: ClusterVersion::V1, ..Fixture::new(&[(0, RICH)]) };
+    let mut fixture =
+        PoolFixture { version: ClusterVersion::V1, ..PoolFixture::new(&[(0, LARGE_BALANCE)]) };
     let gap = PoolError::NonceTooHigh { nonce: 1, gapped: 0 };
     assert_eq!(fixture.admit_one(&blob(0, 1, 10, 1)), Err(gap));
     for nonce in 0..16 {
@@ -275,7 +297,7 @@ fn blob_transactions_are_capped_and_cluster_version_1_forbids_nonce_gaps() {
 #[test]
 fn balance_must_cover_the_maximum_blob_fee() {
     let cost = 21_000 * 10 + 131_072 * 3;
-    let mut fixture = Fixture::new(&[(0, cost - 1), (1, cost)]);
+    let mut fixture = PoolFixture::new(&[(0, cost - 1), (1, cost)]);
     let funds = PoolError::Funds { balance: U256::from(cost - 1), cost: U256::from(cost) };
     assert_eq!(fixture.admit_one(&blob(0, 0, 10, 3)), Err(funds));
     assert_eq!(fixture.admit_one(&blob(1, 0, 10, 3)), Ok(id(0)));
@@ -284,7 +306,7 @@ fn balance_must_cover_the_maximum_blob_fee() {
 #[test]
 fn blob_replacement_must_double_every_fee() {
     let check = |fee, blob_fee, expected| {
-        let mut fixture = Fixture::new(&[(0, RICH)]);
+        let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
         fixture.admit_one(&blob(0, 0, 10, 10)).unwrap();
         assert_eq!(fixture.admit_one(&blob(0, 0, fee, blob_fee)), expected, "{fee} {blob_fee}");
     };
@@ -295,18 +317,22 @@ fn blob_replacement_must_double_every_fee() {
 
 #[test]
 fn sender_with_contract_code_is_rejected() {
-    let fixture = Fixture::new(&[]);
+    let fixture = PoolFixture::new(&[]);
     let code_hash = alloy_primitives::B256::repeat_byte(1);
-    let account_of = |_| Account { code_hash, ..account(0, RICH) };
+    let account_of = |_| Account { code_hash, ..account(0, LARGE_BALANCE) };
     let precheck = |is_contract: bool| {
-        let batch = vec![transfer(0, 0, 10)];
+        let batch = vec![unsigned_transfer(0, 0, 10)];
         let is_contract = move |_: &Account| is_contract;
-        fixture.pool.precheck(batch, account_of, is_contract, &rules())
+        fixture.pool.precheck_batch(batch, account_of, is_contract, &rules())
     };
     // A delegation (EIP-7702) is code too.
     assert_eq!(precheck(false).passed.len(), 1);
-    let refused = precheck(true).verdicts(Vec::new(), |_| false).remove(0).unwrap_err().to_string();
-    assert_eq!(refused, format!("sender not an eoa: address {}, codehash: {code_hash}", sender(0)));
+    let refused =
+        precheck(true).merge_verdicts(Vec::new(), |_| false).remove(0).unwrap_err().to_string();
+    assert_eq!(
+        refused,
+        format!("sender not an eoa: address {}, codehash: {code_hash}", test_sender_address(0))
+    );
 }
 
 #[test]
@@ -317,7 +343,7 @@ fn replacement_must_bump_both_fees_by_ten_percent() {
         unsigned_transaction(
             0,
             TxEip1559 {
-                chain_id: CHAIN_ID,
+                chain_id: TEST_CHAIN_ID,
                 gas_limit: 21_000,
                 max_fee_per_gas,
                 max_priority_fee_per_gas,
@@ -326,7 +352,7 @@ fn replacement_must_bump_both_fees_by_ten_percent() {
         )
     };
     let check = |fee_cap, tip, expected| {
-        let mut fixture = Fixture::new(&[(0, RICH)]);
+        let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
         fixture.admit_one(&fees(100, 50)).unwrap();
         assert_eq!(fixture.admit_one(&fees(fee_cap, tip)), expected, "{fee_cap} {tip}");
     };
@@ -338,59 +364,64 @@ fn replacement_must_bump_both_fees_by_ten_percent() {
 
 #[test]
 fn replaced_transaction_is_retained_while_a_block_can_reference_it() {
-    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
-    let old = transfer(0, 0, 10);
-    let new = transfer(0, 0, 11);
-    let other = transfer(1, 0, 10);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
+    let old = unsigned_transfer(0, 0, 10);
+    let new = unsigned_transfer(0, 0, 11);
+    let other = unsigned_transfer(1, 0, 10);
     fixture.admit(&[old.clone(), other]);
     let cut_before = fixture.entry(&[1], &[], &[]);
     assert_eq!(fixture.admit_one(&new), Ok(id(2)));
-    assert_eq!(fixture.pool.by_hash(old.tx_hash()), None);
-    assert_eq!(fixture.pool.by_id(id(0)), Some(&old));
+    assert_eq!(fixture.pool.get_by_hash(old.tx_hash()), None);
+    assert_eq!(fixture.pool.get_by_id(id(0)), Some(&old));
     assert_eq!(fixture.candidate_ids(1, 9), [2, 1]);
-    assert_eq!(fixture.pool.status(), (2, 0));
+    assert_eq!(fixture.pool.executable_and_queued_counts(), (2, 0));
 
     let included = fixture.include(&cut_before).unwrap();
-    assert_eq!(included.changes, [PoolChange::Remove(id(1))]);
-    assert_eq!(fixture.pool.by_id(id(0)), Some(&old));
+    assert_eq!(included.changes, [StoredPoolChange::Remove(id(1))]);
+    assert_eq!(fixture.pool.get_by_id(id(0)), Some(&old));
 
     let cut_after = fixture.entry(&[], &[], &[]);
     let included = fixture.include(&cut_after).unwrap();
-    assert_eq!(included.changes, [PoolChange::Remove(id(0))]);
-    assert_eq!(fixture.pool.by_id(id(0)), None);
+    assert_eq!(included.changes, [StoredPoolChange::Remove(id(0))]);
+    assert_eq!(fixture.pool.get_by_id(id(0)), None);
     assert_eq!(fixture.candidate_ids(1, 9), [2]);
 }
 
 #[test]
 fn block_built_before_a_replacement_includes_the_original_transaction() {
-    let mut fixture = Fixture::new(&[(0, RICH)]);
-    let old = transfer(0, 0, 10);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
+    let old = unsigned_transfer(0, 0, 10);
     fixture.admit_one(&old).unwrap();
     let cut_before = fixture.entry(&[0], &[], &[]);
-    fixture.admit_one(&transfer(0, 0, 11)).unwrap();
+    fixture.admit_one(&unsigned_transfer(0, 0, 11)).unwrap();
     let included = fixture.include(&cut_before).unwrap();
     assert_eq!(included.transactions, [old]);
-    assert_eq!(included.changes, [PoolChange::Remove(id(0)), PoolChange::Remove(id(1))]);
+    assert_eq!(
+        included.changes,
+        [StoredPoolChange::Remove(id(0)), StoredPoolChange::Remove(id(1))]
+    );
     assert!(fixture.pool.is_empty());
-    assert_eq!(fixture.pool.bytes(), 0);
+    assert_eq!(fixture.pool.size_bytes(), 0);
 }
 
 #[test]
 fn pool_changes_include_every_record_to_persist() {
-    let mut fixture = Fixture::new(&[(0, RICH)]);
-    let batch = AdmitBatch { transactions: vec![transfer(0, 0, 10), transfer(0, 0, 20)] };
-    let admitted = fixture.pool.admit(7, &batch, |_| account(0, RICH), &rules());
-    let record = |i: u64, replaced_at| PoolRecord {
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
+    let batch = AdmissionBatch {
+        transactions: vec![unsigned_transfer(0, 0, 10), unsigned_transfer(0, 0, 20)],
+    };
+    let admitted = fixture.pool.admit(7, &batch, |_| account(0, LARGE_BALANCE), &rules());
+    let record = |i: u64, replaced_at_index| PoolTransactionRecord {
         id: id(i),
-        admitted_at: 7,
-        replaced_at,
+        admitted_at_index: 7,
+        replaced_at_index,
         transaction: batch.transactions[i as usize].clone(),
-        place: (i == 1).then_some(id(0)),
+        inherited_position: (i == 1).then_some(id(0)),
     };
     let expected = [
-        PoolChange::Put(record(0, None)),
-        PoolChange::Put(record(0, Some(7))),
-        PoolChange::Put(record(1, None)),
+        StoredPoolChange::Put(record(0, None)),
+        StoredPoolChange::Put(record(0, Some(7))),
+        StoredPoolChange::Put(record(1, None)),
     ];
     assert_eq!(admitted.changes, expected);
     assert_eq!(admitted.verdicts, [Ok(id(0)), Ok(id(1))]);
@@ -398,47 +429,56 @@ fn pool_changes_include_every_record_to_persist() {
 
 #[test]
 fn pool_selects_transactions_for_a_block_in_arrival_and_nonce_order() {
-    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
     fixture.admit(&[
-        transfer(0, 1, 10), // 0: behind a gap, which 2 closes
-        transfer(1, 0, 10), // 1
-        transfer(0, 0, 10), // 2
-        transfer(1, 1, 10), // 3
-        transfer(0, 3, 10), // 4: behind a gap
+        unsigned_transfer(0, 1, 10), // 0: behind a gap, which 2 closes
+        unsigned_transfer(1, 0, 10), // 1
+        unsigned_transfer(0, 0, 10), // 2
+        unsigned_transfer(1, 1, 10), // 3
+        unsigned_transfer(0, 3, 10), // 4: behind a gap
     ]);
-    assert_eq!(fixture.pool.status(), (4, 1));
+    assert_eq!(fixture.pool.executable_and_queued_counts(), (4, 1));
     assert_eq!(fixture.candidate_ids(1, 9), [1, 2, 0, 3]);
     assert_eq!(fixture.candidate_ids(1, 2), [1, 2]);
-    assert_eq!(fixture.pool.next_nonce(sender(0)), Some(2));
+    assert_eq!(fixture.pool.next_nonce(test_sender_address(0)), Some(2));
     let content = fixture.pool.content();
-    let expected = SenderContent {
-        executable: vec![transfer(0, 0, 10), transfer(0, 1, 10)],
-        queued: vec![transfer(0, 3, 10)],
+    let expected = SenderPoolContent {
+        executable: vec![unsigned_transfer(0, 0, 10), unsigned_transfer(0, 1, 10)],
+        queued: vec![unsigned_transfer(0, 3, 10)],
     };
-    assert_eq!(content[&sender(0)], expected);
-    assert_eq!(fixture.pool.content_from(sender(0)), expected);
-    assert_eq!(content.keys().copied().collect::<Vec<_>>(), [sender(0), sender(1)]);
+    assert_eq!(content[&test_sender_address(0)], expected);
+    assert_eq!(fixture.pool.content_from(test_sender_address(0)), expected);
+    assert_eq!(
+        content.keys().copied().collect::<Vec<_>>(),
+        [test_sender_address(0), test_sender_address(1)]
+    );
 }
 
 #[test]
 fn underpriced_transaction_is_skipped_with_later_nonces_of_its_sender() {
-    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
-    fixture.admit(&[transfer(0, 0, 5), transfer(0, 1, 50), transfer(1, 0, 50), transfer(1, 1, 5)]);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
+    fixture.admit(&[
+        unsigned_transfer(0, 0, 5),
+        unsigned_transfer(0, 1, 50),
+        unsigned_transfer(1, 0, 50),
+        unsigned_transfer(1, 1, 5),
+    ]);
     assert_eq!(fixture.candidate_ids(6, 9), [2]);
     assert_eq!(fixture.candidate_ids(5, 9), [0, 1, 2, 3]);
 }
 
 #[test]
 fn pool_bounds_transactions_selected_for_a_block_by_minimum_gas_not_declared_gas() {
-    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH), (2, RICH)]);
+    let mut fixture =
+        PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE), (2, LARGE_BALANCE)]);
     let big = |from, gas_limit| {
         unsigned_transaction(
             from,
-            TxEip1559 { chain_id: CHAIN_ID, gas_limit, ..TxEip1559::default() },
+            TxEip1559 { chain_id: TEST_CHAIN_ID, gas_limit, ..TxEip1559::default() },
         )
     };
     fixture.admit(&[big(0, 60_000), big(1, 50_000), big(2, 21_000)]);
-    let offered = |gas| ids_of(&fixture.pool.candidates(0, 9, gas));
+    let offered = |gas| ids_of(&fixture.pool.block_candidates(0, 9, gas));
     assert_eq!(offered(63_000), [0, 1, 2]);
     assert_eq!(offered(62_999), [0, 1]);
     assert_eq!(offered(20_999), [0u64; 0]);
@@ -446,17 +486,30 @@ fn pool_bounds_transactions_selected_for_a_block_by_minimum_gas_not_declared_gas
 
 #[test]
 fn in_flight_transactions_are_not_selected_again() {
-    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
-    let batch: Vec<_> = (0..4).flat_map(|n| [transfer(0, n, 10), transfer(1, n, 10)]).collect();
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
+    let batch: Vec<_> =
+        (0..4).flat_map(|n| [unsigned_transfer(0, n, 10), unsigned_transfer(1, n, 10)]).collect();
     fixture.admit(&batch);
-    let first = fixture.pool.candidates(1, 3, BLOCK_GAS);
+    let first = fixture.pool.block_candidates(1, 3, BLOCK_GAS_LIMIT);
     assert_eq!(ids_of(&first), [0, 1, 2]);
-    let mut in_flight = PendingNonces::new();
-    in_flight.add(first.iter().map(|(_, tx)| tx));
-    let second = fixture.pool.candidates_after(&in_flight, Priority::Age, 1, 3, BLOCK_GAS);
+    let mut in_flight = InFlightNonces::new();
+    in_flight.add_included(first.iter().map(|(_, tx)| tx));
+    let second = fixture.pool.block_candidates_after(
+        &in_flight,
+        BlockCandidateOrder::Age,
+        1,
+        3,
+        BLOCK_GAS_LIMIT,
+    );
     assert_eq!(ids_of(&second), [3, 4, 5]);
-    in_flight.add(second.iter().map(|(_, tx)| tx));
-    let third = fixture.pool.candidates_after(&in_flight, Priority::Age, 1, 9, BLOCK_GAS);
+    in_flight.add_included(second.iter().map(|(_, tx)| tx));
+    let third = fixture.pool.block_candidates_after(
+        &in_flight,
+        BlockCandidateOrder::Age,
+        1,
+        9,
+        BLOCK_GAS_LIMIT,
+    );
     assert_eq!(ids_of(&third), [6, 7]);
 
     for ids in [&[0, 1, 2][..], &[3, 4, 5], &[6, 7]] {
@@ -468,122 +521,151 @@ fn in_flight_transactions_are_not_selected_again() {
 
 #[test]
 fn externally_consumed_nonce_makes_pooled_transactions_stale() {
-    let mut fixture = Fixture::new(&[(0, RICH)]);
-    fixture.admit(&[transfer(0, 0, 10), transfer(0, 1, 10), transfer(0, 2, 10)]);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
+    fixture.admit(&[
+        unsigned_transfer(0, 0, 10),
+        unsigned_transfer(0, 1, 10),
+        unsigned_transfer(0, 2, 10),
+    ]);
     // An EIP-7702 authorization raises the nonce without a transaction of the account's own.
     let mut entry = fixture.entry(&[], &[], &[]);
-    entry.diff = diff_of(&BTreeMap::from([(sender(0), account(2, RICH))])).into();
+    entry.diff =
+        diff_of(&BTreeMap::from([(test_sender_address(0), account(2, LARGE_BALANCE))])).into();
     let included = fixture.include(&entry).unwrap();
-    assert_eq!(included.changes, [PoolChange::Remove(id(0)), PoolChange::Remove(id(1))]);
+    assert_eq!(
+        included.changes,
+        [StoredPoolChange::Remove(id(0)), StoredPoolChange::Remove(id(1))]
+    );
     assert_eq!(fixture.candidate_ids(1, 9), [2]);
-    assert_eq!(fixture.pool.status(), (1, 0));
+    assert_eq!(fixture.pool.executable_and_queued_counts(), (1, 0));
 }
 
 #[test]
 fn unaffordable_transactions_are_evicted() {
-    let mut fixture = Fixture::new(&[(0, 21_000 * 30)]);
-    fixture.admit(&[transfer(0, 0, 10), transfer(0, 1, 5), transfer(0, 2, 10), transfer(0, 3, 1)]);
+    let mut fixture = PoolFixture::new(&[(0, 21_000 * 30)]);
+    fixture.admit(&[
+        unsigned_transfer(0, 0, 10),
+        unsigned_transfer(0, 1, 5),
+        unsigned_transfer(0, 2, 10),
+        unsigned_transfer(0, 3, 1),
+    ]);
     let cut_before = fixture.entry(&[1, 2], &[], &[]);
     let entry = fixture.entry(&[0], &[], &[(0, 21_000 * 5)]);
     let included = fixture.include(&entry).unwrap();
-    let retired = PoolRecord {
+    let retired = PoolTransactionRecord {
         id: id(2),
-        admitted_at: 1,
-        replaced_at: Some(2),
-        transaction: transfer(0, 2, 10),
-        place: None,
+        admitted_at_index: 1,
+        replaced_at_index: Some(2),
+        transaction: unsigned_transfer(0, 2, 10),
+        inherited_position: None,
     };
-    assert_eq!(included.changes, [PoolChange::Remove(id(0)), PoolChange::Put(retired)]);
+    assert_eq!(included.changes, [StoredPoolChange::Remove(id(0)), StoredPoolChange::Put(retired)]);
     assert_eq!(fixture.candidate_ids(1, 9), [1]);
-    assert_eq!(fixture.pool.status(), (1, 1));
-    assert_eq!(fixture.pool.by_hash(transfer(0, 2, 10).tx_hash()), None);
+    assert_eq!(fixture.pool.executable_and_queued_counts(), (1, 1));
+    assert_eq!(fixture.pool.get_by_hash(unsigned_transfer(0, 2, 10).tx_hash()), None);
 
     // The block in flight funds the sender and still includes the transaction.
     let included = fixture.include(&cut_before).unwrap();
-    assert_eq!(included.transactions, [transfer(0, 1, 5), transfer(0, 2, 10)]);
+    assert_eq!(included.transactions, [unsigned_transfer(0, 1, 5), unsigned_transfer(0, 2, 10)]);
     assert_eq!(fixture.candidate_ids(1, 9), [3]);
 }
 
 #[test]
 fn dropped_transaction_leaves_a_nonce_gap() {
-    let mut fixture = Fixture::new(&[(0, RICH)]);
-    fixture.admit(&[transfer(0, 0, 10), transfer(0, 1, 10)]);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
+    fixture.admit(&[unsigned_transfer(0, 0, 10), unsigned_transfer(0, 1, 10)]);
     let entry = fixture.entry(&[], &[0, 77], &[]);
     let included = fixture.include(&entry).unwrap();
-    assert_eq!(included.changes, [PoolChange::Remove(id(0))]);
+    assert_eq!(included.changes, [StoredPoolChange::Remove(id(0))]);
     assert_eq!(fixture.candidate_ids(1, 9), [0u64; 0]);
-    assert_eq!(fixture.pool.status(), (0, 1));
-    assert_eq!(fixture.admit_one(&transfer(0, 0, 20)), Ok(id(2)));
+    assert_eq!(fixture.pool.executable_and_queued_counts(), (0, 1));
+    assert_eq!(fixture.admit_one(&unsigned_transfer(0, 0, 20)), Ok(id(2)));
     assert_eq!(fixture.candidate_ids(1, 9), [2, 1]);
 }
 
 #[test]
 fn block_inconsistent_with_the_pool_leaves_it_unchanged() {
-    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
-    fixture.admit(&[transfer(0, 0, 10), transfer(1, 0, 10)]);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
+    fixture.admit(&[unsigned_transfer(0, 0, 10), unsigned_transfer(1, 0, 10)]);
     let before = fixture.pool.clone();
     let mut unknown = fixture.entry(&[0, 1], &[], &[]);
     unknown.transactions[1] = id(9);
-    assert_eq!(fixture.include(&unknown), Err(IncludeError::Unknown { number: 0, id: id(9) }));
+    assert_eq!(
+        fixture.include(&unknown),
+        Err(BlockInclusionError::UnknownTransaction { number: 0, id: id(9) })
+    );
     let mut unused = fixture.entry(&[0, 1], &[], &[]);
-    std::sync::Arc::make_mut(&mut unused.diff).accounts.retain(|a| a.address != sender(1));
-    assert_eq!(fixture.include(&unused), Err(IncludeError::NonceUnused { number: 0, id: id(1) }));
+    std::sync::Arc::make_mut(&mut unused.diff)
+        .accounts
+        .retain(|a| a.address != test_sender_address(1));
+    assert_eq!(
+        fixture.include(&unused),
+        Err(BlockInclusionError::NonceNotAdvanced { number: 0, id: id(1) })
+    );
     assert_eq!(fixture.pool, before);
 }
 
 #[test]
 fn pool_count_limits_are_enforced() {
-    let mut fixture = Fixture::new(&[(0, u64::MAX)]);
+    let mut fixture = PoolFixture::new(&[(0, u64::MAX)]);
     let count_max = limits::POOL_TX_PER_SENDER_MAX as u64;
-    let batch: Vec<_> = (0..count_max).map(|n| transfer(0, n, 10)).collect();
+    let batch: Vec<_> = (0..count_max).map(|n| unsigned_transfer(0, n, 10)).collect();
     assert!(fixture.admit(&batch).iter().all(Result::is_ok));
     assert_eq!(
-        fixture.admit_one(&transfer(0, count_max, 10)),
+        fixture.admit_one(&unsigned_transfer(0, count_max, 10)),
         Err(PoolError::AccountLimit { pooled: count_max })
     );
-    assert_eq!(fixture.admit_one(&transfer(0, 5, 20)), Ok(id(count_max)));
+    assert_eq!(fixture.admit_one(&unsigned_transfer(0, 5, 20)), Ok(id(count_max)));
 
     let left = limits::POOL_TX_COUNT_MAX as u64 - count_max - 1;
-    fixture.accounts.extend((1..=left + 1).map(|s| (sender(s), account(0, RICH))));
-    let batch: Vec<_> = (1..=left).map(|s| transfer(s, 0, 10)).collect();
+    fixture
+        .accounts
+        .extend((1..=left + 1).map(|s| (test_sender_address(s), account(0, LARGE_BALANCE))));
+    let batch: Vec<_> = (1..=left).map(|s| unsigned_transfer(s, 0, 10)).collect();
     assert!(fixture.admit(&batch).iter().all(Result::is_ok));
     assert_eq!(fixture.pool.len(), limits::POOL_TX_COUNT_MAX);
-    assert_eq!(fixture.admit_one(&transfer(left + 1, 0, 10)), Err(PoolError::PoolFull));
-    assert_eq!(fixture.admit_one(&transfer(0, 6, 20)), Err(PoolError::PoolFull));
-    assert_eq!(fixture.pool.candidates(1, 20_000, u64::MAX).len(), 20_000);
+    assert_eq!(fixture.admit_one(&unsigned_transfer(left + 1, 0, 10)), Err(PoolError::PoolFull));
+    assert_eq!(fixture.admit_one(&unsigned_transfer(0, 6, 20)), Err(PoolError::PoolFull));
+    assert_eq!(fixture.pool.block_candidates(1, 20_000, u64::MAX).len(), 20_000);
 }
 
 #[test]
 fn pool_byte_limit_is_enforced() {
-    let mut fixture = Fixture::new(&[(0, u64::MAX)]);
+    let mut fixture = PoolFixture::new(&[(0, u64::MAX)]);
     let big = |nonce| {
         let input = vec![0; 120_000].into();
         unsigned_transaction(
             0,
-            TxEip1559 { chain_id: CHAIN_ID, nonce, gas_limit: 1, input, ..TxEip1559::default() },
+            TxEip1559 {
+                chain_id: TEST_CHAIN_ID,
+                nonce,
+                gas_limit: 1,
+                input,
+                ..TxEip1559::default()
+            },
         )
     };
     let fits = (limits::POOL_BYTES_MAX / big(1000).encode_2718_len()) as u64;
     let refused = (0..fits + 10).find(|n| fixture.admit_one(&big(*n)).is_err());
     assert_eq!(refused, Some(fits));
-    assert!(fixture.pool.bytes() <= limits::POOL_BYTES_MAX);
+    assert!(fixture.pool.size_bytes() <= limits::POOL_BYTES_MAX);
     assert_eq!(fixture.admit_one(&big(fits)), Err(PoolError::PoolFull));
 }
 
 /// Fills the pool with transactions from `next` as long as a leader would propose them, evicting
 /// when eviction is due.
-fn fill(fixture: &mut Fixture, mut next: impl FnMut(u64) -> Transaction) {
+fn fill(fixture: &mut PoolFixture, mut next: impl FnMut(u64) -> Transaction) {
     for n in 0..limits::POOL_TX_COUNT_MAX as u64 + 10_000 {
         let tx = next(n);
         let account = fixture.accounts[&tx.signer()];
-        if fixture.pool.check_early(&tx, account, &rules()).is_err() {
+        if fixture.pool.precheck_transaction(&tx, account, &rules()).is_err() {
             return;
         }
         fixture.admit_one(&tx).unwrap();
         if fixture.pool.needs_eviction() {
             let applied = fixture.index;
             fixture.index += 1;
-            fixture.pool.make_room(fixture.index, applied);
+            fixture.pool.evict_to_low_watermark(fixture.index, applied);
         }
     }
 }
@@ -592,25 +674,28 @@ fn fill(fixture: &mut Fixture, mut next: impl FnMut(u64) -> Transaction) {
 fn nonce_gapped_transactions_cannot_exhaust_the_pool() {
     let per_sender = 64;
     let senders = (limits::POOL_TX_COUNT_MAX as u64 + 10_000).div_ceil(per_sender);
-    let balances: Vec<_> = (0..=senders).map(|s| (s, RICH)).collect();
-    let mut fixture = Fixture::new(&balances);
+    let balances: Vec<_> = (0..=senders).map(|s| (s, LARGE_BALANCE)).collect();
+    let mut fixture = PoolFixture::new(&balances);
     // Nonce 0 never comes.
-    fill(&mut fixture, |n| transfer(n / per_sender, 1 + n % per_sender, 1_000));
-    let (executable, queued) = fixture.pool.status();
+    fill(&mut fixture, |n| unsigned_transfer(n / per_sender, 1 + n % per_sender, 1_000));
+    let (executable, queued) = fixture.pool.executable_and_queued_counts();
     assert!(executable == 0 && queued <= limits::POOL_GAPPED_TX_COUNT_MAX, "{queued}");
     // The oldest transactions were evicted.
-    assert_eq!(fixture.pool.content_from(sender(0)), SenderContent::default());
-    assert_eq!(fixture.pool.content_from(sender(senders - 2)).queued.len() as u64, per_sender);
-    assert!(fixture.admit_one(&transfer(senders, 0, 1)).is_ok());
+    assert_eq!(fixture.pool.content_from(test_sender_address(0)), SenderPoolContent::default());
+    assert_eq!(
+        fixture.pool.content_from(test_sender_address(senders - 2)).queued.len() as u64,
+        per_sender
+    );
+    assert!(fixture.admit_one(&unsigned_transfer(senders, 0, 1)).is_ok());
 }
 
 #[test]
 fn one_low_fee_account_cannot_exhaust_the_pool() {
-    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
     let large = |nonce, fee| {
         let input = vec![0; 120_000].into();
         let tx = TxEip1559 {
-            chain_id: CHAIN_ID,
+            chain_id: TEST_CHAIN_ID,
             nonce,
             gas_limit: 2_000_000,
             max_fee_per_gas: fee,
@@ -623,10 +708,10 @@ fn one_low_fee_account_cannot_exhaust_the_pool() {
     fill(&mut fixture, |nonce| large(nonce, 1));
     let mut offer = |tx: &Transaction| {
         let account = fixture.accounts[&tx.signer()];
-        fixture.pool.check_early(tx, account, &rules())?;
+        fixture.pool.precheck_transaction(tx, account, &rules())?;
         fixture.admit_one(tx)
     };
-    assert_eq!(offer(&transfer(1, 0, 1)), Err(PoolError::PoolFull), "it pays no more");
-    assert!(offer(&transfer(1, 0, 2)).is_ok());
+    assert_eq!(offer(&unsigned_transfer(1, 0, 1)), Err(PoolError::PoolFull), "it pays no more");
+    assert!(offer(&unsigned_transfer(1, 0, 2)).is_ok());
     assert!(offer(&large(0, 2)).is_ok(), "the sender replaces the first");
 }

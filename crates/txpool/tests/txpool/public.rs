@@ -28,6 +28,8 @@ fn tests_in(folder: &str) -> Option<Map<String, Value>> {
 fn files_in(pack: &str, folder: &str, ending: &str) -> Option<Vec<(String, String)>> {
     let folder = folder.to_owned();
     let ending = ending.to_owned();
-    let files = packs::files(pack, move |path| path.contains(&folder) && path.ends_with(&ending))?;
+    let files = packs::stream_suite_files(pack, move |path| {
+        path.contains(&folder) && path.ends_with(&ending)
+    })?;
     Some(files.map(|(path, bytes)| (path, String::from_utf8(bytes).unwrap())).collect())
 }

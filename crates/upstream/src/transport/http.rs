@@ -1,6 +1,6 @@
 //! The HTTP and HTTPS transport, with gzip, redirects and the proxies of the environment.
 
-use super::{REDIRECT_COUNT_MAX, TransportError, tls_config};
+use super::{REDIRECT_COUNT_MAX, UpstreamTransportError, tls_config};
 use blockraft_primitives::limits::UPSTREAM_RESPONSE_BYTES_MAX;
 use http::{
     HeaderMap,
@@ -12,26 +12,26 @@ use url::Url;
 
 const USER_AGENT: &str = concat!("blockraft/", env!("CARGO_PKG_VERSION"));
 
-pub(crate) struct Http {
+pub(crate) struct HttpTransport {
     client: Client,
     url: Url,
     headers: HeaderMap,
 }
 
 /// An HTTP response.
-pub(crate) struct Reply {
+pub(crate) struct RawHttpResponse {
     pub(crate) status: u16,
     pub(crate) retry_after: Option<Duration>,
     pub(crate) body: Vec<u8>,
 }
 
-impl Http {
+impl HttpTransport {
     /// Creates a client. `url` must have no username or password.
     pub(crate) fn new(
         url: Url,
         headers: HeaderMap,
         uses_proxy: bool,
-    ) -> Result<Self, TransportError> {
+    ) -> Result<Self, UpstreamTransportError> {
         // reqwest's own redirects would send custom headers to other hosts, and the URL's key in
         // `Referer`.
         let builder = Client::builder()
@@ -39,12 +39,15 @@ impl Http {
             .user_agent(USER_AGENT)
             .redirect(Policy::none());
         let client = if uses_proxy { builder } else { builder.no_proxy() }.build();
-        Ok(Self { client: client.map_err(failure)?, url, headers })
+        Ok(Self { client: client.map_err(to_transport_error)?, url, headers })
     }
 
     /// Posts JSON and follows redirects. The configured headers go only to the configured scheme,
     /// host and port.
-    pub(crate) async fn post(&self, json: String) -> Result<Reply, TransportError> {
+    pub(crate) async fn post(
+        &self,
+        json: String,
+    ) -> Result<RawHttpResponse, UpstreamTransportError> {
         let mut url = self.url.clone();
         for _ in 0..=REDIRECT_COUNT_MAX {
             let mut request =
@@ -52,39 +55,39 @@ impl Http {
             if url.origin() == self.url.origin() {
                 request = request.headers(self.headers.clone());
             }
-            let response = request.body(json.clone()).send().await.map_err(failure)?;
+            let response = request.body(json.clone()).send().await.map_err(to_transport_error)?;
             let location =
                 response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
             match location.and_then(|location| url.join(location.to_str().ok()?).ok()) {
                 Some(next) => url = next,
-                None => return read(response).await,
+                None => return read_response(response).await,
             }
         }
-        Err(TransportError::Connection(format!("more than {REDIRECT_COUNT_MAX} redirects")))
+        Err(UpstreamTransportError::Connection(format!("more than {REDIRECT_COUNT_MAX} redirects")))
     }
 }
 
 /// Reads the body. The limit applies after decompression.
-async fn read(mut response: Response) -> Result<Reply, TransportError> {
+async fn read_response(mut response: Response) -> Result<RawHttpResponse, UpstreamTransportError> {
     if response.content_length() > Some(UPSTREAM_RESPONSE_BYTES_MAX as u64) {
-        return Err(TransportError::TooLarge);
+        return Err(UpstreamTransportError::ResponseTooLarge);
     }
     let seconds =
         response.headers().get(RETRY_AFTER).and_then(|text| text.to_str().ok()?.parse().ok());
     let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(failure)? {
+    while let Some(chunk) = response.chunk().await.map_err(to_transport_error)? {
         if body.len() + chunk.len() > UPSTREAM_RESPONSE_BYTES_MAX {
-            return Err(TransportError::TooLarge);
+            return Err(UpstreamTransportError::ResponseTooLarge);
         }
         body.extend_from_slice(&chunk);
     }
-    Ok(Reply {
+    Ok(RawHttpResponse {
         status: response.status().as_u16(),
         retry_after: seconds.map(Duration::from_secs),
         body,
     })
 }
 
-fn failure(error: reqwest::Error) -> TransportError {
-    TransportError::of(&error.without_url())
+fn to_transport_error(error: reqwest::Error) -> UpstreamTransportError {
+    UpstreamTransportError::from_root_cause(&error.without_url())
 }

@@ -1,7 +1,7 @@
 //! One WebSocket connection, which is opened on demand and again after it breaks.
 
-use super::{REDIRECT_COUNT_MAX, TransportError, tls_config};
-use crate::{Call, RemoteError};
+use super::{REDIRECT_COUNT_MAX, UpstreamTransportError, tls_config};
+use crate::{UpstreamCall, UpstreamRpcError};
 use blockraft_primitives::limits::UPSTREAM_RESPONSE_BYTES_MAX;
 use futures::{
     future::ready,
@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::Mutex;
 use url::Url;
 
-pub(crate) struct WebSocket {
+pub(crate) struct WebSocketTransport {
     url: Url,
     headers: HeaderMap,
     tls: CustomCertStore,
@@ -30,13 +30,13 @@ pub(crate) struct WebSocket {
     client: Mutex<Option<Arc<WsClient>>>,
 }
 
-impl ToRpcParams for &Call {
+impl ToRpcParams for &UpstreamCall {
     fn to_rpc_params(self) -> Result<Option<Box<RawValue>>, serde_json::Error> {
         Ok(Some(self.params_json().into_owned()))
     }
 }
 
-impl WebSocket {
+impl WebSocketTransport {
     pub(crate) fn new(url: Url, headers: HeaderMap, timeout: Duration) -> Self {
         Self { tls: tls_config(), url, headers, timeout, client: Mutex::default() }
     }
@@ -44,24 +44,26 @@ impl WebSocket {
     /// Makes one call, and returns the server's result or error.
     pub(crate) async fn call(
         &self,
-        call: &Call,
-    ) -> Result<Result<Box<RawValue>, RemoteError>, TransportError> {
-        match self.connected().await?.request(&call.method, call).await {
+        call: &UpstreamCall,
+    ) -> Result<Result<Box<RawValue>, UpstreamRpcError>, UpstreamTransportError> {
+        match self.get_or_connect().await?.request(&call.method, call).await {
             Ok(result) => Ok(Ok(result)),
-            Err(ClientError::Call(error)) => Ok(Err(RemoteError {
+            Err(ClientError::Call(error)) => Ok(Err(UpstreamRpcError {
                 code: error.code(),
                 message: error.message().to_owned(),
                 data: error.data().and_then(|data| serde_json::from_str(data.get()).ok()),
             })),
             // jsonrpsee erases the type of this error.
-            Err(error) if error.to_string().contains("too large") => Err(TransportError::TooLarge),
-            Err(error) => Err(TransportError::of(&error)),
+            Err(error) if error.to_string().contains("too large") => {
+                Err(UpstreamTransportError::ResponseTooLarge)
+            }
+            Err(error) => Err(UpstreamTransportError::from_root_cause(&error)),
         }
     }
 
     /// Subscribes to `newHeads`. The stream ends with the connection.
     pub(crate) async fn subscribe_to_heads(&self) -> Option<BoxStream<'static, Box<RawValue>>> {
-        let client = self.connected().await.ok()?;
+        let client = self.get_or_connect().await.ok()?;
         let heads: Subscription<Box<RawValue>> =
             client.subscribe("eth_subscribe", ["newHeads"], "eth_unsubscribe").await.ok()?;
         Some(heads.filter_map(|head| ready(head.ok())).boxed())
@@ -74,7 +76,7 @@ impl WebSocket {
         }
     }
 
-    async fn connected(&self) -> Result<Arc<WsClient>, TransportError> {
+    async fn get_or_connect(&self) -> Result<Arc<WsClient>, UpstreamTransportError> {
         let mut current = self.client.lock().await;
         if let Some(client) = current.clone().filter(|client| client.is_connected()) {
             return Ok(client);
@@ -88,25 +90,26 @@ impl WebSocket {
             .max_response_size(UPSTREAM_RESPONSE_BYTES_MAX as u32)
             .max_redirections(connections)
             .build(self.url.clone());
-        let (sender, receiver) = transport.await.map_err(|error| TransportError::of(&error))?;
+        let (sender, receiver) =
+            transport.await.map_err(|error| UpstreamTransportError::from_root_cause(&error))?;
         let builder = WsClientBuilder::default().request_timeout(self.timeout);
-        let client = builder.build_with_transport(sender, LenientReceiver(receiver));
+        let client = builder.build_with_transport(sender, LenientWebSocketReceiver(receiver));
         Ok(current.insert(Arc::new(client)).clone())
     }
 }
 
 /// Removes non-standard fields from errors, such as ganache's `stack`. jsonrpsee closes the
 /// connection when it meets one.
-struct LenientReceiver<R>(R);
+struct LenientWebSocketReceiver<R>(R);
 
-impl<R: TransportReceiverT + Send> TransportReceiverT for LenientReceiver<R> {
+impl<R: TransportReceiverT + Send> TransportReceiverT for LenientWebSocketReceiver<R> {
     type Error = R::Error;
 
     async fn receive(&mut self) -> Result<ReceivedMessage, R::Error> {
         let message = self.0.receive().await?;
         let standard = match &message {
-            ReceivedMessage::Text(text) => with_standard_error(text.as_bytes()),
-            ReceivedMessage::Bytes(bytes) => with_standard_error(bytes),
+            ReceivedMessage::Text(text) => strip_nonstandard_error_fields(text.as_bytes()),
+            ReceivedMessage::Bytes(bytes) => strip_nonstandard_error_fields(bytes),
             ReceivedMessage::Pong => None,
         };
         Ok(standard.map_or(message, ReceivedMessage::Text))
@@ -114,7 +117,7 @@ impl<R: TransportReceiverT + Send> TransportReceiverT for LenientReceiver<R> {
 }
 
 /// Returns a response with only the standard fields of its error, or `None` if it has no error.
-fn with_standard_error(response: &[u8]) -> Option<String> {
+fn strip_nonstandard_error_fields(response: &[u8]) -> Option<String> {
     let fields: BTreeMap<&str, &RawValue> = serde_json::from_slice(response).ok()?;
     let mut error: Value = serde_json::from_str(fields.get("error")?.get()).ok()?;
     error.as_object_mut()?.retain(|key, _| ["code", "message", "data"].contains(&key.as_str()));

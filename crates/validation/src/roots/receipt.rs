@@ -2,13 +2,13 @@
 //! makes a dynamic call for every few bytes and computes the length of each log several times,
 //! which takes a tenth of the time of the receipts root.
 
-use super::Leaf;
+use super::OrderedTrieValue;
 use alloy_primitives::{Bloom, Log};
 use alloy_rlp::{Encodable, Header};
 use blockraft_primitives::Receipt;
 
 /// A receipt prepared for RLP encoding, with its precomputed payload lengths.
-pub(super) struct EncodedReceipt<'a> {
+pub(super) struct ReceiptEncoder<'a> {
     receipt: &'a Receipt,
     /// The transaction type. Zero means a legacy transaction, whose type is not written.
     tx_type: u8,
@@ -18,86 +18,88 @@ pub(super) struct EncodedReceipt<'a> {
 }
 
 /// RLP lengths of an address and of a word.
-const ADDRESS_LEN: usize = 1 + 20;
-const WORD_LEN: usize = 1 + 32;
+const RLP_ADDRESS_LEN: usize = 1 + 20;
+const RLP_WORD_LEN: usize = 1 + 32;
 
-impl<'a> EncodedReceipt<'a> {
+impl<'a> ReceiptEncoder<'a> {
     pub(super) fn new(receipt: &'a Receipt, tx_type: u8, bloom: &'a Bloom) -> Self {
-        let logs_len = receipt.logs.iter().map(|log| with_header(log_len(log))).sum();
+        let logs_len = receipt.logs.iter().map(|log| len_with_header(log_payload_len(log))).sum();
         let fields_len = receipt.status.length()
             + receipt.cumulative_gas_used.length()
             + bloom.length()
-            + with_header(logs_len);
+            + len_with_header(logs_len);
         Self { receipt, tx_type, bloom, logs_len, fields_len }
     }
 }
 
-impl Leaf for EncodedReceipt<'_> {
+impl OrderedTrieValue for ReceiptEncoder<'_> {
     fn len(&self) -> usize {
-        usize::from(self.tx_type != 0) + with_header(self.fields_len)
+        usize::from(self.tx_type != 0) + len_with_header(self.fields_len)
     }
 
     fn write(&self, out: &mut Vec<u8>) {
         if self.tx_type != 0 {
             out.push(self.tx_type);
         }
-        put_header(LIST, self.fields_len, out);
+        encode_header(RLP_LIST_BASE, self.fields_len, out);
         self.receipt.status.encode(out);
         self.receipt.cumulative_gas_used.encode(out);
         self.bloom.encode(out);
-        put_header(LIST, self.logs_len, out);
-        self.receipt.logs.iter().for_each(|log| put_log(log, out));
+        encode_header(RLP_LIST_BASE, self.logs_len, out);
+        self.receipt.logs.iter().for_each(|log| encode_log(log, out));
     }
 }
 
-fn log_len(log: &Log) -> usize {
-    ADDRESS_LEN + with_header(log.topics().len() * WORD_LEN) + data_len(&log.data.data)
+fn log_payload_len(log: &Log) -> usize {
+    RLP_ADDRESS_LEN
+        + len_with_header(log.topics().len() * RLP_WORD_LEN)
+        + encoded_data_len(&log.data.data)
 }
 
-fn put_log(log: &Log, out: &mut Vec<u8>) {
-    put_header(LIST, log_len(log), out);
-    put_header(STRING, 20, out);
+fn encode_log(log: &Log, out: &mut Vec<u8>) {
+    encode_header(RLP_LIST_BASE, log_payload_len(log), out);
+    encode_header(RLP_STRING_BASE, 20, out);
     out.extend_from_slice(log.address.as_slice());
-    put_header(LIST, log.topics().len() * WORD_LEN, out);
+    encode_header(RLP_LIST_BASE, log.topics().len() * RLP_WORD_LEN, out);
     for topic in log.topics() {
-        put_header(STRING, 32, out);
+        encode_header(RLP_STRING_BASE, 32, out);
         out.extend_from_slice(topic.as_slice());
     }
     let data = &log.data.data;
-    if !is_its_own_header(data) {
-        put_header(STRING, data.len(), out);
+    if !is_single_byte_rlp(data) {
+        encode_header(RLP_STRING_BASE, data.len(), out);
     }
     out.extend_from_slice(data);
 }
 
-fn data_len(data: &[u8]) -> usize {
-    if is_its_own_header(data) { 1 } else { with_header(data.len()) }
+fn encoded_data_len(data: &[u8]) -> usize {
+    if is_single_byte_rlp(data) { 1 } else { len_with_header(data.len()) }
 }
 
-fn is_its_own_header(data: &[u8]) -> bool {
-    matches!(data, [byte] if *byte < STRING)
+fn is_single_byte_rlp(data: &[u8]) -> bool {
+    matches!(data, [byte] if *byte < RLP_STRING_BASE)
 }
 
 /// First bytes of an empty string and of an empty list.
-const STRING: u8 = alloy_rlp::EMPTY_STRING_CODE;
-const LIST: u8 = alloy_rlp::EMPTY_LIST_CODE;
+const RLP_STRING_BASE: u8 = alloy_rlp::EMPTY_STRING_CODE;
+const RLP_LIST_BASE: u8 = alloy_rlp::EMPTY_LIST_CODE;
 
 /// Payloads up to this length have a header of one byte.
-const SHORT_LEN_MAX: usize = 55;
+const RLP_SHORT_PAYLOAD_MAX: usize = 55;
 
 /// Returns the length of an RLP payload including its header.
-fn with_header(len: usize) -> usize {
+fn len_with_header(len: usize) -> usize {
     Header { list: true, payload_length: len }.length_with_payload()
 }
 
 #[inline]
-fn put_header(empty: u8, len: usize, out: &mut Vec<u8>) {
-    if len <= SHORT_LEN_MAX {
+fn encode_header(empty: u8, len: usize, out: &mut Vec<u8>) {
+    if len <= RLP_SHORT_PAYLOAD_MAX {
         return out.push(empty + len as u8);
     }
     let bytes = len.to_be_bytes();
     let digits = &bytes[len.leading_zeros() as usize / 8..];
-    out.push(empty + SHORT_LEN_MAX as u8 + digits.len() as u8);
+    out.push(empty + RLP_SHORT_PAYLOAD_MAX as u8 + digits.len() as u8);
     out.extend_from_slice(digits);
 }
 
@@ -126,7 +128,7 @@ mod tests {
                 for tx_type in [0, 3] {
                     let mut expected = if tx_type == 0 { vec![] } else { vec![tx_type] };
                     receipt.rlp_encode_with_bloom(&bloom, &mut expected);
-                    let encoded = EncodedReceipt::new(&receipt, tx_type, &bloom);
+                    let encoded = ReceiptEncoder::new(&receipt, tx_type, &bloom);
                     let mut bytes = Vec::new();
                     encoded.write(&mut bytes);
                     assert_eq!(bytes, expected);

@@ -8,7 +8,7 @@ use alloy_consensus::{
 use alloy_primitives::{Address, Bytes, Signature};
 use std::sync::Arc;
 
-impl Leaf for &[u8] {
+impl OrderedTrieValue for &[u8] {
     fn len(&self) -> usize {
         <[u8]>::len(self)
     }
@@ -28,10 +28,10 @@ fn ordered_root_matches_a_trie_built_leaf_by_leaf() {
         let expected = ordered_trie_root_with_encoder(&items, |item, out| out.put_slice(item));
         let indices: Vec<usize> = (0..count).collect();
         let leaf = |index: &usize, out: &mut Vec<u8>| {
-            put_leaf(*index, &items[*index].as_slice(), out);
+            encode_leaf(*index, &items[*index].as_slice(), out);
         };
-        let hashes = hash_in_parts(&indices, leaf);
-        let root = ordered_root(&hashes, |index, out| out.put_slice(&items[index]));
+        let hashes = hash_in_chunks(&indices, leaf);
+        let root = ordered_trie_root(&hashes, |index, out| out.put_slice(&items[index]));
         assert_eq!(root, expected, "{count}");
     }
 }
@@ -61,7 +61,7 @@ fn hashing_some_receipts_early_yields_the_same_root() {
         for end in ends {
             let tx_types: Vec<u8> = transactions[first..end].iter().map(|tx| tx.ty()).collect();
             let next = HashedReceipts::new(&tx_types, first, &receipts[first..end]);
-            hashed = hashed.followed_by(next);
+            hashed = hashed.concat(next);
             first = end;
         }
         assert_eq!(hashed.root_and_bloom(&transactions, &receipts), expected);
@@ -75,7 +75,7 @@ fn blooms_cover_all_logs_of_their_receipts() {
         let topics = (0..n % 5).map(|topic| B256::with_last_byte((n / 7 * topic) as u8));
         Log::new_unchecked(Address::with_last_byte((n / 3) as u8), topics.collect(), Bytes::new())
     };
-    let counts = [0, 1, 3, PIECE_LEN, 0, PIECE_LEN + 1, 40 * PIECE_LEN, 2];
+    let counts = [0, 1, 3, BLOOM_CHUNK_LOGS, 0, BLOOM_CHUNK_LOGS + 1, 40 * BLOOM_CHUNK_LOGS, 2];
     let receipt = |count: usize| Receipt {
         status: Eip658Value::Eip658(true),
         cumulative_gas_used: 0,
@@ -83,5 +83,5 @@ fn blooms_cover_all_logs_of_their_receipts() {
     };
     let receipts: Vec<Receipt> = counts.into_iter().map(receipt).collect();
     let expected: Vec<Bloom> = receipts.iter().map(|receipt| receipt.bloom_slow()).collect();
-    assert_eq!(blooms(&receipts), expected);
+    assert_eq!(receipt_blooms(&receipts), expected);
 }

@@ -6,17 +6,19 @@ use blockraft_upstream::EndpointUrl;
 use std::env;
 
 /// Returns the endpoint URLs, and the number in the first one's `@BLOCK` suffix.
-pub(super) fn parse(values: &[String]) -> anyhow::Result<(Vec<EndpointUrl>, Option<u64>)> {
+pub(super) fn parse_fork_urls(
+    values: &[String],
+) -> anyhow::Result<(Vec<EndpointUrl>, Option<u64>)> {
     let mut urls = Vec::new();
     let mut block = None;
     for value in values {
-        let (name, number) = split_block(value.trim());
+        let (name, number) = split_block_suffix(value.trim());
         ensure!(number.is_none() || urls.is_empty(), "only the first --fork-url may end in @BLOCK");
         block = block.or(number);
         urls.push(if name.contains([':', '/']) || name.ends_with(".ipc") {
             name.parse()?
         } else {
-            look_up(name)?.parse()?
+            resolve_foundry_alias(name)?.parse()?
         });
     }
     Ok((urls, block))
@@ -24,7 +26,7 @@ pub(super) fn parse(values: &[String]) -> anyhow::Result<(Vec<EndpointUrl>, Opti
 
 /// Splits the `@BLOCK` suffix off a URL. An `@` that is not followed by a block belongs to the
 /// URL's credentials.
-fn split_block(value: &str) -> (&str, Option<u64>) {
+fn split_block_suffix(value: &str) -> (&str, Option<u64>) {
     match value.rsplit_once('@') {
         Some((url, "latest")) => (url, None),
         Some((url, number)) => number.parse().map_or((value, None), |number| (url, Some(number))),
@@ -33,7 +35,7 @@ fn split_block(value: &str) -> (&str, Option<u64>) {
 }
 
 /// Returns the URL of an RPC alias in the nearest foundry.toml.
-fn look_up(name: &str) -> anyhow::Result<String> {
+fn resolve_foundry_alias(name: &str) -> anyhow::Result<String> {
     let current_dir = env::current_dir()?;
     let file = current_dir
         .ancestors()
@@ -44,7 +46,7 @@ fn look_up(name: &str) -> anyhow::Result<String> {
          parents: specify a URL, or run the command in the Foundry project that defines the alias",
     )?;
     // The parser's message would quote a line, which may contain an API key.
-    let config = text_file::read(&file)?
+    let config = text_file::read_text_file(&file)?
         .parse::<toml::Table>()
         .ok()
         .with_context(|| format!("{} is not valid TOML", file.display()))?;
@@ -62,11 +64,14 @@ fn look_up(name: &str) -> anyhow::Result<String> {
             file.display()
         )
     })?;
-    fill_in(url, |variable| env::var(variable).ok())
+    expand_variables(url, |variable| env::var(variable).ok())
 }
 
 /// Replaces each `${NAME}` by the value of that variable.
-fn fill_in(mut text: &str, value_of: impl Fn(&str) -> Option<String>) -> anyhow::Result<String> {
+fn expand_variables(
+    mut text: &str,
+    value_of: impl Fn(&str) -> Option<String>,
+) -> anyhow::Result<String> {
     let mut expanded = String::new();
     while let Some((before, (name, after))) =
         text.split_once("${").and_then(|(before, rest)| Some((before, rest.split_once('}')?)))
@@ -92,14 +97,17 @@ mod tests {
             ("http://me:pw@a/key", ("http://me:pw@a/key", None)),
             ("mainnet@latest", ("mainnet", None)),
         ] {
-            assert_eq!(split_block(value), expected);
+            assert_eq!(split_block_suffix(value), expected);
         }
     }
 
     #[test]
     fn url_variables_are_expanded_or_reported_as_missing() {
         let value_of = |name: &str| (name == "KEY").then(|| "abc".to_owned());
-        assert_eq!(fill_in("https://a/${KEY}/${KEY}", value_of).unwrap(), "https://a/abc/abc");
-        assert!(fill_in("${OTHER}", value_of).unwrap_err().to_string().contains("OTHER"));
+        assert_eq!(
+            expand_variables("https://a/${KEY}/${KEY}", value_of).unwrap(),
+            "https://a/abc/abc"
+        );
+        assert!(expand_variables("${OTHER}", value_of).unwrap_err().to_string().contains("OTHER"));
     }
 }

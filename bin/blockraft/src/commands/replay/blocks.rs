@@ -4,7 +4,7 @@
 //! Bytecodes, hashes of earlier blocks and an optional `chain.json` are in that folder or in one of
 //! its ancestors.
 
-use super::pre_state::{PreAccount, PreState};
+use super::pre_state::{BlockPreState, PreStateJsonAccount};
 use crate::system::{output, text_file};
 use alloy_consensus::{EMPTY_OMMER_ROOT_HASH, Header};
 use alloy_hardforks::EthereumHardforks;
@@ -12,7 +12,7 @@ use alloy_primitives::{B256, Bytes};
 use alloy_rpc_types_eth::Block;
 use anyhow::{Context, ensure};
 use blockraft_primitives::{ChainSpec, Transaction, transactions_root};
-use blockraft_upstream::WitnessState;
+use blockraft_upstream::ExecutionWitnessState;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, value::RawValue};
 use std::{
@@ -22,42 +22,42 @@ use std::{
     sync::Arc,
 };
 
-pub(super) const BLOCK: &str = "block.json";
-pub(super) const PRE_STATE: &str = "pre_state.json";
-pub(super) const WITNESS: &str = "witness.json";
-pub(super) const CHAIN: &str = "chain.json";
-const CODES: &str = "bytecodes.json";
+pub(super) const BLOCK_FILE: &str = "block.json";
+pub(super) const PRE_STATE_FILE: &str = "pre_state.json";
+pub(super) const WITNESS_FILE: &str = "witness.json";
+pub(super) const CHAIN_CONFIG_FILE: &str = "chain.json";
+const BYTECODES_FILE: &str = "bytecodes.json";
 /// Name prefix of the files that hold hashes of earlier blocks.
-const HASHES: &str = "block_hashes";
+const BLOCK_HASHES_FILE_PREFIX: &str = "block_hashes";
 
 /// A block together with its pre-state.
 #[derive(Debug)]
-pub(super) struct PreparedBlock {
+pub(super) struct BlockWithPreState {
     pub(super) header: Header,
     pub(super) transactions: Vec<Transaction>,
     pub(super) withdrawals: Vec<alloy_eips::eip4895::Withdrawal>,
-    pub(super) state: PreState,
+    pub(super) pre_state: BlockPreState,
     /// The execution witness, if recorded. It allows computing the state root after the block.
-    pub(super) witness: Option<WitnessState>,
+    pub(super) witness: Option<ExecutionWitnessState>,
 }
 
 /// A block parsed from JSON-RPC, without its pre-state.
 #[derive(Debug)]
-pub(super) struct BlockBody {
+pub(super) struct ParsedRpcBlock {
     pub(super) header: Header,
     pub(super) transactions: Vec<Transaction>,
     pub(super) withdrawals: Vec<alloy_eips::eip4895::Withdrawal>,
 }
 
-impl BlockBody {
+impl ParsedRpcBlock {
     /// Parses a result of `eth_getBlockByNumber` with full transactions, and verifies its
     /// transactions root.
-    pub(super) fn new(json: Value) -> anyhow::Result<Self> {
+    pub(super) fn from_json(json: Value) -> anyhow::Result<Self> {
         let block: Block =
-            serde_json::from_value(json).with_context(|| format!("{BLOCK} does not parse"))?;
+            serde_json::from_value(json).with_context(|| format!("{BLOCK_FILE} does not parse"))?;
         let header = block.header.inner;
         let has_full_transactions = block.transactions.is_full() || block.transactions.is_empty();
-        ensure!(has_full_transactions, "{BLOCK} has hashes in place of transactions");
+        ensure!(has_full_transactions, "{BLOCK_FILE} has hashes in place of transactions");
         let transactions: Vec<Transaction> =
             block.transactions.into_transactions().map(|tx| Arc::new(tx.inner)).collect();
         let root = transactions_root(&transactions);
@@ -76,44 +76,49 @@ impl BlockBody {
 
 /// A result of `debug_executionWitness`.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Witness {
+pub(super) struct ExecutionWitnessResponse {
     state: Vec<Bytes>,
     codes: Vec<Bytes>,
     /// Ancestor headers, which reth returns as RLP and geth as JSON objects.
     headers: Vec<Value>,
 }
 
-impl Witness {
-    pub(super) fn state(
+impl ExecutionWitnessResponse {
+    pub(super) fn to_witness_state(
         &self,
         spec: &ChainSpec,
         parent_hash: B256,
-    ) -> anyhow::Result<WitnessState> {
+    ) -> anyhow::Result<ExecutionWitnessState> {
         let rlp = |header: &Value| match header {
             Value::String(_) => Bytes::deserialize(header),
             _ => Header::deserialize(header).map(|header| alloy_rlp::encode(header).into()),
         };
         let headers: Vec<Bytes> = self.headers.iter().map(rlp).collect::<Result<_, _>>()?;
-        Ok(WitnessState::new(spec, self.state.iter().chain(&self.codes), &headers, parent_hash)?)
+        Ok(ExecutionWitnessState::new(
+            spec,
+            self.state.iter().chain(&self.codes),
+            &headers,
+            parent_hash,
+        )?)
     }
 }
 
 /// Returns the nearest `chain.json` in the folder or above it.
-pub(super) fn chain_file(folder: &Path) -> anyhow::Result<Option<PathBuf>> {
-    Ok(files_above(folder, |name| name == CHAIN)?.into_iter().next())
+pub(super) fn find_chain_config_file(folder: &Path) -> anyhow::Result<Option<PathBuf>> {
+    Ok(find_files_in_ancestors(folder, |name| name == CHAIN_CONFIG_FILE)?.into_iter().next())
 }
 
 /// Returns every block folder in or below `dirs`. Subfolders are sorted by name, and numeric names
 /// by value.
-pub(super) fn find(dirs: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
+pub(super) fn find_block_folders(dirs: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     let mut folders = Vec::new();
     for dir in dirs {
         let before = folders.len();
-        collect(dir, &mut BTreeSet::new(), &mut folders)
+        collect_block_folders(dir, &mut BTreeSet::new(), &mut folders)
             .with_context(|| dir.display().to_string())?;
         ensure!(
             folders.len() > before,
-            "no {BLOCK} found in {} or its subdirectories",
+            "no {BLOCK_FILE} found in {} or its subdirectories",
             dir.display()
         );
     }
@@ -122,7 +127,7 @@ pub(super) fn find(dirs: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
 
 /// Recursively appends the block folders in `dir` to `folders`. `seen` holds the canonical paths of
 /// the visited folders, because links may form a loop.
-fn collect(
+fn collect_block_folders(
     dir: &Path,
     seen: &mut BTreeSet<PathBuf>,
     folders: &mut Vec<PathBuf>,
@@ -132,7 +137,7 @@ fn collect(
     }
     let entries: Vec<PathBuf> =
         fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<_>>()?;
-    if entries.iter().any(|entry| entry.ends_with(BLOCK) || entry.ends_with(PRE_STATE)) {
+    if entries.iter().any(|entry| entry.ends_with(BLOCK_FILE) || entry.ends_with(PRE_STATE_FILE)) {
         folders.push(dir.to_owned());
     }
     let mut subfolders: Vec<PathBuf> = entries.into_iter().filter(|entry| entry.is_dir()).collect();
@@ -140,76 +145,83 @@ fn collect(
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         (name.parse::<u64>().unwrap_or(u64::MAX), name)
     });
-    subfolders.iter().try_for_each(|dir| collect(dir, seen, folders))
+    subfolders.iter().try_for_each(|dir| collect_block_folders(dir, seen, folders))
 }
 
 /// Reads recorded blocks from their folders, and caches the bytecode files that they share.
 #[derive(Debug, Default)]
-pub(super) struct Library {
-    codes: BTreeMap<PathBuf, Arc<BTreeMap<B256, Bytes>>>,
+pub(super) struct PackReader {
+    bytecodes_by_file: BTreeMap<PathBuf, Arc<BTreeMap<B256, Bytes>>>,
 }
 
-impl Library {
+impl PackReader {
     /// Reads the block in `folder` together with its pre-state.
-    pub(super) fn load(
+    pub(super) fn read_block(
         &mut self,
         folder: &Path,
         spec: &ChainSpec,
-    ) -> anyhow::Result<PreparedBlock> {
-        let BlockBody { header, transactions, withdrawals } =
-            BlockBody::new(read(&folder.join(BLOCK))?)?;
-        let accounts = match read(&folder.join(PRE_STATE))? {
-            Value::Array(traces) => PreAccount::of_traces(traces),
+    ) -> anyhow::Result<BlockWithPreState> {
+        let ParsedRpcBlock { header, transactions, withdrawals } =
+            ParsedRpcBlock::from_json(read_json_file(&folder.join(BLOCK_FILE))?)?;
+        let accounts = match read_json_file(&folder.join(PRE_STATE_FILE))? {
+            Value::Array(traces) => PreStateJsonAccount::merge_prestate_traces(traces),
             accounts => serde_json::from_value(accounts),
         };
-        let codes = self.codes_above(folder)?;
-        let state = PreState::new(
-            accounts.with_context(|| format!("{PRE_STATE} does not parse"))?,
-            hashes_above(folder, header.number)?,
+        let codes = self.read_bytecode_files(folder)?;
+        let pre_state = BlockPreState::new(
+            accounts.with_context(|| format!("{PRE_STATE_FILE} does not parse"))?,
+            read_block_hashes(folder, header.number)?,
             !spec.is_spurious_dragon_active_at_block(header.number),
             |hash| codes.iter().find_map(|codes| codes.get(hash)).cloned(),
         )?;
         // Ommers are not in the pack, and their rewards would be in the root.
         let has_witness =
-            folder.join(WITNESS).exists() && header.ommers_hash == EMPTY_OMMER_ROOT_HASH;
-        let witness = has_witness
-            .then(|| read::<Witness>(&folder.join(WITNESS))?.state(spec, header.parent_hash));
-        Ok(PreparedBlock {
+            folder.join(WITNESS_FILE).exists() && header.ommers_hash == EMPTY_OMMER_ROOT_HASH;
+        let witness = has_witness.then(|| {
+            read_json_file::<ExecutionWitnessResponse>(&folder.join(WITNESS_FILE))?
+                .to_witness_state(spec, header.parent_hash)
+        });
+        Ok(BlockWithPreState {
             header,
             transactions,
             withdrawals,
-            state,
+            pre_state,
             witness: witness.transpose()?,
         })
     }
 
     /// Returns the contents of the bytecode files in `folder` and its ancestors, nearest first.
-    fn codes_above(&mut self, folder: &Path) -> anyhow::Result<Vec<Arc<BTreeMap<B256, Bytes>>>> {
+    fn read_bytecode_files(
+        &mut self,
+        folder: &Path,
+    ) -> anyhow::Result<Vec<Arc<BTreeMap<B256, Bytes>>>> {
         let mut found = Vec::new();
-        for path in files_above(folder, |name| name == CODES)? {
-            if let Some(codes) = self.codes.get(&path) {
+        for path in find_files_in_ancestors(folder, |name| name == BYTECODES_FILE)? {
+            if let Some(codes) = self.bytecodes_by_file.get(&path) {
                 found.push(Arc::clone(codes));
                 continue;
             }
-            let codes: Arc<BTreeMap<B256, Bytes>> = Arc::new(read(&path)?);
-            self.codes.insert(path, Arc::clone(&codes));
+            let codes: Arc<BTreeMap<B256, Bytes>> = Arc::new(read_json_file(&path)?);
+            self.bytecodes_by_file.insert(path, Arc::clone(&codes));
             found.push(codes);
         }
         Ok(found)
     }
 }
 
-fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>> {
+fn read_block_hashes(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>> {
     let mut hashes = BTreeMap::new();
     let block_folder = fs::canonicalize(folder)?;
-    for path in files_above(folder, |name| name.starts_with(HASHES))? {
+    for path in find_files_in_ancestors(folder, |name| name.starts_with(BLOCK_HASHES_FILE_PREFIX))?
+    {
         let file_hashes = match path.extension().and_then(|extension| extension.to_str()) {
-            Some("json") => read(&path).and_then(|file| {
-                listed_hashes(file, block).with_context(|| path.display().to_string())
+            Some("json") => read_json_file(&path).and_then(|file| {
+                parse_json_block_hashes(file, block).with_context(|| path.display().to_string())
             }),
             Some("bincode") => {
                 fs::read(&path).with_context(|| path.display().to_string()).and_then(|bytes| {
-                    packed_hashes(&bytes).with_context(|| format!("{}: cut off", path.display()))
+                    decode_bincode_block_hashes(&bytes)
+                        .with_context(|| format!("{}: cut off", path.display()))
                 })
             }
             _ => continue,
@@ -218,9 +230,9 @@ fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>
             // A file above the block's folder may belong to another program. A block that needs one
             // of its hashes fails.
             Err(error) if path.parent() != Some(block_folder.as_path()) => {
-                output::progress(&format!(
+                output::print_progress(&format!(
                     "warning: ignoring {}",
-                    output::printable(&format!("{error:#}"))
+                    output::escape_for_terminal(&format!("{error:#}"))
                 ));
                 continue;
             }
@@ -236,7 +248,7 @@ fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>
 
 /// Parses block hashes from a map of numbers to hashes, or from such maps keyed by the number of
 /// the block that reads them.
-fn listed_hashes(
+fn parse_json_block_hashes(
     mut file: BTreeMap<u64, Value>,
     block: u64,
 ) -> anyhow::Result<BTreeMap<u64, B256>> {
@@ -251,12 +263,12 @@ fn listed_hashes(
 
 /// Decodes a map of block numbers to hashes in the format of bincode 2: a count, then each entry's
 /// number, hash length and hash.
-fn packed_hashes(mut bytes: &[u8]) -> Option<BTreeMap<u64, B256>> {
-    let count = packed_integer(&mut bytes)?;
+fn decode_bincode_block_hashes(mut bytes: &[u8]) -> Option<BTreeMap<u64, B256>> {
+    let count = decode_bincode_varint(&mut bytes)?;
     let mut hashes = BTreeMap::new();
     for _ in 0..count {
-        let number = packed_integer(&mut bytes)?;
-        let length = packed_integer(&mut bytes)?;
+        let number = decode_bincode_varint(&mut bytes)?;
+        let length = decode_bincode_varint(&mut bytes)?;
         let (hash, rest) = bytes.split_at_checked(usize::try_from(length).ok()?)?;
         hashes.insert(number, B256::try_from(hash).ok()?);
         bytes = rest;
@@ -266,7 +278,7 @@ fn packed_hashes(mut bytes: &[u8]) -> Option<BTreeMap<u64, B256>> {
 
 /// Decodes a bincode variable-length integer: one byte, or a marker followed by 2, 4 or 8
 /// little-endian bytes.
-fn packed_integer(bytes: &mut &[u8]) -> Option<u64> {
+fn decode_bincode_varint(bytes: &mut &[u8]) -> Option<u64> {
     let (first, rest) = bytes.split_first()?;
     let length = match first {
         251 => 2,
@@ -284,7 +296,10 @@ fn packed_integer(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// Returns the files with matching names in `folder` and its ancestors, nearest first.
-fn files_above(folder: &Path, is_match: impl Fn(&str) -> bool) -> anyhow::Result<Vec<PathBuf>> {
+fn find_files_in_ancestors(
+    folder: &Path,
+    is_match: impl Fn(&str) -> bool,
+) -> anyhow::Result<Vec<PathBuf>> {
     let folder = fs::canonicalize(folder).with_context(|| folder.display().to_string())?;
     let mut files = Vec::new();
     for dir in folder.ancestors() {
@@ -302,10 +317,10 @@ fn files_above(folder: &Path, is_match: impl Fn(&str) -> bool) -> anyhow::Result
 }
 
 /// Reads a JSON file. If it holds a JSON-RPC response, returns the response's result.
-pub(super) fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
-    let text = text_file::read(path).with_context(|| path.display().to_string())?;
+pub(super) fn read_json_file<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
+    let text = text_file::read_text_file(path).with_context(|| path.display().to_string())?;
     let mut json = text.as_str();
-    if let Ok(Envelope { result, error, .. }) = serde_json::from_str(json) {
+    if let Ok(JsonRpcEnvelope { result, error, .. }) = serde_json::from_str(json) {
         let error = || {
             format!(
                 "{} holds a node's response without a result: {}",
@@ -319,7 +334,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
 }
 
 #[derive(Deserialize)]
-struct Envelope<'a> {
+struct JsonRpcEnvelope<'a> {
     #[serde(rename = "jsonrpc")]
     _version: String,
     #[serde(borrow)]
@@ -338,10 +353,10 @@ mod tests {
         let by_block = format!(r#"{{"5": {{"4": "{hash}"}}, "7": {{}}}}"#);
         let flat = format!(r#"{{"4": "{hash}"}}"#);
         let expected = BTreeMap::from([(4, hash)]);
-        assert_eq!(listed_hashes(parse(&by_block), 5).unwrap(), expected);
-        assert_eq!(listed_hashes(parse(&by_block), 6).unwrap(), BTreeMap::new());
-        assert_eq!(listed_hashes(parse(&flat), 6).unwrap(), expected);
-        assert!(listed_hashes(parse(r#"{"4": 7}"#), 6).is_err());
+        assert_eq!(parse_json_block_hashes(parse(&by_block), 5).unwrap(), expected);
+        assert_eq!(parse_json_block_hashes(parse(&by_block), 6).unwrap(), BTreeMap::new());
+        assert_eq!(parse_json_block_hashes(parse(&flat), 6).unwrap(), expected);
+        assert!(parse_json_block_hashes(parse(r#"{"4": 7}"#), 6).is_err());
     }
 
     #[test]
@@ -350,11 +365,11 @@ mod tests {
         bytes.extend([0x11; 32]);
         bytes.extend([252, 0x14, 0x95, 0x25, 0x00, 32]);
         bytes.extend([0x22; 32]);
-        let hashes = packed_hashes(&bytes).unwrap();
+        let hashes = decode_bincode_block_hashes(&bytes).unwrap();
         let expected = [(7, B256::repeat_byte(0x11)), (0x259514, B256::repeat_byte(0x22))];
         assert_eq!(hashes, BTreeMap::from(expected));
         for end in 0..bytes.len() {
-            assert_eq!(packed_hashes(&bytes[..end]), None, "cut at {end}");
+            assert_eq!(decode_bincode_block_hashes(&bytes[..end]), None, "cut at {end}");
         }
     }
 }

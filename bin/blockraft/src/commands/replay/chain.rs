@@ -4,19 +4,21 @@ use alloy_genesis::{ChainConfig, Genesis};
 use alloy_hardforks::{EthereumHardfork, ForkCondition};
 use alloy_primitives::{Address, address};
 use anyhow::Context;
-use blockraft_primitives::{ChainSpec, ClusterGenesis, Hardfork, Settings, SettingsRecord};
+use blockraft_primitives::{
+    ChainSpec, ClusterGenesis, Hardfork, ReplicatedSettings, SettingsRecord,
+};
 use serde_json::{Value, json};
 
 /// Mainnet's chain id, which is assumed for recorded blocks without a chain configuration.
-pub(super) const MAINNET: u64 = 1;
+pub(super) const MAINNET_CHAIN_ID: u64 = 1;
 
 /// The deposit contract of mainnet and Hoodi (EIP-6110).
 const DEPOSIT_CONTRACT: Address = address!("00000000219ab540356cBB839Cbe05303d7705Fa");
 
 /// Returns the config of a public chain, with the schedule of `alloy-hardforks`.
-pub(super) fn known(chain_id: u64) -> Option<ChainConfig> {
+pub(super) fn public_chain_config(chain_id: u64) -> Option<ChainConfig> {
     let (schedule, deposit_contract) = match chain_id {
-        MAINNET => (EthereumHardfork::mainnet().to_vec(), DEPOSIT_CONTRACT),
+        MAINNET_CHAIN_ID => (EthereumHardfork::mainnet().to_vec(), DEPOSIT_CONTRACT),
         11_155_111 => (
             EthereumHardfork::sepolia().to_vec(),
             address!("7f02C3E3c98b133055B8B348B2Ac625669Ed295D"),
@@ -27,7 +29,7 @@ pub(super) fn known(chain_id: u64) -> Option<ChainConfig> {
     };
     let mut config = ChainConfig {
         chain_id,
-        dao_fork_support: chain_id == MAINNET,
+        dao_fork_support: chain_id == MAINNET_CHAIN_ID,
         deposit_contract_address: Some(deposit_contract),
         ..ChainConfig::default()
     };
@@ -42,9 +44,11 @@ pub(super) fn known(chain_id: u64) -> Option<ChainConfig> {
             }
             Some(ForkCondition::Never) | None => None,
         };
-        hardfork.set_start(&mut config, start);
+        hardfork.set_activation_in_config(&mut config, start);
         // The blob limits of later hardforks are taken from the upstream.
-        if let Some(params) = hardfork.blob_params().filter(|_| hardfork <= Hardfork::MAINNET) {
+        if let Some(params) =
+            hardfork.blob_params().filter(|_| hardfork <= Hardfork::NEWEST_ON_MAINNET)
+        {
             config.blob_schedule.insert(hardfork.name().to_owned(), params);
         }
     }
@@ -52,15 +56,15 @@ pub(super) fn known(chain_id: u64) -> Option<ChainConfig> {
 }
 
 /// Parses a chain configuration from a whole genesis file or from a bare `config` object.
-pub(super) fn parse(mut json: Value) -> anyhow::Result<ChainConfig> {
+pub(super) fn parse_chain_config(mut json: Value) -> anyhow::Result<ChainConfig> {
     let config = json.get_mut("config").map(Value::take).unwrap_or(json);
     let genesis = json!({ "config": config, "gasLimit": 0 }).to_string();
     Ok(ClusterGenesis::from_file(genesis.as_bytes())?.genesis.config)
 }
 
-/// Converts a chain configuration to JSON that [`parse`] accepts. The terminal total difficulty is
-/// written as a string, because it may exceed 64 bits.
-pub(super) fn to_json(config: &ChainConfig) -> Value {
+/// Converts a chain configuration to JSON that [`parse_chain_config`] accepts. The terminal total
+/// difficulty is written as a string, because it may exceed 64 bits.
+pub(super) fn chain_config_to_json(config: &ChainConfig) -> Value {
     let mut json = json!(ChainConfig { terminal_total_difficulty: None, ..config.clone() });
     if let Some(difficulty) = config.terminal_total_difficulty {
         json["terminalTotalDifficulty"] = json!(difficulty);
@@ -70,19 +74,19 @@ pub(super) fn to_json(config: &ChainConfig) -> Value {
 
 /// Returns a chain configuration with hardfork activations overridden. Each override names its key
 /// in a genesis file.
-pub(super) fn with_forks(
+pub(super) fn with_hardfork_overrides(
     config: &ChainConfig,
     overrides: &[(String, Option<u64>)],
 ) -> anyhow::Result<ChainConfig> {
-    let mut json = to_json(config);
+    let mut json = chain_config_to_json(config);
     overrides.iter().for_each(|(key, activation)| json[key] = json!(activation));
-    parse(json).context("cannot apply --fork to the chain configuration")
+    parse_chain_config(json).context("cannot apply --fork to the chain configuration")
 }
 
 /// Builds the chain spec of a chain configuration, including its BlockRaFT options.
-pub(super) fn spec(config: ChainConfig) -> anyhow::Result<ChainSpec> {
+pub(super) fn chain_spec_from_config(config: ChainConfig) -> anyhow::Result<ChainSpec> {
     let genesis = ClusterGenesis::new(Genesis { config, ..Genesis::default() })?;
-    Ok(Settings::new(&genesis, SettingsRecord::default())?.spec().as_ref().clone())
+    Ok(ReplicatedSettings::new(&genesis, SettingsRecord::default())?.spec().as_ref().clone())
 }
 
 #[cfg(test)]
@@ -92,8 +96,11 @@ mod tests {
         EthereumChainHardforks as Schedule, EthereumHardforks, ethereum::mainnet,
     };
 
-    fn rules(chain_id: u64) -> ChainSpec {
-        spec(with_forks(&known(chain_id).unwrap(), &[]).unwrap()).unwrap()
+    fn public_chain_spec(chain_id: u64) -> ChainSpec {
+        chain_spec_from_config(
+            with_hardfork_overrides(&public_chain_config(chain_id).unwrap(), &[]).unwrap(),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -105,7 +112,7 @@ mod tests {
             (560_048, Schedule::hoodi()),
         ];
         for (chain_id, alloy_schedule) in chains {
-            let local_spec = rules(chain_id);
+            let local_spec = public_chain_spec(chain_id);
             for hardfork in EthereumHardfork::VARIANTS
                 .iter()
                 .filter(|hardfork| chain_id == 1 || **hardfork != EthereumHardfork::Dao)
@@ -124,11 +131,11 @@ mod tests {
 
     #[test]
     fn future_hardfork_can_be_scheduled_for_replay() {
-        let config = with_forks(
-            &known(MAINNET).unwrap(),
+        let config = with_hardfork_overrides(
+            &public_chain_config(MAINNET_CHAIN_ID).unwrap(),
             &[("amsterdamTime".to_owned(), Some(1_900_000_000))],
         );
-        let spec = spec(config.unwrap()).unwrap();
+        let spec = chain_spec_from_config(config.unwrap()).unwrap();
         assert_eq!(
             [1_899_999_999, 1_900_000_000].map(|time| spec.is_amsterdam_active_at_timestamp(time)),
             [false, true]
@@ -137,7 +144,7 @@ mod tests {
 
     #[test]
     fn blob_limits_follow_blob_parameter_only_forks() {
-        let spec = rules(MAINNET);
+        let spec = public_chain_spec(MAINNET_CHAIN_ID);
         let max = |time| spec.blob_params(time).map(|params| params.max_blob_count);
         assert_eq!(max(mainnet::MAINNET_CANCUN_TIMESTAMP - 1), None);
         let times = [

@@ -5,20 +5,21 @@
 //! individually.
 
 use super::{
-    blocks::{self, BLOCK, BlockBody, CHAIN, Witness},
+    blocks::{self, BLOCK_FILE, CHAIN_CONFIG_FILE, ExecutionWitnessResponse, ParsedRpcBlock},
     chain, pack,
-    pre_state::{PreAccount, Reads, Recorder},
+    pre_state::{PreStateJsonAccount, PreStateRecorder, RecordedPreState},
     schedule,
 };
-use crate::{cli::ReplaySource, system::output};
+use crate::{cli::ReplayPreStateSource, system::output};
 use alloy_consensus::Transaction as _;
 use alloy_genesis::ChainConfig;
 use alloy_primitives::{Address, U64, U256};
 use anyhow::{Context, bail, ensure};
 use blockraft_execution::{ExecutionError, execute_block};
-use blockraft_primitives::{ChainSpec, Hardfork, StateReader, network};
+use blockraft_primitives::{ChainSpec, Hardfork, StateReader, fixture_network_config};
 use blockraft_upstream::{
-    Base, BlockRules, ForkError, Key, Origin, OriginBlock, Record, Trial, Upstream,
+    DetectedHardforkRules, FetchedUpstreamValue, ForkBackend, ForkBlockSelector, ForkOriginBlock,
+    TrialRunStateReader, UpstreamClient, UpstreamError, UpstreamStateKey,
 };
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
@@ -34,49 +35,56 @@ use std::{
 use tokio::task::spawn_blocking;
 
 /// Number of blocks that are fetched concurrently.
-const CONCURRENT_BLOCKS: usize = 4;
+const CONCURRENT_BLOCK_FETCHES: usize = 4;
 
 /// The ways to obtain a block's pre-state, in order of preference.
-const SOURCES: [ReplaySource; 4] =
-    [ReplaySource::Witness, ReplaySource::Prestate, ReplaySource::AccessList, ReplaySource::Reads];
+const PRE_STATE_SOURCES: [ReplayPreStateSource; 4] = [
+    ReplayPreStateSource::Witness,
+    ReplayPreStateSource::Prestate,
+    ReplayPreStateSource::AccessList,
+    ReplayPreStateSource::Reads,
+];
 
 /// Downloads blocks and their pre-states from an upstream node into a pack folder.
-pub(super) struct Fetcher {
-    upstream: Arc<Upstream>,
-    pack: PathBuf,
+pub(super) struct PackFetcher {
+    upstream: Arc<UpstreamClient>,
+    pack_dir: PathBuf,
     spec: Arc<ChainSpec>,
-    sources: Vec<ReplaySource>,
+    pre_state_sources: Vec<ReplayPreStateSource>,
     /// The number of pre-state sources, counted from the first, that the upstream does not support.
-    skipped: AtomicUsize,
+    unsupported_source_count: AtomicUsize,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct AccessedAccount {
+struct BalAccountEntry {
     address: Address,
     #[serde(default)]
     storage_reads: Vec<U256>,
     #[serde(default)]
-    storage_changes: Vec<ChangedSlot>,
+    storage_changes: Vec<BalSlotChange>,
 }
 
 #[derive(Deserialize)]
-struct ChangedSlot {
+struct BalSlotChange {
     #[serde(alias = "slot")]
     key: U256,
 }
 
 /// Determines the configuration of the upstream's chain, and writes it into the pack. `given` is
 /// the configuration from `--genesis`, if any.
-pub(super) async fn chain_config(
-    upstream: &Upstream,
+pub(super) async fn resolve_and_save_chain_config(
+    upstream: &UpstreamClient,
     chain_id: u64,
     pack: &Path,
     given: Option<ChainConfig>,
     blocks: RangeInclusive<u64>,
 ) -> anyhow::Result<ChainConfig> {
-    let file = pack.join(CHAIN);
-    let saved = file.exists().then(|| chain::parse(blocks::read(&file)?)).transpose()?;
+    let file = pack.join(CHAIN_CONFIG_FILE);
+    let saved = file
+        .exists()
+        .then(|| chain::parse_chain_config(blocks::read_json_file(&file)?))
+        .transpose()?;
     for (config, source) in
         [(&saved, "the pack: choose another directory with --pack"), (&given, "--genesis")]
     {
@@ -88,75 +96,92 @@ pub(super) async fn chain_config(
         );
     }
     let is_given = given.is_some();
-    let mut config = match given.or_else(|| chain::known(chain_id)).or_else(|| saved.clone()) {
+    let mut config = match given
+        .or_else(|| chain::public_chain_config(chain_id))
+        .or_else(|| saved.clone())
+    {
         Some(config) => config,
         None => match upstream.request("debug_chainConfig", json!([])).await {
-            Ok(config) => chain::parse(config)?,
+            Ok(config) => chain::parse_chain_config(config)?,
             Err(error) if error.is_unsupported() => {
-                output::progress(&format!(
+                output::print_progress(&format!(
                     "the rules of chain {chain_id} are not known, so {}'s are used: override them with --genesis",
                     Hardfork::DEFAULT
                 ));
-                network(Hardfork::DEFAULT.name(), chain_id)?
+                fixture_network_config(Hardfork::DEFAULT.name(), chain_id)?
             }
             Err(error) => return Err(error.into()),
         },
     };
     if !is_given {
-        saved.inspect(|saved| schedule::keep_detected_forks(&mut config, saved));
+        saved.inspect(|saved| schedule::copy_detected_hardforks(&mut config, saved));
         // A pack of an earlier release may hold blocks of a hardfork that its config lacks.
-        let last = pack.join(blocks.end().to_string()).join(BLOCK);
+        let last = pack.join(blocks.end().to_string()).join(BLOCK_FILE);
         let is_covered = last.exists()
             && (config.amsterdam_time.is_some()
-                || BlockRules::fork_of_header(&blocks::read(&last)?) < Some(Hardfork::Amsterdam));
+                || DetectedHardforkRules::hardfork_from_header(&blocks::read_json_file(&last)?)
+                    < Some(Hardfork::Amsterdam));
         if !is_covered
-            || blocks.clone().any(|number| !pack.join(number.to_string()).join(BLOCK).exists())
+            || blocks.clone().any(|number| !pack.join(number.to_string()).join(BLOCK_FILE).exists())
         {
-            schedule::add_upstream_forks(&mut config, upstream, blocks).await?;
+            schedule::add_upstream_hardforks(&mut config, upstream, blocks).await?;
         }
     }
-    pack::save_config(pack, &config)?;
+    pack::save_chain_config(pack, &config)?;
     Ok(config)
 }
 
-impl Fetcher {
+impl PackFetcher {
     /// Creates a fetcher. Without a `source`, it uses the best one that the upstream supports.
     pub(super) fn new(
-        upstream: Arc<Upstream>,
-        pack: PathBuf,
+        upstream: Arc<UpstreamClient>,
+        pack_dir: PathBuf,
         spec: ChainSpec,
-        source: Option<ReplaySource>,
+        source: Option<ReplayPreStateSource>,
     ) -> Self {
-        let sources = source.map_or_else(|| SOURCES.to_vec(), |source| vec![source]);
-        Self { upstream, pack, spec: Arc::new(spec), sources, skipped: AtomicUsize::new(0) }
+        let pre_state_sources =
+            source.map_or_else(|| PRE_STATE_SOURCES.to_vec(), |source| vec![source]);
+        Self {
+            upstream,
+            pack_dir,
+            spec: Arc::new(spec),
+            pre_state_sources,
+            unsupported_source_count: AtomicUsize::new(0),
+        }
     }
 
     /// Fetches the blocks that the pack lacks, and returns the folders of all requested blocks.
-    pub(super) async fn fetch(&self, numbers: RangeInclusive<u64>) -> anyhow::Result<Vec<PathBuf>> {
+    pub(super) async fn fetch_missing_blocks(
+        &self,
+        numbers: RangeInclusive<u64>,
+    ) -> anyhow::Result<Vec<PathBuf>> {
         let fetch_one = async |number: u64| {
-            let folder = self.pack.join(number.to_string());
-            if !folder.join(BLOCK).exists() {
+            let folder = self.pack_dir.join(number.to_string());
+            if !folder.join(BLOCK_FILE).exists() {
                 let source = self
                     .fetch_block(number, &folder)
                     .await
                     .with_context(|| format!("cannot fetch block {number}"))?;
-                output::progress(&format!("fetched block {number} using {source}"));
+                output::print_progress(&format!("fetched block {number} using {source}"));
             }
             Ok(folder)
         };
-        self.check_kept_block(numbers.clone()).await?;
-        stream::iter(numbers).map(fetch_one).buffered(CONCURRENT_BLOCKS).try_collect().await
+        self.check_pack_matches_upstream(numbers.clone()).await?;
+        stream::iter(numbers).map(fetch_one).buffered(CONCURRENT_BLOCK_FETCHES).try_collect().await
     }
 
     /// Fails if the last of these blocks in the pack differs from the upstream's, as happens when a
     /// development chain was reset.
-    async fn check_kept_block(&self, numbers: RangeInclusive<u64>) -> anyhow::Result<()> {
-        let file = |number: u64| self.pack.join(number.to_string()).join(BLOCK);
+    async fn check_pack_matches_upstream(
+        &self,
+        numbers: RangeInclusive<u64>,
+    ) -> anyhow::Result<()> {
+        let file = |number: u64| self.pack_dir.join(number.to_string()).join(BLOCK_FILE);
         let Some(number) = numbers.rev().find(|number| file(*number).exists()) else {
             return Ok(());
         };
         // The replay reports a damaged file.
-        let Ok(saved) = blocks::read::<Value>(&file(number)) else { return Ok(()) };
+        let Ok(saved) = blocks::read_json_file::<Value>(&file(number)) else { return Ok(()) };
         let served: Value = self
             .upstream
             .request("eth_getBlockByNumber", json!([U64::from(number), false]))
@@ -169,7 +194,11 @@ impl Fetcher {
         Ok(())
     }
 
-    async fn fetch_block(&self, number: u64, folder: &Path) -> anyhow::Result<ReplaySource> {
+    async fn fetch_block(
+        &self,
+        number: u64,
+        folder: &Path,
+    ) -> anyhow::Result<ReplayPreStateSource> {
         let json: Value =
             self.upstream.request("eth_getBlockByNumber", json!([U64::from(number), true])).await?;
         ensure!(
@@ -178,59 +207,60 @@ impl Fetcher {
             self.upstream.host()
         );
         let block = Arc::new(
-            BlockBody::new(json.clone()).context("the block is not in Ethereum's format")?,
+            ParsedRpcBlock::from_json(json.clone())
+                .context("the block is not in Ethereum's format")?,
         );
-        let first = self.skipped.load(Ordering::Relaxed);
-        for (index, source) in self.sources.iter().enumerate().skip(first) {
-            let (reads, witness) = match self.read_by(*source, &block).await {
+        let first = self.unsupported_source_count.load(Ordering::Relaxed);
+        for (index, source) in self.pre_state_sources.iter().enumerate().skip(first) {
+            let (reads, witness) = match self.fetch_pre_state(*source, &block).await {
                 Ok(found) => found,
-                Err(error) if index + 1 == self.sources.len() => return Err(error),
+                Err(error) if index + 1 == self.pre_state_sources.len() => return Err(error),
                 Err(error) => {
-                    let remote = error.downcast_ref().and_then(ForkError::remote);
+                    let remote = error.downcast_ref().and_then(UpstreamError::rpc_error);
                     if remote.is_some_and(|remote| {
                         remote.code == jsonrpsee::types::error::METHOD_NOT_FOUND_CODE
                     }) {
-                        let _ = self.skipped.compare_exchange(
+                        let _ = self.unsupported_source_count.compare_exchange(
                             index,
                             index + 1,
                             Ordering::Relaxed,
                             Ordering::Relaxed,
                         );
                     }
-                    output::progress(&format!(
+                    output::print_progress(&format!(
                         "block {number}: cannot use {source}: {}",
-                        output::printable(&error.to_string())
+                        output::escape_for_terminal(&error.to_string())
                     ));
                     continue;
                 }
             };
-            pack::save_block(folder, &json, &reads, witness.as_ref())?;
+            pack::save_block_folder(folder, &json, &reads, witness.as_ref())?;
             return Ok(*source);
         }
         unreachable!("the last source returns")
     }
 
-    async fn read_by(
+    async fn fetch_pre_state(
         &self,
-        source: ReplaySource,
-        block: &Arc<BlockBody>,
-    ) -> anyhow::Result<(Reads, Option<Witness>)> {
+        source: ReplayPreStateSource,
+        block: &Arc<ParsedRpcBlock>,
+    ) -> anyhow::Result<(RecordedPreState, Option<ExecutionWitnessResponse>)> {
         let spec = self.spec.clone();
         let number = U64::from(block.header.number);
-        let mut keys = keys_of_transactions(block);
+        let mut keys = state_keys_named_in_block(block);
         let mut records = Vec::new();
         match source {
-            ReplaySource::Witness => {
-                let witness: Witness =
+            ReplayPreStateSource::Witness => {
+                let witness: ExecutionWitnessResponse =
                     self.upstream.request("debug_executionWitness", json!([number])).await?;
-                let state = witness.state(&spec, block.header.parent_hash)?;
+                let state = witness.to_witness_state(&spec, block.header.parent_hash)?;
                 let block = block.clone();
                 return Ok((
-                    spawn_blocking(move || record(&spec, &block, state)).await??,
+                    spawn_blocking(move || record_block_reads(&spec, &block, state)).await??,
                     Some(witness),
                 ));
             }
-            ReplaySource::Prestate => {
+            ReplayPreStateSource::Prestate => {
                 let traces = self.upstream.request(
                     "debug_traceBlockByNumber",
                     json!([number, { "tracer": "prestateTracer" }]),
@@ -238,41 +268,44 @@ impl Fetcher {
                 // The tracer leaves out an account that does not exist, so an account's first
                 // appearance may show its state after an earlier transaction. Only storage slots
                 // are taken from the trace: the slots of such an account are never read.
-                for (address, account) in PreAccount::of_traces(traces.await?)? {
-                    keys.push(Key::Account(address));
+                for (address, account) in PreStateJsonAccount::merge_prestate_traces(traces.await?)?
+                {
+                    keys.push(UpstreamStateKey::Account(address));
                     records.extend(
                         account
                             .storage
                             .into_iter()
-                            .map(|(slot, value)| Record::Slot(address, slot, value)),
+                            .map(|(slot, value)| FetchedUpstreamValue::Slot(address, slot, value)),
                     );
                 }
             }
-            ReplaySource::AccessList => {
-                let bal: Vec<AccessedAccount> =
+            ReplayPreStateSource::AccessList => {
+                let bal: Vec<BalAccountEntry> =
                     self.upstream.request("eth_getBlockAccessList", json!([number])).await?;
-                for AccessedAccount { address, storage_reads, storage_changes } in bal {
+                for BalAccountEntry { address, storage_reads, storage_changes } in bal {
                     let slots =
                         storage_changes.into_iter().map(|slot| slot.key).chain(storage_reads);
                     keys.extend(
-                        slots.map(|slot| Key::Slot(address, slot)).chain([Key::Account(address)]),
+                        slots
+                            .map(|slot| UpstreamStateKey::Slot(address, slot))
+                            .chain([UpstreamStateKey::Account(address)]),
                     );
                 }
             }
-            ReplaySource::Reads => {}
+            ReplayPreStateSource::Reads => {}
         }
-        let parent = OriginBlock::Number(block.header.number - 1);
-        let origin = Origin::resolve(&self.upstream, parent, Some(spec.chain_id)).await?;
+        let parent = ForkBlockSelector::Number(block.header.number - 1);
+        let origin = ForkOriginBlock::resolve(&self.upstream, parent, Some(spec.chain_id)).await?;
         ensure!(
             origin.hash == block.header.parent_hash,
             "the chain was reorganised during the download: run the command again"
         );
-        let base = Base::new(origin, self.upstream.clone(), records, None);
+        let base = ForkBackend::new(origin, self.upstream.clone(), records, None);
         let block = block.clone();
         base.fetch(keys).await?;
         let reads = spawn_blocking(move || {
-            Trial::of_block(&base, block.transactions.len())
-                .repeat(|trial| record(&spec, &block, trial))
+            TrialRunStateReader::for_block(&base, block.transactions.len())
+                .repeat_until_fetched(|trial| record_block_reads(&spec, &block, trial))
         });
         Ok((reads.await???, None))
     }
@@ -280,16 +313,20 @@ impl Fetcher {
 
 /// Executes a block and returns its reads. A mismatch with the header is ignored here, because the
 /// replay reports it.
-fn record(spec: &ChainSpec, block: &BlockBody, state: impl StateReader) -> anyhow::Result<Reads> {
-    let recorder = Recorder::new(state);
+fn record_block_reads(
+    spec: &ChainSpec,
+    block: &ParsedRpcBlock,
+    state: impl StateReader,
+) -> anyhow::Result<RecordedPreState> {
+    let recorder = PreStateRecorder::new(state);
     let execute = |spec: &ChainSpec| {
         execute_block(spec, &recorder, &block.header, &block.transactions, &[], &block.withdrawals)
     };
     // The replay chooses among the client variants of a Clique, IBFT or QBFT block, so it needs the
     // reads of every variant.
-    let variants = spec.other_variants(&block.header).into_iter();
+    let variants = spec.alternative_poa_variants(&block.header).into_iter();
     let valid_count =
-        variants.filter_map(|variant| execute(&spec.with_variant(0, variant)).ok()).count();
+        variants.filter_map(|variant| execute(&spec.with_poa_variant(0, variant)).ok()).count();
     match execute(spec) {
         Err(ExecutionError::State(error)) if valid_count == 0 => bail!("{error}"),
         _ => Ok(recorder.into_reads()),
@@ -298,14 +335,18 @@ fn record(spec: &ChainSpec, block: &BlockBody, state: impl StateReader) -> anyho
 
 /// Returns the accounts and slots that are known without executing the block: its beneficiary,
 /// withdrawal addresses, senders, recipients and access lists.
-fn keys_of_transactions(block: &BlockBody) -> Vec<Key> {
-    let mut keys = vec![Key::Account(block.header.beneficiary)];
-    keys.extend(block.withdrawals.iter().map(|withdrawal| Key::Account(withdrawal.address)));
+fn state_keys_named_in_block(block: &ParsedRpcBlock) -> Vec<UpstreamStateKey> {
+    let mut keys = vec![UpstreamStateKey::Account(block.header.beneficiary)];
+    keys.extend(
+        block.withdrawals.iter().map(|withdrawal| UpstreamStateKey::Account(withdrawal.address)),
+    );
     for tx in &block.transactions {
-        keys.extend(tx.to().into_iter().chain([tx.signer()]).map(Key::Account));
+        keys.extend(tx.to().into_iter().chain([tx.signer()]).map(UpstreamStateKey::Account));
         for item in tx.access_list().into_iter().flat_map(|list| list.iter()) {
             keys.extend(
-                item.storage_keys.iter().map(|slot| Key::Slot(item.address, (*slot).into())),
+                item.storage_keys
+                    .iter()
+                    .map(|slot| UpstreamStateKey::Slot(item.address, (*slot).into())),
             );
         }
     }

@@ -2,13 +2,15 @@
 //! transfers, token transfers and swaps.
 
 use super::{
-    blocks::PreparedBlock,
+    blocks::BlockWithPreState,
     pack,
-    pre_state::{PreState, Recorder},
+    pre_state::{BlockPreState, PreStateRecorder},
 };
 use crate::commands::{
-    init::{DEV_GENESIS, add_blob_limits, set_hardfork},
-    workload::{ETHER, GWEI, UserTransaction, Workload, numbered_address},
+    init::{DEV_GENESIS, activate_hardforks_up_to, add_default_blob_limits},
+    workload::{
+        ETHER, GWEI, UnsignedUserTransaction, WorkloadGenerator, keyless_address_from_number,
+    },
 };
 use alloy_consensus::{
     Header, Sealable, Sealed, SignableTransaction, TxEip1559, transaction::Recovered,
@@ -24,88 +26,99 @@ use blockraft_primitives::{
 use std::{fs, path::Path, sync::Arc};
 
 const USER_COUNT: u64 = 1_000;
-const POOL_COUNT: u64 = 24;
+const SWAP_POOL_COUNT: u64 = 24;
 const BLOCK_TX_COUNT: u64 = 300;
 /// Block gas limit, high enough for all setup transactions to fit into one block.
 const BLOCK_GAS_LIMIT: u64 = 10_000_000_000;
 
 /// Returns the configuration of the generated chain: that of `dev`, without its BlockRaFT options.
-pub(super) fn config(newest: Hardfork) -> anyhow::Result<ChainConfig> {
+pub(super) fn generated_chain_config(newest: Hardfork) -> anyhow::Result<ChainConfig> {
     let mut config = ClusterGenesis::from_json(DEV_GENESIS)?.genesis.config;
     config.extra_fields.clear();
-    set_hardfork(&mut config, newest);
-    add_blob_limits(&mut config, newest);
+    activate_hardforks_up_to(&mut config, newest);
+    add_default_blob_limits(&mut config, newest);
     Ok(config)
 }
 
 /// An in-memory chain that generates blocks to replay. Generation is deterministic, so every run
 /// has the same blocks.
-pub(super) struct Mix<'a> {
+pub(super) struct GeneratedChain<'a> {
     spec: &'a ChainSpec,
     state: MemoryState,
     head: Sealed<Header>,
-    workload: Workload,
+    workload: WorkloadGenerator,
     /// The folder in which the blocks are saved.
-    pack: Option<&'a Path>,
+    pack_dir: Option<&'a Path>,
 }
 
-impl<'a> Mix<'a> {
+impl<'a> GeneratedChain<'a> {
     /// Deploys tokens and pools, and gives every user ether and tokens. A `pack` must be a new or
     /// empty folder.
-    pub(super) fn new(spec: &'a ChainSpec, pack: Option<&'a Path>) -> anyhow::Result<Self> {
+    pub(super) fn new(spec: &'a ChainSpec, pack_dir: Option<&'a Path>) -> anyhow::Result<Self> {
         let built_in = ClusterGenesis::from_json(DEV_GENESIS)?.to_genesis();
         let genesis = ClusterGenesis::new(Genesis { config: spec.config().clone(), ..built_in })?;
-        let users: Vec<_> = (0..USER_COUNT).map(numbered_address).collect();
-        let mut workload = Workload::new(users.clone(), POOL_COUNT, spec.fork_of(&genesis.header))?;
-        if let Some(pack) = pack {
-            let is_used = fs::read_dir(pack).is_ok_and(|mut entries| entries.next().is_some());
+        let users: Vec<_> = (0..USER_COUNT).map(keyless_address_from_number).collect();
+        let mut workload = WorkloadGenerator::new(
+            users.clone(),
+            SWAP_POOL_COUNT,
+            spec.active_hardfork(&genesis.header),
+        )?;
+        if let Some(pack_dir) = pack_dir {
+            let is_used = fs::read_dir(pack_dir).is_ok_and(|mut entries| entries.next().is_some());
             ensure!(
                 !is_used,
                 "{} is not empty: choose a new directory with --pack",
-                pack.display()
+                pack_dir.display()
             );
-            pack::save_config(pack, spec.config())?;
+            pack::save_chain_config(pack_dir, spec.config())?;
         }
         let mut state = MemoryState::default();
-        state.apply(&genesis.state());
+        state.apply(&genesis.to_state_diff());
         let funded = Account { balance: U256::from(1_000_000 * ETHER), ..Account::default() };
         state.accounts.extend(users.iter().map(|user| (*user, funded)));
         let head = Header { gas_limit: BLOCK_GAS_LIMIT, ..genesis.header.into_inner() }.seal_slow();
-        let setup_txs = workload.set_up()?;
-        let mut generated = Self { spec, state, head, workload, pack };
-        let setup_txs: Vec<_> = setup_txs.into_iter().map(|tx| generated.with_sender(tx)).collect();
-        let built = generated.build(&generated.state, &setup_txs)?;
-        generated.append(&built);
+        let setup_txs = workload.setup_transactions()?;
+        let mut generated = Self { spec, state, head, workload, pack_dir };
+        let setup_txs: Vec<_> =
+            setup_txs.into_iter().map(|tx| generated.attach_sender(tx)).collect();
+        let built = generated.build_on_head(&generated.state, &setup_txs)?;
+        generated.append_block(&built);
         Ok(generated)
     }
 
     /// Generates the next block, and returns it with its pre-state.
-    pub(super) fn next_block(&mut self) -> anyhow::Result<PreparedBlock> {
+    pub(super) fn next_block(&mut self) -> anyhow::Result<BlockWithPreState> {
         let first = self.head.number * BLOCK_TX_COUNT;
-        let unsigned: Vec<_> =
-            (first..first + BLOCK_TX_COUNT).map(|serial| self.workload.draw(serial)).collect();
-        let transactions: Vec<_> = unsigned.into_iter().map(|tx| self.with_sender(tx)).collect();
-        let recorder = Recorder::new(&self.state);
-        let built = self.build(&recorder, &transactions)?;
+        let unsigned: Vec<_> = (first..first + BLOCK_TX_COUNT)
+            .map(|serial| self.workload.generate_transaction(serial))
+            .collect();
+        let transactions: Vec<_> = unsigned.into_iter().map(|tx| self.attach_sender(tx)).collect();
+        let recorder = PreStateRecorder::new(&self.state);
+        let built = self.build_on_head(&recorder, &transactions)?;
         let reads = recorder.into_reads();
-        self.append(&built);
-        if let Some(pack) = self.pack {
-            let block = rpc_block(&built.header, &transactions);
-            pack::save_block(&pack.join(built.header.number.to_string()), &block, &reads, None)?;
+        self.append_block(&built);
+        if let Some(pack) = self.pack_dir {
+            let block = to_rpc_block(&built.header, &transactions);
+            pack::save_block_folder(
+                &pack.join(built.header.number.to_string()),
+                &block,
+                &reads,
+                None,
+            )?;
         }
-        let state = PreState::new(reads.accounts, reads.block_hashes, false, |_| None)?;
-        Ok(PreparedBlock {
+        let pre_state = BlockPreState::new(reads.accounts, reads.block_hashes, false, |_| None)?;
+        Ok(BlockWithPreState {
             header: built.header,
             transactions,
             withdrawals: Vec::new(),
-            state,
+            pre_state,
             witness: None,
         })
     }
 
     /// Fills in a transaction's chain id and fees, and attaches its sender. The signature is a
     /// placeholder, because a replay does no sender recovery.
-    fn with_sender(&self, unsigned: UserTransaction) -> Transaction {
+    fn attach_sender(&self, unsigned: UnsignedUserTransaction) -> Transaction {
         let (user, tx) = unsigned;
         let tx = TxEip1559 {
             chain_id: self.spec.chain_id,
@@ -113,14 +126,14 @@ impl<'a> Mix<'a> {
             max_priority_fee_per_gas: GWEI,
             ..tx
         };
-        let (sender, _) = self.workload.user(user);
+        let (sender, _) = self.workload.user_address_and_nonce(user);
         Arc::new(Recovered::new_unchecked(
             tx.into_signed(Signature::test_signature()).into(),
             sender,
         ))
     }
 
-    fn build(
+    fn build_on_head(
         &self,
         state: &dyn StateReader,
         transactions: &[Transaction],
@@ -142,14 +155,14 @@ impl<'a> Mix<'a> {
         Ok(built)
     }
 
-    fn append(&mut self, built: &BuiltBlock) {
+    fn append_block(&mut self, built: &BuiltBlock) {
         self.state.apply(&built.diff);
         self.head = built.header.clone().seal_slow();
     }
 }
 
 /// Returns a block as `eth_getBlockByNumber` does.
-fn rpc_block(header: &Header, transactions: &[Transaction]) -> rpc::Block {
+fn to_rpc_block(header: &Header, transactions: &[Transaction]) -> rpc::Block {
     let info = TransactionInfo { base_fee: header.base_fee_per_gas, ..TransactionInfo::default() };
     let convert = |tx: &Transaction| rpc::Transaction::from_transaction((**tx).clone(), info);
     let transactions = BlockTransactions::Full(transactions.iter().map(convert).collect());

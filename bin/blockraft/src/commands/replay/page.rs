@@ -1,49 +1,49 @@
 //! The replay report as one HTML page with plots, which needs no network and no scripts.
 
 use super::{
-    WARM,
-    report::{BlockReport, Speed, Stages, Total},
-    run::Set,
+    WARM_STATE_CAVEAT,
+    report::{BlockReplayReport, ClusterStageTimings, GasThroughput, ReplayTotals},
+    run::BlockReplayer,
     table,
 };
 use std::{env::consts, fs, time::SystemTime};
 
-const STYLE: &str = "body{font:15px system-ui,sans-serif;max-width:60rem;margin:2rem auto;padding:0 1rem;color:#1c2430}\
+const REPORT_CSS: &str = "body{font:15px system-ui,sans-serif;max-width:60rem;margin:2rem auto;padding:0 1rem;color:#1c2430}\
     table{border-collapse:collapse;width:100%}td,th{padding:.15rem .5rem;text-align:left;font-variant-numeric:tabular-nums}\
     .plot td:last-child{width:55%}.bar{display:flex;height:.7rem;margin:2px 0}\
     .key{display:inline-block;width:.8rem;height:.8rem;margin:0 .3rem 0 .8rem}.failed{color:#b3261e}";
-const COLOURS: [&str; 6] = ["#2f6fb3", "#e08a1e", "#3f9b6b", "#a05bb8", "#c2503f", "#7a8594"];
+const PLOT_COLOURS: [&str; 6] = ["#2f6fb3", "#e08a1e", "#3f9b6b", "#a05bb8", "#c2503f", "#7a8594"];
 
 /// The chain, machine and time of a replay, as shown in the HTML report.
 #[derive(Debug)]
-pub(super) struct Origin {
+pub(super) struct ReplayEnvironment {
     is_generated: bool,
     chain_id: u64,
     /// A phrase that says where the block engine ran, such as "on a cluster".
-    engine: String,
-    machine: String,
-    unix_seconds: u64,
+    engine_location: String,
+    machine_description: String,
+    finished_at_unix_seconds: u64,
 }
 
 /// The arrangement of one block's values in a bar chart. Both layouts use one scale for the whole
 /// plot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Layout {
+enum BarChartLayout {
     /// The values are parts of one bar.
     Stacked,
     /// Each value has a bar of its own.
     Grouped,
 }
 
-impl Origin {
+impl ReplayEnvironment {
     /// Describes a replay that ends now, on this machine.
-    pub(super) fn now(replayer: &Set, is_generated: bool) -> Self {
-        let engine = match replayer.cluster {
+    pub(super) fn capture(replayer: &BlockReplayer, is_generated: bool) -> Self {
+        let engine_location = match replayer.cluster {
             Some(_) => "on a cluster".to_owned(),
             None => {
                 format!(
                     "in one process (executors: {}, threads: {})",
-                    replayer.executors, replayer.threads
+                    replayer.executor_count, replayer.thread_count
                 )
             }
         };
@@ -51,23 +51,32 @@ impl Origin {
         let model = processors.lines().find(|line| line.starts_with("model name"));
         let model =
             model.and_then(|line| line.split_once(": ")).map_or(consts::ARCH, |(_, name)| name);
-        let cores = crate::system::processors::threads(None);
+        let cores = crate::system::processors::worker_thread_count(None);
         Self {
             is_generated,
             chain_id: replayer.spec.chain_id,
-            engine,
-            machine: format!("{model}, {cores} cores, {}", consts::OS),
-            unix_seconds: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
+            engine_location,
+            machine_description: format!("{model}, {cores} cores, {}", consts::OS),
+            finished_at_unix_seconds: SystemTime::UNIX_EPOCH
+                .elapsed()
+                .unwrap_or_default()
+                .as_secs(),
         }
     }
 }
 
 /// Renders the complete HTML report of a replay.
-pub(super) fn html(environment: &Origin, reports: &[BlockReport], total: &Total) -> String {
+pub(super) fn render_html_report(
+    environment: &ReplayEnvironment,
+    reports: &[BlockReplayReport],
+    total: &ReplayTotals,
+) -> String {
     let failures: String = reports
         .iter()
         .filter(|report| report.error.is_some())
-        .map(|report| format!("<p class=failed>{}</p>", escape(&table::row(report))))
+        .map(|report| {
+            format!("<p class=failed>{}</p>", escape_html(&table::format_block_row(report)))
+        })
         .collect();
     let verdict = if failures.is_empty() {
         "<p>Gas, bloom and, from Byzantium on, the receipts root are the header's in every block.</p>".to_owned()
@@ -82,22 +91,22 @@ pub(super) fn html(environment: &Origin, reports: &[BlockReport], total: &Total)
     let about = format!(
         "blockraft {} on {}, {}. The engine ran {}.",
         env!("BLOCKRAFT_VERSION"),
-        environment.machine,
-        utc(environment.unix_seconds),
-        environment.engine
+        environment.machine_description,
+        format_utc(environment.finished_at_unix_seconds),
+        environment.engine_location
     );
     format!(
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content=\"width=device-width\"><title>Replay</title>\
-         <style>{STYLE}</style><h1>Replay of {blocks}</h1><p>{}</p>{}<p>{WARM}</p>{verdict}{}</html>\n",
-        escape(&about),
-        summary(total),
-        plots(reports)
+         <style>{REPORT_CSS}</style><h1>Replay of {blocks}</h1><p>{}</p>{}<p>{WARM_STATE_CAVEAT}</p>{verdict}{}</html>\n",
+        escape_html(&about),
+        render_totals(total),
+        render_all_plots(reports)
     )
 }
 
 /// Returns the totals of the blocks that passed, with the meaning of each speed.
-fn summary(total: &Total) -> String {
-    let Total { transactions, gas_used, conflicts, executed_again, .. } = total;
+fn render_totals(total: &ReplayTotals) -> String {
+    let ReplayTotals { transactions, gas_used, conflicts, executed_again, .. } = total;
     let counts = format!(
         "<p>{transactions} transactions, {:.2} Mgas. {conflicts} outcomes had read state that an earlier transaction then changed, \
          and {executed_again} transactions ran a second time.</p>",
@@ -117,17 +126,22 @@ fn summary(total: &Total) -> String {
     )
 }
 
-fn plots(reports: &[BlockReport]) -> String {
-    let rows = |values: fn(&BlockReport) -> Option<Vec<f64>>| -> Vec<_> {
+fn render_all_plots(reports: &[BlockReplayReport]) -> String {
+    let rows = |values: fn(&BlockReplayReport) -> Option<Vec<f64>>| -> Vec<_> {
         reports.iter().filter_map(|report| Some((report.block?, values(report)?))).collect()
     };
     let speeds = rows(|report| {
-        let Speed { engine_mgas_per_second, serial_mgas_per_second, plain_mgas_per_second, .. } =
-            report.speed?;
+        let GasThroughput {
+            engine_mgas_per_second,
+            serial_mgas_per_second,
+            plain_mgas_per_second,
+            ..
+        } = report.speed?;
         Some(vec![engine_mgas_per_second, serial_mgas_per_second, plain_mgas_per_second])
     });
     let stages = rows(|report| {
-        let Stages { load_seconds, dispatch_seconds, commit_seconds } = report.stages?;
+        let ClusterStageTimings { load_seconds, dispatch_seconds, commit_seconds } =
+            report.stages?;
         Some(vec![load_seconds * 1e3, dispatch_seconds * 1e3, commit_seconds * 1e3])
     });
     let shares = rows(|report| {
@@ -147,26 +161,41 @@ fn plots(reports: &[BlockReport]) -> String {
     let systems = ["engine", "serial executor", "plain loop"];
     let stage_names = ["load (in no speed)", "dispatch", "commit"];
     [
-        plot("Mgas/s", &systems, Layout::Grouped, &speeds),
-        plot("Milliseconds of each stage", &stage_names, Layout::Stacked, &stages),
-        plot("Transactions of each executor", &executors, Layout::Stacked, &shares),
+        render_bar_plot("Mgas/s", &systems, BarChartLayout::Grouped, &speeds),
+        render_bar_plot(
+            "Milliseconds of each stage",
+            &stage_names,
+            BarChartLayout::Stacked,
+            &stages,
+        ),
+        render_bar_plot(
+            "Transactions of each executor",
+            &executors,
+            BarChartLayout::Stacked,
+            &shares,
+        ),
     ]
     .concat()
 }
 
 /// Returns a plot with a row for each block and a colour for each series name, or an empty string
 /// if there are no rows.
-fn plot(title: &str, names: &[&str], layout: Layout, rows: &[(u64, Vec<f64>)]) -> String {
+fn render_bar_plot(
+    title: &str,
+    names: &[&str],
+    layout: BarChartLayout,
+    rows: &[(u64, Vec<f64>)],
+) -> String {
     let length = |(_, values): &(u64, Vec<f64>)| match layout {
-        Layout::Stacked => values.iter().sum(),
-        Layout::Grouped => values.iter().copied().fold(0.0, f64::max),
+        BarChartLayout::Stacked => values.iter().sum(),
+        BarChartLayout::Grouped => values.iter().copied().fold(0.0, f64::max),
     };
     let Some(longest) = rows.iter().map(length).reduce(f64::max) else { return String::new() };
     let (between_figures, between_parts) = match layout {
-        Layout::Stacked => (" + ", ""),
-        Layout::Grouped => (" / ", "</div><div class=bar>"),
+        BarChartLayout::Stacked => (" + ", ""),
+        BarChartLayout::Grouped => (" / ", "</div><div class=bar>"),
     };
-    let colours = || COLOURS.iter().cycle();
+    let colours = || PLOT_COLOURS.iter().cycle();
     let key = |(name, colour)| format!("<span class=key style=background:{colour}></span>{name}");
     let row = |(block, values): &(u64, Vec<f64>)| {
         let digits = |value: &f64| if value.fract() == 0.0 || *value >= 100.0 { 0 } else { 1 };
@@ -191,7 +220,7 @@ fn plot(title: &str, names: &[&str], layout: Layout, rows: &[(u64, Vec<f64>)]) -
 }
 
 /// Formats a Unix timestamp as a UTC date with hours and minutes.
-fn utc(unix_seconds: u64) -> String {
+fn format_utc(unix_seconds: u64) -> String {
     let mut year = 1970_u64;
     let mut month = 1;
     let mut days = unix_seconds / 86_400;
@@ -214,7 +243,7 @@ fn utc(unix_seconds: u64) -> String {
     }
 }
 
-fn escape(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
@@ -225,7 +254,7 @@ mod tests {
     #[test]
     fn compared_chart_series_share_one_scale() {
         let rows = [(1, vec![75.0, 100.0]), (2, vec![50.0, 25.0])];
-        let html = plot("Mgas/s", &["engine", "serial"], Layout::Grouped, &rows);
+        let html = render_bar_plot("Mgas/s", &["engine", "serial"], BarChartLayout::Grouped, &rows);
         let widths: Vec<_> =
             html.split("style=width:").skip(1).filter_map(|rest| rest.split('%').next()).collect();
         assert_eq!(widths, ["75.00", "100.00", "50.00", "25.00"]);
@@ -233,8 +262,8 @@ mod tests {
 
     #[test]
     fn timestamps_convert_to_calendar_dates() {
-        assert_eq!(utc(0), "1970-01-01 00:00 UTC");
-        assert_eq!(utc(1_709_251_199), "2024-02-29 23:59 UTC");
-        assert_eq!(utc(1_735_689_600), "2025-01-01 00:00 UTC");
+        assert_eq!(format_utc(0), "1970-01-01 00:00 UTC");
+        assert_eq!(format_utc(1_709_251_199), "2024-02-29 23:59 UTC");
+        assert_eq!(format_utc(1_735_689_600), "2025-01-01 00:00 UTC");
     }
 }

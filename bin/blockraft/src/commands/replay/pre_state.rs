@@ -2,7 +2,7 @@
 
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
 use anyhow::ensure;
-use blockraft_primitives::{Account, MemoryState, StateError, StateReader};
+use blockraft_primitives::{Account, MemoryState, StateReadError, StateReader};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// An account as `pre_state.json` and `prestateTracer` write it.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct PreAccount {
+pub(super) struct PreStateJsonAccount {
     balance: U256,
     nonce: U256,
     #[serde(alias = "codeHash", skip_serializing_if = "Option::is_none")]
@@ -21,10 +21,12 @@ pub(super) struct PreAccount {
     pub(super) storage: BTreeMap<U256, U256>,
 }
 
-impl PreAccount {
+impl PreStateJsonAccount {
     /// Merges the `prestateTracer` results of a block's transactions. For each account and slot,
     /// the first value wins.
-    pub(super) fn of_traces(traces: Vec<Value>) -> serde_json::Result<BTreeMap<Address, Self>> {
+    pub(super) fn merge_prestate_traces(
+        traces: Vec<Value>,
+    ) -> serde_json::Result<BTreeMap<Address, Self>> {
         let mut accounts = BTreeMap::<Address, Self>::new();
         for mut trace in traces {
             let trace = trace.get_mut("result").map(Value::take).unwrap_or(trace);
@@ -41,32 +43,35 @@ impl PreAccount {
 }
 
 /// The accounts, storage slots and block hashes that a block's execution has read.
-pub(super) struct Reads {
-    pub(super) accounts: BTreeMap<Address, PreAccount>,
+pub(super) struct RecordedPreState {
+    pub(super) accounts: BTreeMap<Address, PreStateJsonAccount>,
     pub(super) block_hashes: BTreeMap<u64, B256>,
 }
 
 /// A state reader that records the values read through it.
-pub(super) struct Recorder<S> {
+pub(super) struct PreStateRecorder<S> {
     state: S,
-    reads: Mutex<Reads>,
+    reads: Mutex<RecordedPreState>,
 }
 
-impl<S: StateReader> Recorder<S> {
+impl<S: StateReader> PreStateRecorder<S> {
     pub(super) fn new(state: S) -> Self {
         Self {
             state,
-            reads: Mutex::new(Reads { accounts: BTreeMap::new(), block_hashes: BTreeMap::new() }),
+            reads: Mutex::new(RecordedPreState {
+                accounts: BTreeMap::new(),
+                block_hashes: BTreeMap::new(),
+            }),
         }
     }
 
-    pub(super) fn into_reads(self) -> Reads {
+    pub(super) fn into_reads(self) -> RecordedPreState {
         self.reads.into_inner()
     }
 }
 
-impl<S: StateReader> StateReader for Recorder<S> {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl<S: StateReader> StateReader for PreStateRecorder<S> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         let Some(account) = self.state.account(address)? else { return Ok(None) };
         let mut reads = self.reads.lock();
         let recorded = reads.accounts.entry(address).or_default();
@@ -80,7 +85,7 @@ impl<S: StateReader> StateReader for Recorder<S> {
         Ok(Some(account))
     }
 
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         let value = self.state.storage(address, slot)?;
         if !value.is_zero() {
             self.reads.lock().accounts.entry(address).or_default().storage.insert(slot, value);
@@ -88,15 +93,15 @@ impl<S: StateReader> StateReader for Recorder<S> {
         Ok(value)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.state.has_storage(address)
     }
 
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.state.code(code_hash)
     }
 
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         let hash = self.state.block_hash(number)?;
         self.reads.lock().block_hashes.insert(number, hash);
         Ok(hash)
@@ -106,23 +111,23 @@ impl<S: StateReader> StateReader for Recorder<S> {
 /// The part of the parent state that one block reads. Reading a bytecode or block hash that was not
 /// recorded is an error, and does not yield an empty value.
 #[derive(Debug)]
-pub(super) struct PreState {
+pub(super) struct BlockPreState {
     state: MemoryState,
     /// Hashes of the bytecodes that no file provides, each with an account that has that code.
-    missing: BTreeMap<B256, Address>,
+    missing_bytecodes: BTreeMap<B256, Address>,
 }
 
-impl PreState {
+impl BlockPreState {
     /// Creates the pre-state, using `code_of` to look up bytecode. Since EIP-161 empty accounts do
     /// not exist, so an account that is listed as empty is treated as absent.
     pub(super) fn new(
-        accounts: BTreeMap<Address, PreAccount>,
+        accounts: BTreeMap<Address, PreStateJsonAccount>,
         block_hashes: BTreeMap<u64, B256>,
         empty_accounts_exist: bool,
         code_of: impl Fn(&B256) -> Option<Bytes>,
     ) -> anyhow::Result<Self> {
         let mut state = MemoryState::default();
-        let mut missing = BTreeMap::new();
+        let mut missing_bytecodes = BTreeMap::new();
         state.block_hashes.extend(block_hashes);
         for (address, pre) in accounts {
             let inline = pre.code.filter(|code| !code.is_empty());
@@ -140,7 +145,7 @@ impl PreState {
                         state.codes.insert(code_hash, code);
                     }
                     None => {
-                        missing.insert(code_hash, address);
+                        missing_bytecodes.insert(code_hash, address);
                     }
                 }
             }
@@ -155,11 +160,11 @@ impl PreState {
                 state.storage.insert(address, slots.into_iter().collect());
             }
         }
-        Ok(Self { state, missing })
+        Ok(Self { state, missing_bytecodes })
     }
 
     /// Returns the known state, which lacks the missing bytecode.
-    pub(super) fn known(&self) -> &MemoryState {
+    pub(super) fn known_state(&self) -> &MemoryState {
         &self.state
     }
 
@@ -169,37 +174,37 @@ impl PreState {
     }
 
     /// Returns the number of bytecodes that accounts refer to and no file provides.
-    pub(super) fn missing_codes(&self) -> usize {
-        self.missing.len()
+    pub(super) fn missing_bytecode_count(&self) -> usize {
+        self.missing_bytecodes.len()
     }
 }
 
-impl StateReader for PreState {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl StateReader for BlockPreState {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         self.state.account(address)
     }
 
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.state.storage(address, slot)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.state.has_storage(address)
     }
 
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
-        match self.missing.get(&code_hash) {
-            Some(address) => Err(StateError::Database(format!(
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
+        match self.missing_bytecodes.get(&code_hash) {
+            Some(address) => Err(StateReadError::Database(format!(
                 "code {code_hash} of {address} is in no bytecodes.json here or above"
             ))),
             None => self.state.code(code_hash),
         }
     }
 
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         let hash = self.state.block_hashes.get(&number).copied();
         let missing =
             || format!("the hash of block {number} is in no file of block hashes here or above");
-        hash.ok_or_else(|| StateError::Database(missing()))
+        hash.ok_or_else(|| StateReadError::Database(missing()))
     }
 }

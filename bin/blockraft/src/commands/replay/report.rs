@@ -1,6 +1,6 @@
 //! The replay report: per-block results and the summary.
 
-use super::{blocks::PreparedBlock, pre_state::PreState};
+use super::{blocks::BlockWithPreState, pre_state::BlockPreState};
 use alloy_primitives::B256;
 use blockraft_execution::{ExecutionError, HeaderMismatch};
 use serde::Serialize;
@@ -12,7 +12,7 @@ use std::{
 /// The verdict on a replayed block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) enum Status {
+pub(super) enum BlockReplayStatus {
     /// Both serial and engine execution match the header.
     #[default]
     Passed,
@@ -27,9 +27,9 @@ pub(super) enum Status {
 /// The reason why a replayed block did not pass, usually a mismatch between two results.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Difference {
+pub(super) struct BlockReplayFailure {
     #[serde(skip)]
-    status: Status,
+    status: BlockReplayStatus,
     #[serde(skip_serializing_if = "Option::is_none")]
     transaction_index: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -43,16 +43,16 @@ pub(super) struct Difference {
 /// Execution times of one repetition of a block: the revm baseline, the serial executor and the
 /// parallel engine.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Times {
-    pub(super) plain: f64,
-    pub(super) serial: f64,
-    pub(super) engine: f64,
+pub(super) struct RepetitionTimings {
+    pub(super) baseline_seconds: f64,
+    pub(super) serial_seconds: f64,
+    pub(super) engine_seconds: f64,
 }
 
 /// The transactions of a block that one executor ran, and the time that it took.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Share {
+pub(super) struct ExecutorShareReport {
     pub(super) executor: usize,
     pub(super) transactions: usize,
     /// Duration of a simulated executor's last repetition, in seconds.
@@ -69,7 +69,7 @@ pub(super) struct Share {
 /// Duration of each stage of replaying a block on a cluster.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Stages {
+pub(super) struct ClusterStageTimings {
     /// Time to send the block and its state to the members, once. The speeds do not include it.
     pub(super) load_seconds: f64,
     /// Mean time per repetition to plan, run the parts on the members, and collect their outcomes.
@@ -81,22 +81,22 @@ pub(super) struct Stages {
 /// The result and measurements of replaying one block.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct BlockReport {
+pub(super) struct BlockReplayReport {
     pub(super) block: Option<u64>,
     pub(super) path: PathBuf,
-    pub(super) status: Status,
+    pub(super) status: BlockReplayStatus,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) error: Option<Difference>,
+    pub(super) error: Option<BlockReplayFailure>,
     pub(super) transactions: usize,
     pub(super) gas_used: u64,
     /// Whether an execution witness has confirmed the header's state root.
     pub(super) state_root_checked: bool,
     #[serde(skip)]
-    pub(super) times: Vec<Times>,
+    pub(super) times: Vec<RepetitionTimings>,
     #[serde(flatten)]
-    pub(super) speed: Option<Speed>,
+    pub(super) speed: Option<GasThroughput>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) stages: Option<Stages>,
+    pub(super) stages: Option<ClusterStageTimings>,
     /// Names of the header fields that the cluster's result matches.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) as_in_header: Vec<&'static str>,
@@ -105,13 +105,13 @@ pub(super) struct BlockReport {
     pub(super) conflicts: usize,
     /// Number of transactions per repetition that were re-executed.
     pub(super) executed_again: usize,
-    pub(super) shares: Vec<Share>,
+    pub(super) shares: Vec<ExecutorShareReport>,
 }
 
 /// Throughput, computed from the median times of the repetitions.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Speed {
+pub(super) struct GasThroughput {
     pub(super) plain_mgas_per_second: f64,
     pub(super) serial_mgas_per_second: f64,
     pub(super) engine_mgas_per_second: f64,
@@ -124,7 +124,7 @@ pub(super) struct Speed {
 /// Totals over all blocks that passed.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Total {
+pub(super) struct ReplayTotals {
     pub(super) transactions: usize,
     pub(super) gas_used: u64,
     /// Time of the revm baseline in each repetition.
@@ -134,22 +134,24 @@ pub(super) struct Total {
     /// Time of the engine in each repetition.
     engine_seconds: Vec<f64>,
     #[serde(flatten)]
-    pub(super) speed: Option<Speed>,
+    pub(super) speed: Option<GasThroughput>,
     pub(super) conflicts: usize,
     pub(super) executed_again: usize,
     /// Number of transactions that each executor ran.
     pub(super) share_per_executor: Vec<usize>,
 }
 
-impl Difference {
-    pub(super) fn of_serial(error: ExecutionError, state: &PreState) -> Self {
-        let mut failure = Self::of_engine(&error);
+impl BlockReplayFailure {
+    pub(super) fn from_serial_error(error: ExecutionError, state: &BlockPreState) -> Self {
+        let mut failure = Self::from_engine_error(&error);
         failure.reason = error.to_string();
         if matches!(error, ExecutionError::State(_)) {
-            failure.status = Status::Incomplete;
-            if state.missing_codes() > 1 {
-                let others =
-                    format!("; {} codes of its accounts are missing", state.missing_codes());
+            failure.status = BlockReplayStatus::Incomplete;
+            if state.missing_bytecode_count() > 1 {
+                let others = format!(
+                    "; {} codes of its accounts are missing",
+                    state.missing_bytecode_count()
+                );
                 failure.reason.push_str(&others);
             }
         }
@@ -157,21 +159,23 @@ impl Difference {
     }
 
     /// Describes an error that only the revm baseline produced.
-    pub(super) fn of_plain(error: &ExecutionError) -> Self {
-        Self { reason: format!("the plain loop alone: {error}"), ..Self::of_engine(error) }
+    pub(super) fn from_baseline_error(error: &ExecutionError) -> Self {
+        Self { reason: format!("the plain loop alone: {error}"), ..Self::from_engine_error(error) }
     }
 
     /// Describes an error that only the parallel engine produced.
-    pub(super) fn of_engine(error: &ExecutionError) -> Self {
+    pub(super) fn from_engine_error(error: &ExecutionError) -> Self {
         let (transaction, field) = match error {
             ExecutionError::Transaction { index, hash, .. }
-            | ExecutionError::GasLimit { index, hash, .. }
-            | ExecutionError::Poison { index, hash, .. } => (Some((*index, *hash)), None),
-            ExecutionError::Header { mismatch, .. } => (None, Some(header_field(mismatch))),
+            | ExecutionError::BlockGasExceeded { index, hash, .. }
+            | ExecutionError::EvmFailure { index, hash, .. } => (Some((*index, *hash)), None),
+            ExecutionError::Header { mismatch, .. } => {
+                (None, Some(mismatched_header_field_name(mismatch)))
+            }
             _ => (None, None),
         };
         Self {
-            status: Status::Failed,
+            status: BlockReplayStatus::Failed,
             transaction_index: transaction.map(|(index, _)| index),
             transaction_hash: transaction.map(|(_, hash)| hash),
             field,
@@ -180,11 +184,14 @@ impl Difference {
     }
 
     /// Describes an error that only the cluster produced.
-    pub(super) fn of_cluster(reason: &str) -> Self {
-        Self { field: None, ..Self::of_block("", format!("the cluster alone: {reason}")) }
+    pub(super) fn from_cluster_error(reason: &str) -> Self {
+        Self {
+            field: None,
+            ..Self::block_field_mismatch("", format!("the cluster alone: {reason}"))
+        }
     }
 
-    pub(super) fn of_receipt(
+    pub(super) fn receipt_mismatch(
         index: usize,
         hash: B256,
         field: &'static str,
@@ -193,13 +200,13 @@ impl Difference {
         Self {
             transaction_index: Some(index),
             transaction_hash: Some(hash),
-            ..Self::of_block(field, reason)
+            ..Self::block_field_mismatch(field, reason)
         }
     }
 
-    pub(super) fn of_block(field: &'static str, reason: String) -> Self {
+    pub(super) fn block_field_mismatch(field: &'static str, reason: String) -> Self {
         Self {
-            status: Status::Failed,
+            status: BlockReplayStatus::Failed,
             transaction_index: None,
             transaction_hash: None,
             field: Some(field),
@@ -209,7 +216,7 @@ impl Difference {
 }
 
 /// Returns the JSON-RPC name of the mismatching header field.
-fn header_field(mismatch: &HeaderMismatch) -> &'static str {
+fn mismatched_header_field_name(mismatch: &HeaderMismatch) -> &'static str {
     match mismatch {
         HeaderMismatch::GasUsed { .. } => "gasUsed",
         HeaderMismatch::ReceiptsRoot { .. } => "receiptsRoot",
@@ -220,8 +227,8 @@ fn header_field(mismatch: &HeaderMismatch) -> &'static str {
     }
 }
 
-impl BlockReport {
-    pub(super) fn new(folder: &Path, block: &PreparedBlock) -> Self {
+impl BlockReplayReport {
+    pub(super) fn new(folder: &Path, block: &BlockWithPreState) -> Self {
         Self {
             block: Some(block.header.number),
             path: folder.to_owned(),
@@ -232,8 +239,8 @@ impl BlockReport {
     }
 
     pub(super) fn unreadable(folder: &Path, error: &anyhow::Error) -> Self {
-        let error = Difference {
-            status: Status::Unreadable,
+        let error = BlockReplayFailure {
+            status: BlockReplayStatus::Unreadable,
             transaction_index: None,
             transaction_hash: None,
             field: None,
@@ -241,25 +248,25 @@ impl BlockReport {
         };
         Self {
             path: folder.to_owned(),
-            status: Status::Unreadable,
+            status: BlockReplayStatus::Unreadable,
             error: Some(error),
             ..Self::default()
         }
     }
 
-    pub(super) fn passed(self) -> Self {
-        let speed = Speed::of(self.gas_used, &self.times);
+    pub(super) fn into_passed(self) -> Self {
+        let speed = GasThroughput::from_timings(self.gas_used, &self.times);
         Self { speed, ..self }
     }
 
-    pub(super) fn failed(self, failure: Difference) -> Self {
+    pub(super) fn into_failed(self, failure: BlockReplayFailure) -> Self {
         Self { status: failure.status, error: Some(failure), ..self }
     }
 }
 
-impl Speed {
+impl GasThroughput {
     /// Computes the throughput, or returns `None` if there are no repetitions or no gas was used.
-    fn of(gas: u64, times: &[Times]) -> Option<Self> {
+    fn from_timings(gas: u64, times: &[RepetitionTimings]) -> Option<Self> {
         if gas == 0 || times.is_empty() {
             return None;
         }
@@ -267,12 +274,12 @@ impl Speed {
             values.sort_by(f64::total_cmp);
             values[values.len() / 2]
         };
-        let speed = |seconds: fn(&Times) -> f64| {
+        let speed = |seconds: fn(&RepetitionTimings) -> f64| {
             gas as f64 / 1e6 / median(times.iter().map(seconds).collect())
         };
-        let baseline = speed(|t| t.plain);
-        let serial = speed(|t| t.serial);
-        let engine = speed(|t| t.engine);
+        let baseline = speed(|t| t.baseline_seconds);
+        let serial = speed(|t| t.serial_seconds);
+        let engine = speed(|t| t.engine_seconds);
         Some(Self {
             plain_mgas_per_second: baseline,
             serial_mgas_per_second: serial,
@@ -283,15 +290,28 @@ impl Speed {
     }
 }
 
-impl Total {
-    pub(super) fn of(reports: &[BlockReport], executors: usize, repeats: usize) -> Self {
-        let passed: Vec<&BlockReport> =
-            reports.iter().filter(|report| report.status == Status::Passed).collect();
-        let rounds: Vec<Times> = (0..repeats)
-            .map(|round| Times {
-                plain: passed.iter().map(|report| report.times[round].plain).sum(),
-                serial: passed.iter().map(|report| report.times[round].serial).sum(),
-                engine: passed.iter().map(|report| report.times[round].engine).sum(),
+impl ReplayTotals {
+    pub(super) fn from_reports(
+        reports: &[BlockReplayReport],
+        executors: usize,
+        repeats: usize,
+    ) -> Self {
+        let passed: Vec<&BlockReplayReport> =
+            reports.iter().filter(|report| report.status == BlockReplayStatus::Passed).collect();
+        let rounds: Vec<RepetitionTimings> = (0..repeats)
+            .map(|round| RepetitionTimings {
+                baseline_seconds: passed
+                    .iter()
+                    .map(|report| report.times[round].baseline_seconds)
+                    .sum(),
+                serial_seconds: passed
+                    .iter()
+                    .map(|report| report.times[round].serial_seconds)
+                    .sum(),
+                engine_seconds: passed
+                    .iter()
+                    .map(|report| report.times[round].engine_seconds)
+                    .sum(),
             })
             .collect();
         let gas_used = passed.iter().map(|report| report.gas_used).sum();
@@ -303,10 +323,10 @@ impl Total {
         Self {
             transactions: passed.iter().map(|report| report.transactions).sum(),
             gas_used,
-            plain_seconds: rounds.iter().map(|round| round.plain).collect(),
-            serial_seconds: rounds.iter().map(|round| round.serial).collect(),
-            engine_seconds: rounds.iter().map(|round| round.engine).collect(),
-            speed: Speed::of(gas_used, &rounds),
+            plain_seconds: rounds.iter().map(|round| round.baseline_seconds).collect(),
+            serial_seconds: rounds.iter().map(|round| round.serial_seconds).collect(),
+            engine_seconds: rounds.iter().map(|round| round.engine_seconds).collect(),
+            speed: GasThroughput::from_timings(gas_used, &rounds),
             conflicts: passed.iter().map(|report| report.conflicts).sum(),
             executed_again: passed.iter().map(|report| report.executed_again).sum(),
             share_per_executor,
@@ -328,11 +348,11 @@ impl Total {
     }
 }
 
-impl fmt::Display for Difference {
+impl fmt::Display for BlockReplayFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let status = match self.status {
-            Status::Incomplete => "INCOMPLETE",
-            Status::Unreadable => "UNREADABLE",
+            BlockReplayStatus::Incomplete => "INCOMPLETE",
+            BlockReplayStatus::Unreadable => "UNREADABLE",
             _ => "FAILED",
         };
         write!(f, "{status}: ")?;
@@ -352,12 +372,10 @@ mod tests {
 
     #[test]
     fn replay_speedup_equals_the_ratio_of_the_reported_gas_throughputs() {
-        let times = [(1.0, 0.5), (1.0, 4.0), (8.0, 4.0)].map(|(serial, engine)| Times {
-            plain: 2.0,
-            serial,
-            engine,
+        let times = [(1.0, 0.5), (1.0, 4.0), (8.0, 4.0)].map(|(serial_seconds, engine_seconds)| {
+            RepetitionTimings { baseline_seconds: 2.0, serial_seconds, engine_seconds }
         });
-        let speed = Speed::of(8_000_000, &times).unwrap();
+        let speed = GasThroughput::from_timings(8_000_000, &times).unwrap();
         assert_eq!([speed.engine_mgas_per_second, speed.serial_mgas_per_second], [2.0, 8.0]);
         assert_eq!([speed.speed_up, speed.speed_up_over_plain], [0.25, 0.5]);
     }

@@ -7,7 +7,9 @@ use alloy_genesis::ChainConfig;
 use alloy_primitives::U64;
 use anyhow::ensure;
 use blockraft_primitives::{Hardfork, HardforkKind};
-use blockraft_upstream::{BlockRules, Call, Retry, Upstream};
+use blockraft_upstream::{
+    DetectedHardforkRules, UpstreamCall, UpstreamClient, UpstreamRetryPolicy,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::ops::RangeInclusive;
@@ -17,10 +19,11 @@ const _: () = Hardfork::Amsterdam.assert_newest();
 
 /// Copies hardforks that an earlier run detected from the pack's saved configuration into `config`,
 /// where it lacks them.
-pub(super) fn keep_detected_forks(config: &mut ChainConfig, saved: &ChainConfig) {
-    for hardfork in later_forks() {
-        let start = hardfork.start(config).or_else(|| hardfork.start(saved));
-        hardfork.set_start(config, start);
+pub(super) fn copy_detected_hardforks(config: &mut ChainConfig, saved: &ChainConfig) {
+    for hardfork in hardforks_after_mainnet() {
+        let start =
+            hardfork.activation_in_config(config).or_else(|| hardfork.activation_in_config(saved));
+        hardfork.set_activation_in_config(config, start);
     }
     for (name, params) in &saved.blob_schedule {
         config.blob_schedule.entry(name.clone()).or_insert(*params);
@@ -29,30 +32,31 @@ pub(super) fn keep_detected_forks(config: &mut ChainConfig, saved: &ChainConfig)
 
 /// Adds missing hardforks to `config`, as detected from the headers of `blocks` and the upstream's
 /// `eth_config`.
-pub(super) async fn add_upstream_forks(
+pub(super) async fn add_upstream_hardforks(
     config: &mut ChainConfig,
-    upstream: &Upstream,
+    upstream: &UpstreamClient,
     blocks: RangeInclusive<u64>,
 ) -> anyhow::Result<()> {
-    let (time, last) = header(upstream, *blocks.end()).await?;
-    let served = upstream.call(Call::new("eth_config", json!([])), Retry::Brief).await;
-    let served = upstream.decode(served).unwrap_or(Value::Null);
-    let rules = BlockRules::detect(config.chain_id, time, &last, &served);
-    rules.warning().iter().for_each(|warning| output::progress(warning));
+    let (time, last) = fetch_header_with_timestamp(upstream, *blocks.end()).await?;
+    let served =
+        upstream.call(UpstreamCall::new("eth_config", json!([])), UpstreamRetryPolicy::Brief).await;
+    let served = upstream.decode_result(served).unwrap_or(Value::Null);
+    let rules = DetectedHardforkRules::detect(config.chain_id, time, &last, &served);
+    rules.unknown_hardfork_warning().iter().for_each(|warning| output::print_progress(warning));
     let mut new_amsterdam_time = None;
-    if is_amsterdam(&last) && config.osaka_time.is_some() {
+    if has_amsterdam_header(&last) && config.osaka_time.is_some() {
         let first = first_amsterdam_time(upstream, blocks, time).await?;
         new_amsterdam_time = Some(first)
             .filter(|first| config.amsterdam_time.is_none_or(|activation| *first < activation));
     }
     if let Some(time) = new_amsterdam_time {
-        output::progress(&format!(
+        output::print_progress(&format!(
             "blocks from timestamp {time} on have Amsterdam headers, so they are replayed under Amsterdam's rules"
         ));
         config.amsterdam_time = Some(time);
     }
     if let Some(since) = rules.activation_time
-        && let Some(blobs) = rules.blobs
+        && let Some(blobs) = rules.blob_params
     {
         add_blob_schedule(config, since, time, blobs);
     }
@@ -71,10 +75,12 @@ fn add_blob_schedule(config: &mut ChainConfig, since: u64, time: u64, blobs: Blo
         && scheduled.is_some_and(|scheduled| limits(scheduled) != limits(&blobs))
     {
         let is_free = |hardfork: &Hardfork| {
-            hardfork.kind() == HardforkKind::BlobLimits && hardfork.start(config).is_none()
+            hardfork.kind() == HardforkKind::BlobLimits
+                && hardfork.activation_in_config(config).is_none()
         };
-        let free = later_forks().find(is_free);
-        free.inspect(|hardfork| hardfork.set_start(config, Some(since))).map(Hardfork::name)
+        let free = hardforks_after_mainnet().find(is_free);
+        free.inspect(|hardfork| hardfork.set_activation_in_config(config, Some(since)))
+            .map(Hardfork::name)
     } else {
         None
     };
@@ -82,22 +88,22 @@ fn add_blob_schedule(config: &mut ChainConfig, since: u64, time: u64, blobs: Blo
 }
 
 /// Returns the hardforks after mainnet's latest known one, which a built-in schedule may lack.
-fn later_forks() -> impl Iterator<Item = Hardfork> {
-    Hardfork::all().filter(|hardfork| *hardfork > Hardfork::MAINNET)
+fn hardforks_after_mainnet() -> impl Iterator<Item = Hardfork> {
+    Hardfork::all().filter(|hardfork| *hardfork > Hardfork::NEWEST_ON_MAINNET)
 }
 
 /// Returns the time of the first of these blocks that has Amsterdam's header fields. The last
 /// block, at `time`, has them.
 async fn first_amsterdam_time(
-    upstream: &Upstream,
+    upstream: &UpstreamClient,
     blocks: RangeInclusive<u64>,
     mut time: u64,
 ) -> anyhow::Result<u64> {
     let (mut low, mut high) = blocks.into_inner();
     while low < high {
         let middle = low + (high - low) / 2;
-        let (middle_time, block) = header(upstream, middle).await?;
-        if is_amsterdam(&block) {
+        let (middle_time, block) = fetch_header_with_timestamp(upstream, middle).await?;
+        if has_amsterdam_header(&block) {
             high = middle;
             time = middle_time;
         } else {
@@ -107,12 +113,15 @@ async fn first_amsterdam_time(
     Ok(time)
 }
 
-fn is_amsterdam(block: &Value) -> bool {
-    BlockRules::fork_of_header(block) >= Some(Hardfork::Amsterdam)
+fn has_amsterdam_header(block: &Value) -> bool {
+    DetectedHardforkRules::hardfork_from_header(block) >= Some(Hardfork::Amsterdam)
 }
 
 /// Returns a block's timestamp and its JSON.
-async fn header(upstream: &Upstream, number: u64) -> anyhow::Result<(u64, Value)> {
+async fn fetch_header_with_timestamp(
+    upstream: &UpstreamClient,
+    number: u64,
+) -> anyhow::Result<(u64, Value)> {
     let block: Value =
         upstream.request("eth_getBlockByNumber", json!([U64::from(number), false])).await?;
     ensure!(!block.is_null(), "{} does not have block {number}", upstream.host());
@@ -125,7 +134,7 @@ mod tests {
 
     #[test]
     fn new_blob_schedule_activates_at_its_timestamp_and_is_retained() {
-        let mainnet = chain::known(chain::MAINNET).unwrap();
+        let mainnet = chain::public_chain_config(chain::MAINNET_CHAIN_ID).unwrap();
         let mut config = mainnet.clone();
         let since = 1_800_000_000;
         let block_time = 1_800_000_012;
@@ -138,8 +147,8 @@ mod tests {
             BlobParams { max_blob_count: 32, ..BlobParams::bpo2() },
         );
         let mut later = mainnet;
-        keep_detected_forks(&mut later, &config);
-        let spec = chain::spec(later).unwrap();
+        copy_detected_hardforks(&mut later, &config);
+        let spec = chain::chain_spec_from_config(later).unwrap();
         let max = |time| spec.blob_params(time).unwrap().max_blob_count;
         assert_eq!([since - 1, since].map(max), [21, 32]);
     }

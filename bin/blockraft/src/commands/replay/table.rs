@@ -1,11 +1,13 @@
 //! The text report: a table with one row for each block. Columns have fixed widths, so that rows
 //! are printed as blocks complete.
 
-use super::report::{BlockReport, Speed, Stages, Status, Total};
+use super::report::{
+    BlockReplayReport, BlockReplayStatus, ClusterStageTimings, GasThroughput, ReplayTotals,
+};
 use crate::system::output;
 
 /// The heading and the width of each column, except the last one with the executors' shares.
-const COLUMNS: [(&str, usize); 10] = [
+const REPORT_COLUMNS: [(&str, usize); 10] = [
     ("block", 8),
     ("txs", 6),
     ("Mgas", 8),
@@ -19,34 +21,40 @@ const COLUMNS: [(&str, usize); 10] = [
 ];
 
 /// Formats the table's column headings.
-pub(super) fn headings() -> String {
-    line(COLUMNS.map(|(heading, _)| heading.to_owned()), "shares")
+pub(super) fn format_table_headings() -> String {
+    format_table_line(REPORT_COLUMNS.map(|(heading, _)| heading.to_owned()), "shares")
 }
 
 /// Returns the row of a block, or the reason why it has not passed.
-pub(super) fn row(report: &BlockReport) -> String {
+pub(super) fn format_block_row(report: &BlockReplayReport) -> String {
     let name = match report.block {
         Some(number) => number.to_string(),
-        None => output::printable(&report.path.to_string_lossy()),
+        None => output::escape_for_terminal(&report.path.to_string_lossy()),
     };
     if let Some(error) = &report.error {
         return format!("{}{name}: {error}", if report.block.is_some() { "block " } else { "" });
     }
-    let cells = size_cells(name, report.transactions, report.gas_used)
+    let cells = block_size_cells(name, report.transactions, report.gas_used)
         .into_iter()
-        .chain(speed_cells(report.speed));
+        .chain(throughput_cells(report.speed));
     let counts = [report.conflicts, report.executed_again].map(|count| count.to_string());
-    line(cells.chain(counts), &shares(report.shares.iter().map(|share| share.transactions)))
+    format_table_line(
+        cells.chain(counts),
+        &format_executor_shares(report.shares.iter().map(|share| share.transactions)),
+    )
 }
 
 /// Returns the row of the totals, and the notes below the table.
-pub(super) fn footer(total: &Total, reports: &[BlockReport]) -> String {
-    let cells = size_cells("total".to_owned(), total.transactions, total.gas_used)
+pub(super) fn format_table_footer(total: &ReplayTotals, reports: &[BlockReplayReport]) -> String {
+    let cells = block_size_cells("total".to_owned(), total.transactions, total.gas_used)
         .into_iter()
-        .chain(speed_cells(total.speed));
+        .chain(throughput_cells(total.speed));
     let counts = [total.conflicts, total.executed_again].map(|count| count.to_string());
     let mut lines = vec![
-        line(cells.chain(counts), &shares(total.share_per_executor.iter().copied())),
+        format_table_line(
+            cells.chain(counts),
+            &format_executor_shares(total.share_per_executor.iter().copied()),
+        ),
         String::new(),
         "Speeds are median Mgas/s. A ratio divides the engine's speed by the one to its left."
             .to_owned(),
@@ -54,10 +62,10 @@ pub(super) fn footer(total: &Total, reports: &[BlockReport]) -> String {
     if let Some((min, max)) = total.speed_up_range() {
         lines.push(format!("Single repetitions gave {min:.2}x to {max:.2}x of the serial speed."));
     }
-    let passed = || reports.iter().filter(|report| report.status == Status::Passed);
+    let passed = || reports.iter().filter(|report| report.status == BlockReplayStatus::Passed);
     let stages: Vec<_> = passed().filter_map(|report| report.stages).collect();
     if !stages.is_empty() {
-        let mean_ms = |seconds: fn(&Stages) -> f64| {
+        let mean_ms = |seconds: fn(&ClusterStageTimings) -> f64| {
             1e3 * stages.iter().map(seconds).sum::<f64>() / stages.len() as f64
         };
         lines.push(format!(
@@ -74,11 +82,11 @@ pub(super) fn footer(total: &Total, reports: &[BlockReport]) -> String {
     lines.join("\n")
 }
 
-fn size_cells(name: String, transactions: usize, gas: u64) -> [String; 3] {
+fn block_size_cells(name: String, transactions: usize, gas: u64) -> [String; 3] {
     [name, transactions.to_string(), format!("{:.2}", gas as f64 / 1e6)]
 }
 
-fn speed_cells(speed: Option<Speed>) -> [String; 5] {
+fn throughput_cells(speed: Option<GasThroughput>) -> [String; 5] {
     let Some(speed) = speed else { return ["-"; 5].map(str::to_owned) };
     [
         format!("{:.1}", speed.engine_mgas_per_second),
@@ -89,12 +97,12 @@ fn speed_cells(speed: Option<Speed>) -> [String; 5] {
     ]
 }
 
-fn shares(counts: impl Iterator<Item = usize>) -> String {
+fn format_executor_shares(counts: impl Iterator<Item = usize>) -> String {
     counts.map(|count| count.to_string()).collect::<Vec<_>>().join("/")
 }
 
-fn line(cells: impl IntoIterator<Item = String>, shares: &str) -> String {
+fn format_table_line(cells: impl IntoIterator<Item = String>, shares: &str) -> String {
     let padded =
-        cells.into_iter().zip(COLUMNS).map(|(cell, (_, width))| format!("{cell:>width$} "));
+        cells.into_iter().zip(REPORT_COLUMNS).map(|(cell, (_, width))| format!("{cell:>width$} "));
     format!("{} {shares}", padded.collect::<String>())
 }

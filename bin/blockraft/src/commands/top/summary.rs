@@ -3,11 +3,11 @@
 use blockraft_api::{ClusterReport, MemberReport};
 
 /// Maximum number of log entries by which a member may lag and still count as in sync.
-const LAG_NEAR: u64 = 64;
-const AWAITING_ELECTION: &str = "Reads continue; writes wait for an election.";
+const IN_SYNC_LAG_ENTRIES_MAX: u64 = 64;
+const AWAITING_ELECTION_MESSAGE: &str = "Reads continue; writes wait for an election.";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Health {
+pub(super) enum HealthLevel {
     Healthy,
     /// The cluster serves, but a member is unreachable or behind.
     Degraded,
@@ -15,20 +15,20 @@ pub(super) enum Health {
     Failing,
 }
 
-pub(super) struct Summary {
-    pub(super) health: Health,
+pub(super) struct HealthSummary {
+    pub(super) health: HealthLevel,
     pub(super) headline: String,
     /// What the cluster's health means for clients; may be empty.
     pub(super) detail: String,
 }
 
-impl Summary {
-    pub(super) fn new(health: Health, headline: impl Into<String>, detail: &str) -> Self {
+impl HealthSummary {
+    pub(super) fn new(health: HealthLevel, headline: impl Into<String>, detail: &str) -> Self {
         Self { health, headline: headline.into(), detail: detail.to_owned() }
     }
 
-    pub(super) fn of(report: &ClusterReport) -> Self {
-        use Health::{Degraded, Failing, Healthy};
+    pub(super) fn from_report(report: &ClusterReport) -> Self {
+        use HealthLevel::{Degraded, Failing, Healthy};
         let members = &report.members;
         let voters = members.iter().filter(|member| member.voter);
         let voter_count = voters.clone().count();
@@ -43,7 +43,11 @@ impl Summary {
             );
         };
         let Some(leader) = report.leader else {
-            return Self::new(Failing, "The members are electing a leader.", AWAITING_ELECTION);
+            return Self::new(
+                Failing,
+                "The members are electing a leader.",
+                AWAITING_ELECTION_MESSAGE,
+            );
         };
         for member in members {
             if let Some(fault) =
@@ -55,7 +59,7 @@ impl Summary {
         let leading = members.iter().find(|member| member.id == leader);
         if leading.is_some_and(|member| member.node.is_none()) {
             let headline = format!("Node {leader}, the leader, is unreachable.");
-            return Self::new(Failing, headline, AWAITING_ELECTION);
+            return Self::new(Failing, headline, AWAITING_ELECTION_MESSAGE);
         }
         let follow =
             leading.and_then(|member| member.node.as_ref()?.status.cluster.follow.as_ref());
@@ -68,11 +72,14 @@ impl Summary {
             1 => "Writes survive 1 failure.".to_owned(),
             count => format!("Writes survive {count} failures."),
         };
-        if let Some(subject) = subject(members, |member| member.node.is_none()) {
+        if let Some(subject) = sentence_subject_for_members(members, |member| member.node.is_none())
+        {
             let detail = format!("{tolerance} {leader_sentence}");
             return Self::new(Degraded, format!("{subject} unreachable."), &detail);
         }
-        if let Some(subject) = subject(members, |member| member.lag > Some(LAG_NEAR)) {
+        if let Some(subject) = sentence_subject_for_members(members, |member| {
+            member.lag > Some(IN_SYNC_LAG_ENTRIES_MAX)
+        }) {
             return Self::new(Degraded, format!("{subject} catching up."), &leader_sentence);
         }
         if let Some(follow) = follow {
@@ -95,7 +102,10 @@ impl Summary {
 }
 
 /// Returns "Node 1 is" or "Nodes 1, 2 are" for the members that match; `None` if none does.
-fn subject(members: &[MemberReport], matches: impl Fn(&MemberReport) -> bool) -> Option<String> {
+fn sentence_subject_for_members(
+    members: &[MemberReport],
+    matches: impl Fn(&MemberReport) -> bool,
+) -> Option<String> {
     let ids: Vec<_> = members.iter().filter(|it| matches(it)).map(|it| it.id.to_string()).collect();
     match ids.as_slice() {
         [] => None,

@@ -1,10 +1,10 @@
 //! Draws the dashboard of `blockraft top`.
 
 use super::{
-    WatchState,
-    summary::{Health, Summary},
+    DashboardState,
+    summary::{HealthLevel, HealthSummary},
 };
-use crate::system::output::printable;
+use crate::system::output::escape_for_terminal;
 use blockraft_api::{BlockReport, ClusterReport, MemberReport, NodeReport};
 use blockraft_primitives::NodeId;
 use ratatui::{
@@ -16,12 +16,12 @@ use ratatui::{
 };
 
 /// The time span of the timeline, in milliseconds.
-const WINDOW_MS: u64 = 60_000;
+const TIMELINE_WINDOW_MS: u64 = 60_000;
 /// The window over which rates are averaged, in milliseconds.
 const RATE_WINDOW_MS: u64 = 5_000;
 
 /// The transaction pipeline's stages in order: each one's key in a node's report, and its label.
-const STAGES: [(&str, &str); 8] = [
+const PIPELINE_STAGE_LABELS: [(&str, &str); 8] = [
     ("gateway", "Accept"),
     ("pool", "Wait"),
     ("cut", "Pick"),
@@ -32,7 +32,7 @@ const STAGES: [(&str, &str); 8] = [
     ("apply", "Apply"),
 ];
 
-pub(super) fn draw(frame: &mut Frame<'_>, state: &WatchState) {
+pub(super) fn draw_dashboard(frame: &mut Frame<'_>, state: &DashboardState) {
     let members = state.report.members.len() as u16;
     let areas = Layout::vertical([
         Constraint::Length(3),
@@ -50,11 +50,11 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &WatchState) {
     frame.render_widget(Line::from(helped.dim()), legend);
     draw_timeline(frame, state, timeline);
     frame.render_widget(stage_table(&state.report), stages);
-    frame.render_widget(events(state, blocks), blocks);
+    frame.render_widget(elections_and_blocks_panel(state, blocks), blocks);
 }
 
 /// Returns a member's colour. Green, yellow and red are reserved for health.
-fn colour(id: Option<NodeId>) -> Color {
+fn member_colour(id: Option<NodeId>) -> Color {
     const COLOURS: [Color; 6] = [
         Color::Blue,
         Color::Magenta,
@@ -66,19 +66,19 @@ fn colour(id: Option<NodeId>) -> Color {
     id.map_or(Color::Reset, |id| COLOURS[id.saturating_sub(1) as usize % COLOURS.len()])
 }
 
-fn draw_heading(frame: &mut Frame<'_>, state: &WatchState, area: Rect) {
+fn draw_heading(frame: &mut Frame<'_>, state: &DashboardState, area: Rect) {
     const KEY_HINT: &str = " q quits";
-    let WatchState { report, blocks, lost: poll_error, .. } = state;
+    let DashboardState { report, blocks, poll_error, .. } = state;
     let summary = match poll_error {
         Some(poll_error) => {
-            Summary::new(Health::Failing, "Looking for a reachable member.", poll_error)
+            HealthSummary::new(HealthLevel::Failing, "Looking for a reachable member.", poll_error)
         }
-        None => Summary::of(report),
+        None => HealthSummary::from_report(report),
     };
     let style = match summary.health {
-        Health::Healthy => Style::new(),
-        Health::Degraded => Style::new().yellow(),
-        Health::Failing => Style::new().red(),
+        HealthLevel::Healthy => Style::new(),
+        HealthLevel::Degraded => Style::new().yellow(),
+        HealthLevel::Failing => Style::new().red(),
     };
     let since = report.unix_ms.saturating_sub(RATE_WINDOW_MS);
     let recent = blocks.iter().rev().take_while(|block| block.applied_unix_ms > since);
@@ -88,14 +88,14 @@ fn draw_heading(frame: &mut Frame<'_>, state: &WatchState, area: Rect) {
     let facts = format!(
         "block {}   {} tx/s   {} gas/s   chain {}   seen by node {}",
         report.head_number().or_else(|| Some(blocks.last()?.number)).unwrap_or_default(),
-        abbreviate(transactions / seconds),
-        abbreviate(gas / seconds),
+        abbreviate_number(transactions / seconds),
+        abbreviate_number(gas / seconds),
         report.chain_id,
         report.node_id,
     );
     let lines = vec![
-        Line::styled(printable(&summary.headline), style.bold()),
-        Line::styled(printable(&summary.detail), style),
+        Line::styled(escape_for_terminal(&summary.headline), style.bold()),
+        Line::styled(escape_for_terminal(&summary.detail), style),
         Line::from(facts.dim()),
     ];
     frame.render_widget(Paragraph::new(lines), area);
@@ -108,7 +108,7 @@ fn draw_heading(frame: &mut Frame<'_>, state: &WatchState, area: Rect) {
 fn member_table(report: &ClusterReport) -> Table<'static> {
     let row = |member: &MemberReport| {
         let is_leader = report.leader == Some(member.id);
-        let name = Span::styled(format!("● node {}", member.id), colour(Some(member.id)));
+        let name = Span::styled(format!("● node {}", member.id), member_colour(Some(member.id)));
         let Some(node) = &member.node else {
             return Row::new([Cell::from(name), Cell::from("unreachable".red())]);
         };
@@ -120,12 +120,14 @@ fn member_table(report: &ClusterReport) -> Table<'static> {
             Cell::from(name),
             Cell::from(role),
             align_right(node.status.block_number.to_string()),
-            align_right(lag.map_or_else(dash, |lag| lag.to_string())),
-            align_right(member.heard_ms.map_or_else(dash, |ms| format!("{ms} ms"))),
+            align_right(lag.map_or_else(missing_value_placeholder, |lag| lag.to_string())),
+            align_right(
+                member.heard_ms.map_or_else(missing_value_placeholder, |ms| format!("{ms} ms")),
+            ),
             align_right(format!("{:.1} s", node.cpu_ms as f64 / 1000.0)),
             align_right(format!("{} MB", node.memory_bytes >> 20)),
-            align_right(abbreviate(waiting)),
-            align_right(abbreviate(helped.transactions + helped.senders)),
+            align_right(abbreviate_number(waiting)),
+            align_right(abbreviate_number(helped.transactions + helped.senders)),
         ])
     };
     let titles = ["", "", "block", "behind", "heard", "CPU time", "memory", "waiting", "helped"];
@@ -136,13 +138,14 @@ fn member_table(report: &ClusterReport) -> Table<'static> {
 
 /// Draws the last minute's blocks as a bar chart. An interval without a block has no bar, so that
 /// gaps are visible.
-fn draw_timeline(frame: &mut Frame<'_>, state: &WatchState, area: Rect) {
+fn draw_timeline(frame: &mut Frame<'_>, state: &DashboardState, area: Rect) {
     let width = u64::from(area.width.max(1));
-    let start = state.report.unix_ms.saturating_sub(WINDOW_MS);
+    let start = state.report.unix_ms.saturating_sub(TIMELINE_WINDOW_MS);
     let mut bars: Vec<(u64, Option<NodeId>)> = vec![(0, None); width as usize];
     for block in &state.blocks {
         let Some(since) = block.applied_unix_ms.checked_sub(start) else { continue };
-        if let Some((height, builder)) = bars.get_mut((since * width / WINDOW_MS) as usize) {
+        if let Some((height, builder)) = bars.get_mut((since * width / TIMELINE_WINDOW_MS) as usize)
+        {
             // Add one, so that an empty block is visible too.
             *height += 1 + 8 * block.transaction_count;
             *builder = block.builder_id;
@@ -150,7 +153,7 @@ fn draw_timeline(frame: &mut Frame<'_>, state: &WatchState, area: Rect) {
     }
     let bar = |(height, builder): &(u64, _)| {
         let height = (*height > 0).then_some(*height);
-        SparklineBar::from(height).style(Style::from(colour(*builder)))
+        SparklineBar::from(height).style(Style::from(member_colour(*builder)))
     };
     let [chart, caption] =
         Layout::vertical([Constraint::Length(4), Constraint::Length(2)]).areas(area);
@@ -164,25 +167,30 @@ fn stage_table(report: &ClusterReport) -> Table<'static> {
         let stages = nodes().flat_map(|node| &node.stages).filter(|stage| stage.stage == *key);
         // Clients may send to any member, so show the busiest one.
         let Some(stage) = stages.max_by_key(|stage| stage.count) else {
-            return Row::new([Cell::from(*name), align_right(dash()), align_right(dash())]).dim();
+            return Row::new([
+                Cell::from(*name),
+                align_right(missing_value_placeholder()),
+                align_right(missing_value_placeholder()),
+            ])
+            .dim();
         };
         Row::new([
             Cell::from(*name),
-            align_right(span(stage.p50_us)),
-            align_right(span(stage.p99_us)),
+            align_right(format_microseconds(stage.p50_us)),
+            align_right(format_microseconds(stage.p99_us)),
         ])
     };
     let titles = ["stage", "median", "99 %"].map(|title| align_right(title.to_owned()));
-    Table::new(STAGES.iter().map(row), [10, 7, 7]).header(Row::new(titles).dim())
+    Table::new(PIPELINE_STAGE_LABELS.iter().map(row), [10, 7, 7]).header(Row::new(titles).dim())
 }
 
 /// Returns the panel that lists recent leader changes, followed by the latest blocks.
-fn events(state: &WatchState, area: Rect) -> Paragraph<'static> {
+fn elections_and_blocks_panel(state: &DashboardState, area: Rect) -> Paragraph<'static> {
     let mut lines = Vec::new();
     for election in state.report.elections.iter().rev().take(3) {
         let Some(from) = election.from else { continue };
         let gap = match election.block_gap_ms {
-            Some(gap) => format!("{} without blocks", span(gap * 1000)),
+            Some(gap) => format!("{} without blocks", format_microseconds(gap * 1000)),
             None => "no block since".to_owned(),
         };
         let change = format!("node {from} → node {}, term {}: ", election.to, election.term);
@@ -206,12 +214,12 @@ fn block_lines(block: &BlockReport, width: u16) -> Vec<Line<'static>> {
     let parts = block.build.iter().flat_map(|build| &build.parts);
     for part in parts {
         let text = format!("{}:{} ", part.node_id, part.transaction_count);
-        spans.push(Span::styled(text, colour(Some(part.node_id))));
+        spans.push(Span::styled(text, member_colour(Some(part.node_id))));
     }
     if spans.len() == 1
         && let Some(builder) = block.builder_id
     {
-        spans.push(Span::styled(format!("node {builder}"), colour(Some(builder))));
+        spans.push(Span::styled(format!("node {builder}"), member_colour(Some(builder))));
     }
     let indent = Span::raw(" ".repeat(spans[0].width()));
     let mut lines = vec![Line::from(spans.remove(0))];
@@ -228,11 +236,11 @@ fn align_right(text: String) -> Cell<'static> {
     Cell::from(Line::from(text).right_aligned())
 }
 
-fn dash() -> String {
+fn missing_value_placeholder() -> String {
     "-".to_owned()
 }
 
-fn abbreviate(value: u64) -> String {
+fn abbreviate_number(value: u64) -> String {
     match value {
         0..10_000 => value.to_string(),
         10_000..1_000_000 => format!("{:.1}k", value as f64 / 1e3),
@@ -242,7 +250,7 @@ fn abbreviate(value: u64) -> String {
 }
 
 /// Formats a duration given in microseconds, in a suitable unit.
-fn span(us: u64) -> String {
+fn format_microseconds(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} µs"),
         1_000..10_000 => format!("{:.1} ms", us as f64 / 1e3),

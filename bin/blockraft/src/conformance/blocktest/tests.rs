@@ -1,17 +1,17 @@
 //! Checks that importing the suites' blocks into a data directory gives the same head and the same
 //! rejections as importing them in memory.
 
-use super::{BlockTest, TestBlock, genesis_of};
+use super::{BlockchainTestFixture, FixtureBlock, test_genesis};
 use alloy_primitives::B256;
-use blockraft_node::import::{MemoryChain, StoredChain, Workers};
+use blockraft_node::import::{DataDirChainImporter, ImportParallelism, InMemoryChainImporter};
 use blockraft_primitives::{ClusterGenesis, StateReader};
-use blockraft_storage::{Identity, Store};
+use blockraft_storage::{NodeIdentity, Store};
 use blockraft_test_support::packs;
 use std::{collections::BTreeMap, path::Path};
 
-/// One in every `STEP` tests is run, starting at index `SEED`.
-const STEP: usize = 19;
-const SEED: usize = 4;
+/// One in every `SAMPLE_INTERVAL` tests is run, starting at index `SAMPLE_OFFSET`.
+const SAMPLE_INTERVAL: usize = 19;
+const SAMPLE_OFFSET: usize = 4;
 
 #[test]
 fn on_disk_and_in_memory_block_test_runners_choose_the_same_canonical_chain() {
@@ -19,28 +19,29 @@ fn on_disk_and_in_memory_block_test_runners_choose_the_same_canonical_chain() {
     let Some(tests) = block_tests() else { return };
     // Select every test with competing branches, because those are the most error-prone.
     let chosen = tests.iter().enumerate().filter(|(index, (_, test))| {
-        index % STEP == SEED || (test.blocks.len() < 60 && has_branches(test))
+        index % SAMPLE_INTERVAL == SAMPLE_OFFSET || (test.blocks.len() < 60 && has_branches(test))
     });
     let mut count = 0;
     for (index, (name, test)) in chosen {
         println!("{name}");
-        check(test, &dir.path().join(index.to_string()));
+        assert_disk_matches_memory(test, &dir.path().join(index.to_string()));
         count += 1;
     }
     assert!(count > 40, "only {count} tests were run");
 }
 
 /// Returns all blockchain tests of the `ethereum/tests` suite, by name.
-fn block_tests() -> Option<BTreeMap<String, BlockTest>> {
+fn block_tests() -> Option<BTreeMap<String, BlockchainTestFixture>> {
     let is_test = |name: &str| name.contains("/BlockchainTests/") && name.ends_with(".json");
-    let files = packs::files("ethereum-tests.tar.zst", is_test)?;
-    let parse = |(_, text): packs::PackedFile| serde_json::from_slice::<BTreeMap<_, _>>(&text).ok();
+    let files = packs::stream_suite_files("ethereum-tests.tar.zst", is_test)?;
+    let parse =
+        |(_, text): packs::TestSuiteFile| serde_json::from_slice::<BTreeMap<_, _>>(&text).ok();
     Some(files.filter_map(parse).flatten().collect())
 }
 
 /// Returns whether two blocks of the test have the same parent.
-fn has_branches(test: &BlockTest) -> bool {
-    let parent = |block: &TestBlock| {
+fn has_branches(test: &BlockchainTestFixture) -> bool {
+    let parent = |block: &FixtureBlock| {
         let mut rlp = block.rlp.as_ref();
         alloy_rlp::Header::decode(&mut rlp).ok()?;
         alloy_rlp::Header::decode(&mut rlp).ok()?;
@@ -53,15 +54,17 @@ fn has_branches(test: &BlockTest) -> bool {
     unique.len() < parents.len()
 }
 
-fn check(test: &BlockTest, datadir: &Path) {
-    let genesis = ClusterGenesis::new(genesis_of(test).unwrap()).unwrap();
-    let mut memory = MemoryChain::new(&genesis, Workers { executors: 1, threads: 1 }).unwrap();
-    let identity = Identity { cluster_id: B256::ZERO, node_id: 1 };
-    blockraft_storage::init(datadir, &genesis, &identity).unwrap();
+fn assert_disk_matches_memory(test: &BlockchainTestFixture, datadir: &Path) {
+    let genesis = ClusterGenesis::new(test_genesis(test).unwrap()).unwrap();
+    let mut memory =
+        InMemoryChainImporter::new(&genesis, ImportParallelism { executors: 1, threads: 1 })
+            .unwrap();
+    let identity = NodeIdentity { cluster_id: B256::ZERO, node_id: 1 };
+    blockraft_storage::init_datadir(datadir, &genesis, &identity).unwrap();
     let open = || {
         let store = Store::open(datadir).unwrap();
-        let workers = Workers { executors: 2, threads: 1 };
-        (StoredChain::open(store.clone(), &genesis, workers, Some(1)).unwrap(), store)
+        let workers = ImportParallelism { executors: 2, threads: 1 };
+        (DataDirChainImporter::open(store.clone(), &genesis, workers, Some(1)).unwrap(), store)
     };
     let (mut stored, store) = open();
     for (index, block) in test.blocks.iter().enumerate() {
@@ -71,13 +74,13 @@ fn check(test: &BlockTest, datadir: &Path) {
         assert_eq!(stored.head().hash(), memory.head().hash(), "after block {index}");
     }
     // Persist everything and read it back.
-    while store.backlog().blocks > 0 {
+    while store.unpersisted_backlog().block_count > 0 {
         store.persist().unwrap();
     }
     drop((stored, store));
     let (stored, store) = open();
     assert_eq!(stored.head(), memory.head());
-    let view = store.view(stored.head().number).unwrap();
+    let view = store.state_view(stored.head().number).unwrap();
     for (address, account) in &memory.state().accounts {
         assert_eq!(view.account(*address).unwrap().as_ref(), Some(account), "{address}");
     }

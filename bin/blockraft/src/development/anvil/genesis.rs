@@ -2,9 +2,9 @@
 
 use crate::{
     accounts::DevAccount,
-    cli::{AnvilArgs, ChainArgs},
+    cli::{AnvilArgs, DevChainArgs},
     commands::init,
-    development::{fork::Fork, hardforks::set_forks},
+    development::{fork::ForkedChain, hardforks::activate_hardforks_up_to},
     system::text_file,
 };
 use alloy_genesis::Genesis;
@@ -12,35 +12,36 @@ use alloy_primitives::{Address, B256, U64, U256, address};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
 use blockraft_primitives::{
-    AnvilOptions, ClusterGenesis, ClusterOptions, Dialect, Hardfork, decode_text, fork_keys,
+    AnvilOptions, ClientDialect, ClusterGenesis, ClusterOptions, Hardfork, decode_text,
+    schedulable_hardfork_keys,
 };
-use blockraft_rpc::IndexedState;
+use blockraft_rpc::IndexedStateDump;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 use std::{collections::BTreeMap, fs, path::Path, time::SystemTime};
 
 /// anvil's default chain id, which differs from that of `dev`.
-const CHAIN_ID: u64 = 31337;
+const ANVIL_CHAIN_ID: u64 = 31337;
 /// anvil's default block gas limit, which differs from that of `dev`.
-const GAS_LIMIT: u64 = 30_000_000;
+const ANVIL_GAS_LIMIT: u64 = 30_000_000;
 /// The block gas limit with `--disable-block-gas-limit`: the largest integer that is exact in
 /// JavaScript.
-const GAS_LIMIT_DISABLED: u64 = (1 << 53) - 1;
+const UNLIMITED_BLOCK_GAS: u64 = (1 << 53) - 1;
 const CREATE2_DEPLOYER: Address = address!("4e59b44847b379578588920ca78fbf26c0b4956c");
 
 /// A JSON object with unparsed values, because a balance may be too large for a `serde_json`
 /// number.
-type Object = BTreeMap<String, Box<RawValue>>;
+type RawJsonObject = BTreeMap<String, Box<RawValue>>;
 
 /// Builds the genesis that the flags describe. It takes its timestamp from the `saved` state, if
 /// any, so that the saved blocks keep their hashes.
-pub(super) async fn build_on(
+pub(super) async fn build_anvil_genesis(
     args: &AnvilArgs,
     accounts: &[DevAccount],
-    saved: Option<&IndexedState>,
-    fork: Option<&Fork>,
+    saved: Option<&IndexedStateDump>,
+    fork: Option<&ForkedChain>,
 ) -> anyhow::Result<ClusterGenesis> {
-    let mut built_in = built_in()?;
+    let mut built_in = built_in_genesis()?;
     // Remove the built-in funded accounts, which belong to `dev`.
     built_in.alloc.retain(|_, account| account.code.is_some() && fork.is_none());
     if args.disable_default_create2_deployer {
@@ -50,14 +51,14 @@ pub(super) async fn build_on(
         built_in.alloc.entry(account.address).or_default().balance = args.balance;
     }
     let mut genesis = match &args.init {
-        Some(path) => read(path, built_in).with_context(|| path.display().to_string())?,
+        Some(path) => read_init_file(path, built_in).with_context(|| path.display().to_string())?,
         None => Genesis { timestamp: unix_seconds(), ..built_in },
     };
     for (address, balance) in &args.fund_accounts {
         genesis.alloc.entry(*address).or_default().balance = *balance;
     }
     genesis.timestamp =
-        saved.and_then(IndexedState::genesis_timestamp).unwrap_or(genesis.timestamp);
+        saved.and_then(IndexedStateDump::genesis_timestamp).unwrap_or(genesis.timestamp);
     genesis.number = args.number.or(genesis.number);
     if let Some(newest) = args.hardfork.0
         && args.init.is_none()
@@ -68,37 +69,37 @@ pub(super) async fn build_on(
             .zip(newest.blob_params())
             .is_some_and(|(state, blobs)| state.has_lower_blob_target(blobs));
         if !has_earlier_limits {
-            init::add_blob_limits(&mut genesis.config, newest);
+            init::add_default_blob_limits(&mut genesis.config, newest);
         }
     }
     let newest = args.hardfork.0.or_else(|| fork.map(|fork| fork.hardfork));
     if let Some((fork, newest)) = fork.zip(newest) {
-        fork.set_header(&mut genesis);
-        if !(1..=GAS_LIMIT_DISABLED).contains(&genesis.gas_limit) {
-            genesis.gas_limit = GAS_LIMIT_DISABLED;
+        fork.copy_header_to_genesis(&mut genesis);
+        if !(1..=UNLIMITED_BLOCK_GAS).contains(&genesis.gas_limit) {
+            genesis.gas_limit = UNLIMITED_BLOCK_GAS;
         }
-        fork.complete_accounts(&mut genesis.alloc, accounts, newest).await?;
+        fork.complete_genesis_accounts(&mut genesis.alloc, accounts, newest).await?;
     }
     genesis.timestamp = args.timestamp.unwrap_or(genesis.timestamp);
     genesis.config.chain_id = args.chain_id.unwrap_or(genesis.config.chain_id);
     genesis.base_fee_per_gas =
         args.block_base_fee_per_gas.map(u128::from).or(genesis.base_fee_per_gas);
     let gas_limit =
-        args.gas_limit.or_else(|| args.disable_block_gas_limit.then_some(GAS_LIMIT_DISABLED));
+        args.gas_limit.or_else(|| args.disable_block_gas_limit.then_some(UNLIMITED_BLOCK_GAS));
     genesis.gas_limit = gas_limit.unwrap_or(genesis.gas_limit);
     if let Some(newest) = newest {
-        set_forks(&mut genesis.config, newest);
+        activate_hardforks_up_to(&mut genesis.config, newest);
     }
     let extra = &mut genesis.config.extra_fields;
     let file_options: ClusterOptions =
         extra.get_deserialized("blockraft").transpose()?.unwrap_or_default();
     let mut options = ClusterOptions {
         gas_limit: gas_limit.or(file_options.gas_limit),
-        ..options(args, file_options)
+        ..cluster_options(args, file_options)
     };
-    options.fork = fork.map(Fork::forked_block);
+    options.fork = fork.map(ForkedChain::forked_block);
     if fork.is_some()
-        && let Dialect::Anvil(anvil) = &mut options.dialect
+        && let ClientDialect::Anvil(anvil) = &mut options.dialect
         && anvil.slots_in_an_epoch == AnvilOptions::default().slots_in_an_epoch
     {
         anvil.slots_in_an_epoch = 0;
@@ -108,20 +109,20 @@ pub(super) async fn build_on(
 }
 
 /// Returns the genesis of `dev` with anvil's chain id and gas limit.
-fn built_in() -> anyhow::Result<Genesis> {
-    let chain = ChainArgs { chain_id: Some(CHAIN_ID), ..ChainArgs::default() };
+fn built_in_genesis() -> anyhow::Result<Genesis> {
+    let chain = DevChainArgs { chain_id: Some(ANVIL_CHAIN_ID), ..DevChainArgs::default() };
     let genesis = init::development_genesis(&chain, &[], None)?.to_genesis();
-    Ok(Genesis { gas_limit: GAS_LIMIT, ..genesis })
+    Ok(Genesis { gas_limit: ANVIL_GAS_LIMIT, ..genesis })
 }
 
 /// Returns the options of a genesis file, overridden by the flags.
-fn options(args: &AnvilArgs, file_options: ClusterOptions) -> ClusterOptions {
+fn cluster_options(args: &AnvilArgs, file_options: ClusterOptions) -> ClusterOptions {
     let interval_ms = args.block_time.map_or(0, |time| time.0);
     let code_size_limit =
         args.code_size_limit.or_else(|| args.disable_code_size_limit.then_some(u32::MAX));
     ClusterOptions {
         development: true,
-        dialect: Dialect::Anvil(AnvilOptions {
+        dialect: ClientDialect::Anvil(AnvilOptions {
             slots_in_an_epoch: args.slots_in_an_epoch,
             gas_price: args.gas_price,
             price_has_tip: !args.disable_min_priority_fee,
@@ -143,30 +144,32 @@ fn options(args: &AnvilArgs, file_options: ClusterOptions) -> ClusterOptions {
 /// Reads the file of `--init`, with defaults from the built-in genesis. As on anvil, every key is
 /// optional and the latest hardfork applies: the file's hardfork schedule is used only if it
 /// includes that hardfork.
-fn read(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
+fn read_init_file(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
     let bytes = fs::read(path).context("cannot read the genesis file")?;
-    let mut file: Object =
+    let mut file: RawJsonObject =
         serde_json::from_str(&decode_text(&bytes)?).context("invalid genesis file")?;
-    let config = take(&mut file, "config").map(|raw| serde_json::from_str(raw.get()));
-    let mut config: Object = config
+    let config =
+        remove_key_ignore_case(&mut file, "config").map(|raw| serde_json::from_str(raw.get()));
+    let mut config: RawJsonObject = config
         .transpose()
         .context("invalid genesis file: cannot parse `config`")?
         .unwrap_or_default();
-    if !Hardfork::DEFAULT.keys().iter().all(|key| has(&config, key.name)) {
-        let rules: Object = serde_json::from_str(&serde_json::to_string(&built_in.config)?)?;
+    if !Hardfork::DEFAULT.activation_keys().iter().all(|key| has_key_ignore_case(&config, key.name))
+    {
+        let rules: RawJsonObject = serde_json::from_str(&serde_json::to_string(&built_in.config)?)?;
         let rules = rules.into_iter().filter(|(key, _)| key != "chainId" && key != "blockraft");
-        fork_keys().for_each(|key| drop(take(&mut config, key)));
+        schedulable_hardfork_keys().for_each(|key| drop(remove_key_ignore_case(&mut config, key)));
         for (key, value) in rules {
-            take(&mut config, &key);
+            remove_key_ignore_case(&mut config, &key);
             config.insert(key, value);
         }
     }
-    insert_default(&mut config, "chainId", CHAIN_ID)?;
-    insert_default(&mut file, "gasLimit", GAS_LIMIT)?;
+    insert_default(&mut config, "chainId", ANVIL_CHAIN_ID)?;
+    insert_default(&mut file, "gasLimit", ANVIL_GAS_LIMIT)?;
     file.insert("config".to_owned(), to_raw_value(&config)?);
     // Only a development chain may begin above block 0, and the file is not marked as one yet.
-    let number =
-        take(&mut file, "number").map(|raw| serde_json::from_str::<Option<U64>>(raw.get()));
+    let number = remove_key_ignore_case(&mut file, "number")
+        .map(|raw| serde_json::from_str::<Option<U64>>(raw.get()));
     let number =
         number.transpose().context("invalid genesis file: cannot parse `number`")?.flatten();
     let mut genesis = ClusterGenesis::from_file(&serde_json::to_vec(&file)?[..])?.to_genesis();
@@ -178,23 +181,24 @@ fn read(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
 }
 
 /// Returns the accounts that have a `secretKey` in the file of `--init`, except the `known` ones.
-pub(super) fn accounts_with_keys(
+pub(super) fn read_init_file_signers(
     args: &AnvilArgs,
     known: &[DevAccount],
 ) -> anyhow::Result<Vec<DevAccount>> {
     #[derive(Deserialize)]
-    struct File {
+    struct GenesisSecretKeys {
         #[serde(alias = "Alloc")]
-        alloc: Option<BTreeMap<String, Entry>>,
+        alloc: Option<BTreeMap<String, AccountSecretKey>>,
     }
     #[derive(Deserialize)]
-    struct Entry {
+    struct AccountSecretKey {
         #[serde(rename = "secretKey")]
         secret_key: Option<B256>,
     }
     let Some(path) = &args.init else { return Ok(Vec::new()) };
     let invalid = || format!("{}: invalid `secretKey`", path.display());
-    let file: File = serde_json::from_str(&text_file::read(path)?).with_context(invalid)?;
+    let file: GenesisSecretKeys =
+        serde_json::from_str(&text_file::read_text_file(path)?).with_context(invalid)?;
     let mut accounts = Vec::new();
     for private_key in file.alloc.into_iter().flatten().filter_map(|(_, entry)| entry.secret_key) {
         let address = PrivateKeySigner::from_bytes(&private_key).with_context(invalid)?.address();
@@ -206,18 +210,18 @@ pub(super) fn accounts_with_keys(
 }
 
 /// Removes a key from a JSON object, ignoring case, and returns its value.
-fn take(object: &mut Object, key: &str) -> Option<Box<RawValue>> {
+fn remove_key_ignore_case(object: &mut RawJsonObject, key: &str) -> Option<Box<RawValue>> {
     let found = object.keys().find(|found| found.eq_ignore_ascii_case(key))?.clone();
     object.remove(&found)
 }
 
-fn has(object: &Object, key: &str) -> bool {
+fn has_key_ignore_case(object: &RawJsonObject, key: &str) -> bool {
     object.iter().any(|(found, value)| found.eq_ignore_ascii_case(key) && value.get() != "null")
 }
 
-fn insert_default(object: &mut Object, key: &str, value: u64) -> serde_json::Result<()> {
-    if !has(object, key) {
-        take(object, key);
+fn insert_default(object: &mut RawJsonObject, key: &str, value: u64) -> serde_json::Result<()> {
+    if !has_key_ignore_case(object, key) {
+        remove_key_ignore_case(object, key);
         object.insert(key.to_owned(), to_raw_value(&value)?);
     }
     Ok(())
@@ -231,17 +235,18 @@ fn unix_seconds() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::{Cli, Command};
+    use crate::cli::{Cli, CliCommand};
     use clap::Parser;
 
     fn genesis_of(file: &str, flags: &[&str]) -> ClusterGenesis {
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         fs::write(&path, file).unwrap();
         let command = ["blockraft", "anvil", "--init", path.to_str().unwrap()];
-        let Command::Anvil(args) = Cli::parse_from([&command[..], flags].concat()).command else {
+        let CliCommand::Anvil(args) = Cli::parse_from([&command[..], flags].concat()).command
+        else {
             panic!("another command");
         };
-        futures::executor::block_on(build_on(&args, &[], None, None)).unwrap()
+        futures::executor::block_on(build_anvil_genesis(&args, &[], None, None)).unwrap()
     }
 
     #[test]
@@ -250,16 +255,16 @@ mod tests {
         let amsterdam = include_str!("../../../../../genesis/dev.json")
             .replace(r#""osakaTime": 0"#, r#""osakaTime": 0, "amsterdamTime": 0"#);
         let rows: [(&str, &[&str], _); 6] = [
-            ("\u{feff}{}", &[], (F::Osaka, CHAIN_ID)),
+            ("\u{feff}{}", &[], (F::Osaka, ANVIL_CHAIN_ID)),
             (r#"{"config": {"chainId": 5}}"#, &[], (F::Osaka, 5)),
             (r#"{"Config": {"ShanghaiTime": 9}}"#, &["--chain", "7"], (F::Osaka, 7)),
-            (r#"{"config": {}}"#, &["--hardfork", "cancun"], (F::Cancun, CHAIN_ID)),
-            ("{}", &["--hardfork", "berlin"], (F::Berlin, CHAIN_ID)),
+            (r#"{"config": {}}"#, &["--hardfork", "cancun"], (F::Cancun, ANVIL_CHAIN_ID)),
+            ("{}", &["--hardfork", "berlin"], (F::Berlin, ANVIL_CHAIN_ID)),
             (&amsterdam, &[], (F::Amsterdam, 1337)),
         ];
         for (file, flags, expected) in rows {
             let genesis = genesis_of(file, flags);
-            let got = (genesis.spec.fork_of(&genesis.header), genesis.spec.chain_id);
+            let got = (genesis.spec.active_hardfork(&genesis.header), genesis.spec.chain_id);
             assert_eq!(got, expected, "{flags:?}");
             assert!(genesis.accounts.get(CREATE2_DEPLOYER).is_some());
         }
@@ -275,8 +280,10 @@ mod tests {
     #[test]
     fn kzg_setup_is_preloaded_on_every_chain_except_anvil() {
         assert!(blockraft_primitives::ChainRules::default().preloads_trusted_setup);
-        let settings =
-            blockraft_primitives::Settings::new(&genesis_of("{}", &[]), Default::default());
+        let settings = blockraft_primitives::ReplicatedSettings::new(
+            &genesis_of("{}", &[]),
+            Default::default(),
+        );
         assert!(!settings.unwrap().spec().rules().preloads_trusted_setup);
     }
 

@@ -4,43 +4,43 @@
 use super::genesis;
 use crate::{
     accounts::DevAccount,
-    cli::{AnvilArgs, check_not_own},
-    development::fork::Fork,
+    cli::{AnvilArgs, ensure_no_url_points_to_self},
+    development::fork::ForkedChain,
 };
 use anyhow::{Context, ensure};
 use blockraft_api::{BackendError, ForkOpener, ForkTarget, async_trait};
-use blockraft_upstream::{Base, EndpointUrl, Upstream};
+use blockraft_upstream::{EndpointUrl, ForkBackend, UpstreamClient};
 use std::{net::SocketAddr, sync::Arc};
 
 #[derive(Debug)]
-pub(super) struct Opener {
+pub(super) struct AnvilForkOpener {
     pub(super) args: Arc<AnvilArgs>,
     pub(super) accounts: Vec<DevAccount>,
     /// This node's RPC address.
-    pub(super) address: SocketAddr,
+    pub(super) local_addr: SocketAddr,
 }
 
-impl Opener {
-    fn connect(&self, url: &str) -> anyhow::Result<Arc<Upstream>> {
+impl AnvilForkOpener {
+    fn connect(&self, url: &str) -> anyhow::Result<Arc<UpstreamClient>> {
         let url: EndpointUrl = url.parse()?;
         ensure!(url.ipc_path().is_none(), "a request cannot name an IPC socket: use --fork-url");
         let urls = vec![url];
-        check_not_own(&urls, self.address)?;
-        let mut options = self.args.fork.upstream.options();
+        ensure_no_url_points_to_self(&urls, self.local_addr)?;
+        let mut options = self.args.fork.upstream.to_options();
         // The headers contain the API key for the provider of `--fork-url`, and a request could
         // name any host.
         options.headers.clear();
-        Ok(Arc::new(Upstream::new(urls, options)?))
+        Ok(Arc::new(UpstreamClient::new(urls, options)?))
     }
 
-    async fn chain(
+    async fn open_chain(
         &self,
         target: Option<ForkTarget>,
-        current_backend: Option<Base>,
-    ) -> anyhow::Result<(String, Option<Base>)> {
+        current_backend: Option<ForkBackend>,
+    ) -> anyhow::Result<(String, Option<ForkBackend>)> {
         let mut fork = None;
         if let Some(ForkTarget { url, number }) = target {
-            let matches_url = |upstream: &Arc<Upstream>| {
+            let matches_url = |upstream: &Arc<UpstreamClient>| {
                 url.as_ref().is_none_or(|url| {
                     url.parse().is_ok_and(|url| upstream.urls().any(|known| *known == url))
                 })
@@ -51,27 +51,27 @@ impl Opener {
                     self.connect(&url.context("this chain is no fork yet: give `jsonRpcUrl`")?)?
                 }
             };
-            fork = Some(Fork::at(&self.args.fork, upstream, number).await?);
+            fork = Some(ForkedChain::open_for_reset(&self.args.fork, upstream, number).await?);
         }
         let mut json = Vec::new();
-        genesis::build_on(&self.args, &self.accounts, None, fork.as_ref())
+        genesis::build_anvil_genesis(&self.args, &self.accounts, None, fork.as_ref())
             .await?
             .write_json(&mut json)?;
-        Ok((String::from_utf8(json)?, fork.map(|fork| fork.base)))
+        Ok((String::from_utf8(json)?, fork.map(|fork| fork.backend)))
     }
 }
 
 #[async_trait]
-impl ForkOpener for Opener {
+impl ForkOpener for AnvilForkOpener {
     async fn open(
         &self,
         target: Option<ForkTarget>,
-        current_backend: Option<Base>,
-    ) -> Result<(String, Option<Base>), BackendError> {
-        self.chain(target, current_backend).await.map_err(Into::into)
+        current_backend: Option<ForkBackend>,
+    ) -> Result<(String, Option<ForkBackend>), BackendError> {
+        self.open_chain(target, current_backend).await.map_err(Into::into)
     }
 
-    fn upstream(&self, url: &str) -> Result<Arc<Upstream>, BackendError> {
+    fn upstream_client(&self, url: &str) -> Result<Arc<UpstreamClient>, BackendError> {
         self.connect(url).map_err(Into::into)
     }
 }

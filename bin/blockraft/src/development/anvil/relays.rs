@@ -21,27 +21,30 @@ use tokio::{
 use tokio_util::compat::TokioAsyncReadCompatExt;
 
 /// The delay after a failed `accept`, for example when file descriptors are exhausted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A future that serves an additional listener for as long as it is polled.
-pub(super) type Relay = BoxFuture<'static, Infallible>;
+pub(super) type ExtraListenerFuture = BoxFuture<'static, Infallible>;
 
 /// Listens at another address, and passes its connections to the RPC port.
-pub(super) async fn tcp(host: IpAddr, rpc_addr: SocketAddr) -> anyhow::Result<Relay> {
+pub(super) async fn listen_tcp(
+    host: IpAddr,
+    rpc_addr: SocketAddr,
+) -> anyhow::Result<ExtraListenerFuture> {
     let address = SocketAddr::new(host, rpc_addr.port());
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
     let accepted = futures::stream::poll_fn(move |cx| listener.poll_accept(cx).map(Some));
-    Ok(Box::pin(serve(accepted, move |(mut client, _): (TcpStream, _)| async move {
+    Ok(Box::pin(accept_connections(accepted, move |(mut client, _): (TcpStream, _)| async move {
         client.set_nodelay(true)?;
-        tokio::io::copy_bidirectional(&mut client, &mut connect(rpc_addr).await?).await?;
+        tokio::io::copy_bidirectional(&mut client, &mut connect_to_rpc(rpc_addr).await?).await?;
         Ok(())
     })))
 }
 
 /// Listens at a Unix socket, and passes the messages of each connection through a WebSocket of the
 /// RPC port.
-pub(super) fn ipc(path: &Path, rpc_addr: SocketAddr) -> anyhow::Result<Relay> {
+pub(super) fn listen_ipc(path: &Path, rpc_addr: SocketAddr) -> anyhow::Result<ExtraListenerFuture> {
     let is_socket = fs::metadata(path).is_ok_and(|found| found.file_type().is_socket());
     if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
         // Remove the socket that a killed process left. If that fails, binding reports the error.
@@ -50,10 +53,12 @@ pub(super) fn ipc(path: &Path, rpc_addr: SocketAddr) -> anyhow::Result<Relay> {
     let listener = UnixListener::bind(path);
     let listener = listener.with_context(|| format!("cannot listen on {}", path.display()))?;
     let accepted = futures::stream::poll_fn(move |cx| listener.poll_accept(cx).map(Some));
-    Ok(Box::pin(serve(accepted, move |(client, _)| pass_messages(client, rpc_addr))))
+    Ok(Box::pin(accept_connections(accepted, move |(client, _)| {
+        relay_ipc_messages(client, rpc_addr)
+    })))
 }
 
-async fn serve<C, F: Future<Output = anyhow::Result<()>>>(
+async fn accept_connections<C, F: Future<Output = anyhow::Result<()>>>(
     mut accepted: impl futures::Stream<Item = io::Result<C>> + Unpin,
     relay: impl Fn(C) -> F,
 ) -> Infallible {
@@ -62,7 +67,7 @@ async fn serve<C, F: Future<Output = anyhow::Result<()>>>(
         tokio::select! {
             Some(client) = accepted.next() => match client {
                 Ok(client) => connections.push(relay(client)),
-                Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+                Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
             },
             Some(ended) = connections.next() => if let Err(error) = ended {
                 tracing::debug!(%error, "a relayed RPC connection closed with an error");
@@ -71,7 +76,7 @@ async fn serve<C, F: Future<Output = anyhow::Result<()>>>(
     }
 }
 
-async fn connect(rpc_addr: SocketAddr) -> io::Result<TcpStream> {
+async fn connect_to_rpc(rpc_addr: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(rpc_addr).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -79,8 +84,8 @@ async fn connect(rpc_addr: SocketAddr) -> io::Result<TcpStream> {
 
 /// Relays an IPC client's messages over a WebSocket to the RPC port. Requests are concatenated JSON
 /// values, and each response is a line.
-async fn pass_messages(client: UnixStream, rpc_addr: SocketAddr) -> anyhow::Result<()> {
-    let mut handshake = Client::new(connect(rpc_addr).await?.compat(), "localhost", "/");
+async fn relay_ipc_messages(client: UnixStream, rpc_addr: SocketAddr) -> anyhow::Result<()> {
+    let mut handshake = Client::new(connect_to_rpc(rpc_addr).await?.compat(), "localhost", "/");
     let response = handshake.handshake().await?;
     anyhow::ensure!(
         matches!(response, ServerResponse::Accepted { .. }),
@@ -98,7 +103,7 @@ async fn pass_messages(client: UnixStream, rpc_addr: SocketAddr) -> anyhow::Resu
             if !matches!(buffer.trim_ascii_end().last(), Some(b'}' | b']')) {
                 continue;
             }
-            for request in take_values(&mut buffer)? {
+            for request in take_complete_json_values(&mut buffer)? {
                 sender.send_text(request.get()).await?;
             }
             sender.flush().await?;
@@ -123,7 +128,7 @@ async fn pass_messages(client: UnixStream, rpc_addr: SocketAddr) -> anyhow::Resu
 }
 
 /// Removes the complete JSON values from the front of a buffer.
-fn take_values(buffer: &mut Vec<u8>) -> serde_json::Result<Vec<Box<RawValue>>> {
+fn take_complete_json_values(buffer: &mut Vec<u8>) -> serde_json::Result<Vec<Box<RawValue>>> {
     let mut stream = serde_json::Deserializer::from_slice(buffer).into_iter();
     let is_complete = |value: &serde_json::Result<_>| !value.as_ref().is_err_and(|e| e.is_eof());
     let values = stream.by_ref().take_while(is_complete).collect();
@@ -139,9 +144,9 @@ mod tests {
     #[test]
     fn ipc_stream_is_split_at_json_value_boundaries() {
         let mut buffer = b"{\"a\":\"}\"}\n[1] {\"b\":{}".to_vec();
-        let values = take_values(&mut buffer).unwrap();
+        let values = take_complete_json_values(&mut buffer).unwrap();
         assert_eq!(values.iter().map(|v| v.get()).collect::<Vec<_>>(), [r#"{"a":"}"}"#, "[1]"]);
         assert_eq!(buffer.trim_ascii(), br#"{"b":{}"#);
-        assert!(take_values(&mut b"}".to_vec()).is_err());
+        assert!(take_complete_json_values(&mut b"}".to_vec()).is_err());
     }
 }

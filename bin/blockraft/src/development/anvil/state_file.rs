@@ -7,7 +7,7 @@ use crate::{
 };
 use anyhow::Context;
 use blockraft_primitives::decode_text;
-use blockraft_rpc::{IndexedState, SavedStates};
+use blockraft_rpc::{IndexedStateDump, StateFileHandle};
 use flate2::read::GzDecoder;
 use std::{
     fs::{self, File, OpenOptions},
@@ -18,25 +18,26 @@ use std::{
 };
 
 /// The name of the state file if a flag names a folder.
-const STATE_FILE: &str = "state.json";
+const STATE_FILE_NAME: &str = "state.json";
 /// The number of attempts to save the state at shutdown. An attempt fails if a client unwinds
 /// blocks meanwhile.
-const LAST_SAVE_ATTEMPT_COUNT: usize = 3;
+const FINAL_SAVE_ATTEMPT_COUNT: usize = 3;
 
 /// A state file that has been indexed.
-pub(super) struct StateFile {
+pub(super) struct AnvilStateFile {
     path: PathBuf,
-    state: IndexedState,
+    state: IndexedStateDump,
 }
 
-impl StateFile {
+impl AnvilStateFile {
     /// Reads the state that the flags name, if any. The file of `--state` need not exist yet.
     pub(super) fn read(args: &AnvilArgs) -> anyhow::Result<Option<Self>> {
-        let existing_state = args.state.as_deref().map(file_of).filter(|path| path.exists());
-        let Some(path) = args.load_state.as_deref().map(file_of).or(existing_state) else {
+        let existing_state =
+            args.state.as_deref().map(state_file_path).filter(|path| path.exists());
+        let Some(path) = args.load_state.as_deref().map(state_file_path).or(existing_state) else {
             return Ok(None);
         };
-        let state = File::open(&path).map_err(anyhow::Error::from).and_then(index);
+        let state = File::open(&path).map_err(anyhow::Error::from).and_then(index_state_file);
         Ok(Some(Self {
             state: state.with_context(|| format!("cannot load {}", path.display()))?,
             path,
@@ -44,12 +45,12 @@ impl StateFile {
     }
 
     /// Returns the number of the forked upstream block, if the state was saved from a fork.
-    pub(super) fn forked_block(&self) -> Option<u64> {
+    pub(super) fn forked_block_number(&self) -> Option<u64> {
         self.state.forked_block()
     }
 
     /// Returns the indexed content of the file.
-    pub(super) fn state(&self) -> &IndexedState {
+    pub(super) fn state(&self) -> &IndexedStateDump {
         &self.state
     }
 
@@ -57,7 +58,7 @@ impl StateFile {
     /// so that this file is not overwritten.
     pub(super) async fn load(
         self,
-        states: &SavedStates,
+        states: &StateFileHandle,
         dump_path: &mut Option<PathBuf>,
     ) -> anyhow::Result<()> {
         let Self { path, state } = self;
@@ -67,7 +68,7 @@ impl StateFile {
             |dump_path: &&mut PathBuf| dump_path.canonicalize().ok() == path.canonicalize().ok();
         if let Some(dump_path) = dump_path.as_mut().filter(is_same).filter(|_| !is_complete) {
             dump_path.set_extension("blockraft.json");
-            output::progress(&format!(
+            output::print_progress(&format!(
                 "{} contains history that this node cannot preserve, so it will not be overwritten: the state is saved to {}",
                 path.display(),
                 dump_path.display()
@@ -79,35 +80,36 @@ impl StateFile {
 }
 
 /// Indexes a state in UTF-8 or UTF-16, compressed or not.
-fn index(mut file: File) -> anyhow::Result<IndexedState> {
+fn index_state_file(mut file: File) -> anyhow::Result<IndexedStateDump> {
     if !file.metadata()?.is_file() {
         // A pipe can be read only once.
-        file = spool(file)?;
+        file = spool_to_temp_file(file)?;
     }
-    if first_bytes(&mut file)?.starts_with(&[0x1f, 0x8b]) {
-        file = spool(GzDecoder::new(file)).context("cannot decompress the state dump")?;
+    if peek_magic_bytes(&mut file)?.starts_with(&[0x1f, 0x8b]) {
+        file =
+            spool_to_temp_file(GzDecoder::new(file)).context("cannot decompress the state dump")?;
     }
-    let start = first_bytes(&mut file)?;
+    let start = peek_magic_bytes(&mut file)?;
     if start.iter().any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        return Ok(IndexedState::read(Cursor::new(decode_text(&bytes)?.into_owned()))?);
+        return Ok(IndexedStateDump::read(Cursor::new(decode_text(&bytes)?.into_owned()))?);
     }
     if start == "\u{feff}".as_bytes() {
         file.seek(SeekFrom::Start(start.len() as u64))?;
     }
-    Ok(IndexedState::read(file)?)
+    Ok(IndexedStateDump::read(file)?)
 }
 
 /// Returns the first three bytes of a file, which identify its encoding, and rewinds the file.
-fn first_bytes(file: &mut File) -> io::Result<Vec<u8>> {
+fn peek_magic_bytes(file: &mut File) -> io::Result<Vec<u8>> {
     let mut start = Vec::new();
     (&*file).take(3).read_to_end(&mut start)?;
     file.rewind().map(|()| start)
 }
 
 /// Copies a stream into an unnamed temporary file.
-fn spool(mut stream: impl Read) -> io::Result<File> {
+fn spool_to_temp_file(mut stream: impl Read) -> io::Result<File> {
     let mut file = tempfile::tempfile()?;
     io::copy(&mut stream, &mut file)?;
     file.rewind().map(|()| file)
@@ -115,8 +117,8 @@ fn spool(mut stream: impl Read) -> io::Result<File> {
 
 /// Returns the file that the state is saved to, if any. Fails if it cannot be written, before the
 /// node accepts work.
-pub(super) fn target(args: &AnvilArgs) -> anyhow::Result<Option<PathBuf>> {
-    let dump_path = args.dump_state.as_deref().or(args.state.as_deref()).map(file_of);
+pub(super) fn writable_dump_path(args: &AnvilArgs) -> anyhow::Result<Option<PathBuf>> {
+    let dump_path = args.dump_state.as_deref().or(args.state.as_deref()).map(state_file_path);
     dump_path.as_deref().map_or(Ok(()), check_writable).map(|()| dump_path)
 }
 
@@ -135,39 +137,39 @@ fn check_writable(file: &Path) -> anyhow::Result<()> {
 
 /// Saves the state at intervals while it changes, and a last time when `stop` receives a message.
 /// Blocking.
-pub(super) fn keep_saved(
-    states: &SavedStates,
+pub(super) fn save_state_periodically(
+    states: &StateFileHandle,
     file: &Path,
     interval: Duration,
     stop: &Receiver<()>,
 ) -> anyhow::Result<()> {
     let save = || {
-        let saved = output_file::write_with(file, |out| Ok(states.save(out)?));
+        let saved = output_file::write_output_file_with(file, |out| Ok(states.save(out)?));
         saved.with_context(|| format!("cannot save the state to {}", file.display()))
     };
     let mut saved_version = None;
     loop {
         match stop.recv_timeout(interval) {
             Ok(()) => {
-                return (1..LAST_SAVE_ATTEMPT_COUNT)
+                return (1..FINAL_SAVE_ATTEMPT_COUNT)
                     .fold(save(), |saved, _| saved.or_else(|_| save()));
             }
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
             Err(RecvTimeoutError::Timeout) => {}
         }
-        let version = Some(states.version());
+        let version = Some(states.state_version());
         if version != saved_version {
             match save() {
                 Ok(()) => saved_version = version,
-                Err(error) => output::progress(&format!("{error:#}")),
+                Err(error) => output::print_progress(&format!("{error:#}")),
             }
         }
     }
 }
 
 /// Returns the path of the state file, given either that file or its folder.
-fn file_of(path: &Path) -> PathBuf {
-    if path.is_dir() { path.join(STATE_FILE) } else { path.to_owned() }
+fn state_file_path(path: &Path) -> PathBuf {
+    if path.is_dir() { path.join(STATE_FILE_NAME) } else { path.to_owned() }
 }
 
 #[cfg(test)]
@@ -179,7 +181,7 @@ mod tests {
     #[test]
     fn startup_writability_check_leaves_no_file() {
         let folder = tempfile::tempdir().unwrap();
-        check_writable(&folder.path().join(STATE_FILE)).unwrap();
+        check_writable(&folder.path().join(STATE_FILE_NAME)).unwrap();
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 0);
         let error = check_writable(&folder.path().join("missing/state.json")).unwrap_err();
         assert!(error.to_string().ends_with("missing/state.json"));
@@ -196,7 +198,10 @@ mod tests {
         let marked = format!("\u{feff}{json}");
         let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [json.into_bytes(), marked.into_bytes(), utf16, gzip.finish().unwrap()] {
-            assert_eq!(index(spool(&bytes[..]).unwrap()).unwrap().forked_block(), Some(9));
+            assert_eq!(
+                index_state_file(spool_to_temp_file(&bytes[..]).unwrap()).unwrap().forked_block(),
+                Some(9)
+            );
         }
     }
 }

@@ -1,52 +1,61 @@
 //! The banner for a terminal, which fits 30 lines. Piped output lists every account and node.
 
-use super::{Banner, ClusterBanner, account_lines, block_source, suggested_transfer};
-use crate::{accounts::DEV_MNEMONIC, system::output::shell_word, version::VERSION};
+use super::{
+    DevnetStartupBanner, StartupBanner, account_lines, describe_block_source, suggested_transfer,
+};
+use crate::{accounts::DEV_MNEMONIC, system::output::shell_quote, version::VERSION};
 
-const ACCOUNT_COUNT_MAX: usize = 3;
+const SHOWN_ACCOUNT_COUNT_MAX: usize = 3;
 const NODE_LINE_COUNT_MAX: usize = 5;
 
-pub(super) fn text(banner: &Banner, cluster: Option<&ClusterBanner>) -> String {
+pub(super) fn format_for_terminal(
+    banner: &StartupBanner,
+    cluster: Option<&DevnetStartupBanner>,
+) -> String {
     let first_url = banner.nodes.first().map_or("", |node| &node.rpc);
     let url = cluster.map_or(first_url, |cluster| &cluster.rpc);
     let plural = if banner.nodes.len() == 1 { "" } else { "s" };
     let sections = [
         vec![format!("BlockRaFT {VERSION}: one chain, {} node{plural}", banner.nodes.len())],
-        chain(banner, cluster, url),
-        accounts(banner),
-        cluster.map(|_| nodes(banner)).unwrap_or_default(),
-        commands(banner, cluster, url),
+        chain_section(banner, cluster, url),
+        accounts_section(banner),
+        cluster.map(|_| nodes_section(banner)).unwrap_or_default(),
+        commands_section(banner, cluster, url),
     ];
     let sections = sections.iter().filter(|lines| !lines.is_empty());
     sections.map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")
 }
 
-fn chain(banner: &Banner, cluster: Option<&ClusterBanner>, url: &str) -> Vec<String> {
+fn chain_section(
+    banner: &StartupBanner,
+    cluster: Option<&DevnetStartupBanner>,
+    url: &str,
+) -> Vec<String> {
     let failover = if cluster.is_some() { "; fails over" } else { "" };
     let mut lines = vec![
         format!("RPC URL     {url}  (HTTP, WebSocket, live page{failover})"),
         format!("Chain id    {} ({})", banner.chain_id, banner.hardfork),
     ];
     lines.extend(banner.fork.iter().map(|fork| format!("Fork of     {fork}")));
-    lines.push(format!("Blocks      {}", block_source(banner, cluster)));
+    lines.push(format!("Blocks      {}", describe_block_source(banner, cluster)));
     let Some(first) = banner.nodes.first() else { return lines };
     if let Some(engine) = &first.engine_api {
         let others = if banner.nodes.len() > 1 { " and the next ports" } else { "" };
-        let secret = shell_word(&engine.jwt_secret);
+        let secret = shell_quote(&engine.jwt_secret);
         lines.push(format!("Engine API  {}{others}; JWT secret {secret}", engine.url));
     }
     let root = cluster.and_then(|_| first.datadir.parent()).unwrap_or(&first.datadir);
-    lines.push(format!("Directory   {}", shell_word(root)));
+    lines.push(format!("Directory   {}", shell_quote(root)));
     lines
 }
 
-fn accounts(banner: &Banner) -> Vec<String> {
+fn accounts_section(banner: &StartupBanner) -> Vec<String> {
     if banner.accounts.is_empty() {
         return Vec::new();
     }
     let mut lines = account_lines(&banner.accounts);
-    lines.truncate(1 + ACCOUNT_COUNT_MAX);
-    let omitted = banner.accounts.len().saturating_sub(ACCOUNT_COUNT_MAX);
+    lines.truncate(1 + SHOWN_ACCOUNT_COUNT_MAX);
+    let omitted = banner.accounts.len().saturating_sub(SHOWN_ACCOUNT_COUNT_MAX);
     let mut notes = Vec::new();
     if omitted > 0 {
         notes.push(format!("{omitted} more with -o json"));
@@ -60,7 +69,7 @@ fn accounts(banner: &Banner) -> Vec<String> {
     lines
 }
 
-fn nodes(banner: &Banner) -> Vec<String> {
+fn nodes_section(banner: &StartupBanner) -> Vec<String> {
     let lines = banner.nodes.iter().map(|node| {
         let role = if banner.leader == Some(node.id) { "leader" } else { "follower" };
         format!("Node {}  {}  {role:<8}  pid {}", node.id, node.rpc, node.pid)
@@ -73,7 +82,11 @@ fn nodes(banner: &Banner) -> Vec<String> {
     lines
 }
 
-fn commands(banner: &Banner, cluster: Option<&ClusterBanner>, url: &str) -> Vec<String> {
+fn commands_section(
+    banner: &StartupBanner,
+    cluster: Option<&DevnetStartupBanner>,
+    url: &str,
+) -> Vec<String> {
     let has_engine = banner.nodes.iter().any(|node| node.engine_api.is_some());
     let when = if has_engine { ", while a consensus client runs" } else { "" };
     let mut lines = vec![format!("Try it{when}:")];

@@ -8,8 +8,8 @@ use anyhow::{Context, ensure};
 use std::net::{SocketAddr, TcpListener};
 
 /// Returns the RPC port and the Raft port of each node. A first port of 0 selects free ones.
-pub(super) fn node_ports(args: &DevnetArgs, count: u16) -> anyhow::Result<Vec<(u16, u16)>> {
-    let raft_port = match (args.raft_port, args.first_port()) {
+pub(super) fn choose_node_ports(args: &DevnetArgs, count: u16) -> anyhow::Result<Vec<(u16, u16)>> {
+    let raft_port = match (args.raft_port, args.first_rpc_port()) {
         (Some(port), _) | (None, port @ 0) => port,
         (None, port) => port
             .checked_add(100)
@@ -17,12 +17,15 @@ pub(super) fn node_ports(args: &DevnetArgs, count: u16) -> anyhow::Result<Vec<(u
     };
     let mut chosen = Vec::new();
     let mut choose = |first, offset| {
-        let address =
-            if first == 0 { ports::any_free(&chosen) } else { ports::loopback(first, offset) };
+        let address = if first == 0 {
+            ports::find_free_loopback_address(&chosen)
+        } else {
+            ports::loopback_address(first, offset)
+        };
         address.map(|address| address.port()).inspect(|port| chosen.push(*port))
     };
     (0..count)
-        .map(|offset| Ok((choose(args.first_port(), offset)?, choose(raft_port, offset)?)))
+        .map(|offset| Ok((choose(args.first_rpc_port(), offset)?, choose(raft_port, offset)?)))
         .collect()
 }
 
@@ -37,7 +40,7 @@ pub(super) fn bind_cluster_address(
         let address = SocketAddr::new(args.host, port);
         ensure!(!reserved.contains(&port), "the port is reserved for a node of this devnet");
         // Refuse an upstream's address, which can be bound while that upstream is down.
-        args.follow.options(address)?;
+        args.follow.to_options(address)?;
         if args.fork.upstream.has_url() {
             args.fork.connect(Some(address))?;
         }
@@ -53,7 +56,7 @@ pub(super) fn bind_cluster_address(
         })?,
         _ => match recorded.and_then(|port| bind(port).ok()) {
             Some(listener) => listener,
-            None => bind(ports::any_free(reserved)?.port())
+            None => bind(ports::find_free_loopback_address(reserved)?.port())
                 .with_context(|| format!("cannot listen on --host {}", args.host))?,
         },
     };
@@ -62,7 +65,7 @@ pub(super) fn bind_cluster_address(
     if args.cluster_port.is_none()
         && let Some(expected) = expected.filter(|it| *it != port)
     {
-        output::warning(&format!(
+        output::print_warning(&format!(
             "port {expected} is not free, so the cluster address is at port {port}: point your \
              clients there, or choose a port with --cluster-port"
         ));

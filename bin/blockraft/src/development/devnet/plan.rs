@@ -3,29 +3,29 @@
 use super::addresses;
 use crate::{
     accounts,
-    cli::{AuthRpcArgs, ChainArgs, DevnetArgs, History, MemberArg},
+    cli::{AuthRpcArgs, BlockRetention, ClusterMemberArg, DevChainArgs, DevnetArgs},
     commands::{
-        certificates::{self, MemberFiles},
+        certificates::{self, MemberTlsFiles},
         engine_api, init,
-        last_run::LastRun,
+        last_run::LastRunSettings,
         load,
-        node::warn_of_replays,
+        node::warn_of_shared_chain_id,
     },
     development::{
-        dev::virtual_hosts,
-        fork::LastingFork,
-        reopen::{self, OpenedChain},
+        dev::allowed_virtual_hosts,
+        fork::PersistentForkSetup,
+        reopen::{self, OpenedDevChain},
     },
     system::{
-        datadir::devnet_nodes,
+        datadir::devnet_node_dirs,
         output,
-        ports::{self, reachable},
+        ports::{self, locally_reachable_address},
     },
 };
 use anyhow::Context;
-use blockraft_node::Distribution;
+use blockraft_node::DistributionPolicy;
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, NodeId};
-use blockraft_storage::has_chain;
+use blockraft_storage::datadir_has_chain;
 use serde::Serialize;
 use std::{
     net::SocketAddr,
@@ -37,39 +37,39 @@ use std::{
 const BLOCK_TIME_DEFAULT_MS: u64 = 250;
 
 /// The genesis, accounts and nodes of a devnet.
-pub(super) struct Plan {
-    pub(super) root: PathBuf,
+pub(super) struct DevnetLaunchPlan {
+    pub(super) root_dir: PathBuf,
     pub(super) genesis: ClusterGenesis,
     /// The name of the cluster, for a node whose directory is empty.
     cluster_name: String,
     pub(super) accounts: Vec<accounts::DevAccount>,
     pub(super) mnemonic: String,
-    pub(super) nodes: Vec<PlannedNode>,
+    pub(super) nodes: Vec<DevnetNodePlan>,
     /// The nodes' `--block-time`. If it is `None`, the followed chain's block time applies after a
     /// take-over.
     pub(super) block_time_ms: Option<u64>,
     /// Whether `--block-time` is given for an existing chain, whose settings may override it.
-    pub(super) checks_block_time: bool,
-    pub(super) run: LastRun,
+    pub(super) warns_if_block_time_ignored: bool,
+    pub(super) last_run: LastRunSettings,
     /// The hosts of the upstreams given with `--follow`.
-    pub(super) follows: Vec<String>,
-    pub(super) history: History,
-    pub(super) blocks: Option<History>,
-    pub(super) distribution: Distribution,
+    pub(super) followed_hosts: Vec<String>,
+    pub(super) state_retention: BlockRetention,
+    pub(super) block_retention: Option<BlockRetention>,
+    pub(super) distribution: DistributionPolicy,
     pub(super) client_name: Option<String>,
     virtual_hosts: Vec<String>,
     /// The banner's line about the forked chain.
-    pub(super) fork: Option<String>,
+    pub(super) fork_summary: Option<String>,
     /// The nodes' environment variables. They carry the settings that contain secrets, which must
     /// stay out of the configuration files.
-    pub(super) variables: Vec<(&'static str, String)>,
+    pub(super) env_vars: Vec<(&'static str, String)>,
     pub(super) test_key: Option<String>,
     /// The rate of `--load`, in transactions per second.
-    pub(super) load: Option<u32>,
+    pub(super) load_tps: Option<u32>,
     pub(super) exit_with_parent: bool,
 }
 
-pub(super) struct PlannedNode {
+pub(super) struct DevnetNodePlan {
     pub(super) id: NodeId,
     pub(super) datadir: PathBuf,
     pub(super) raft_addr: SocketAddr,
@@ -77,9 +77,9 @@ pub(super) struct PlannedNode {
     pub(super) authrpc: AuthRpcArgs,
 }
 
-impl PlannedNode {
-    pub(super) fn url(&self) -> String {
-        format!("http://{}", reachable(self.rpc_addr))
+impl DevnetNodePlan {
+    pub(super) fn rpc_url(&self) -> String {
+        format!("http://{}", locally_reachable_address(self.rpc_addr))
     }
 
     pub(super) fn log_path(&self) -> PathBuf {
@@ -87,26 +87,32 @@ impl PlannedNode {
     }
 }
 
-impl Plan {
-    pub(super) async fn new(args: &DevnetArgs, root: PathBuf) -> anyhow::Result<Self> {
-        init::check_kind(&root, true)?;
+impl DevnetLaunchPlan {
+    pub(super) async fn new(args: &DevnetArgs, root_dir: PathBuf) -> anyhow::Result<Self> {
+        init::check_dev_datadir_layout(&root_dir, true)?;
         anyhow::ensure!(
-            !args.follow.is_on()
-                || (args.load.is_none() && !args.fork.upstream.has_url() && !args.authrpc.is_on()),
+            !args.follow.is_enabled()
+                || (args.load.is_none()
+                    && !args.fork.upstream.has_url()
+                    && !args.authrpc.is_enabled()),
             "with --follow, the devnet imports all blocks from the upstream and builds none: remove --load, \
              --fork-url and --authrpc.*"
         );
-        if args.follow.follow_lag.is_some() && !args.follow.is_on() {
-            output::warning("--follow-lag is ignored without --follow");
+        if args.follow.follow_lag.is_some() && !args.follow.is_enabled() {
+            output::print_warning("--follow-lag is ignored without --follow");
         }
-        let existing: Vec<_> = devnet_nodes(&root).collect();
+        let existing: Vec<_> = devnet_node_dirs(&root_dir).collect();
         let first_datadir =
-            existing.first().map_or_else(|| root.join("node-1"), |(_, path)| path.clone());
-        let OpenedChain { genesis, mut accounts, mnemonic, run: mut last_run } =
-            reopen::open(&root, &first_datadir, &args.chain, &args.key, |accounts| {
-                new_genesis(args, accounts)
-            })?;
-        let configured = existing.iter().rfind(|(_, datadir)| config_path(datadir).exists());
+            existing.first().map_or_else(|| root_dir.join("node-1"), |(_, path)| path.clone());
+        let OpenedDevChain { genesis, mut accounts, mnemonic, mut last_run } =
+            reopen::open_or_create_chain(
+                &root_dir,
+                &first_datadir,
+                &args.chain,
+                &args.key,
+                |accounts| new_genesis(args, accounts),
+            )?;
+        let configured = existing.iter().rfind(|(_, datadir)| node_config_path(datadir).exists());
         let initial = configured.map(|(id, _)| *id).or(args.nodes);
         let recorded_count = last_run
             .node_count
@@ -114,8 +120,8 @@ impl Plan {
             .or(initial)
             .unwrap_or(DevnetArgs::NODE_COUNT_DEFAULT);
         last_run.node_count = Some(recorded_count);
-        let local_addr = SocketAddr::new(args.host, args.first_port());
-        let chain = LastingFork::of_development(
+        let local_addr = SocketAddr::new(args.host, args.first_rpc_port());
+        let chain = PersistentForkSetup::for_development_chain(
             &args.fork,
             &args.chain,
             genesis,
@@ -124,73 +130,78 @@ impl Plan {
             local_addr,
         )
         .await?;
-        let fork = chain.summary();
+        let fork_summary = chain.summary();
         let genesis = chain.genesis;
-        warn_of_replays(&genesis, local_addr);
-        let test_key = args.key.parse()?.and_then(|_| args.key.test_key.clone());
-        let mut variables = args.fork.upstream.variables();
-        variables.extend(args.key.test_key.clone().map(|key| ("BLOCKRAFT_TEST_KEY", key)));
+        warn_of_shared_chain_id(&genesis, local_addr);
+        let test_key = args.key.parse_test_key()?.and_then(|_| args.key.test_key.clone());
+        let mut env_vars = args.fork.upstream.to_env_vars();
+        env_vars.extend(args.key.test_key.clone().map(|key| ("BLOCKRAFT_TEST_KEY", key)));
         args.key.parse_admin_key()?;
-        variables.extend(args.key.admin_key.clone().map(|key| ("BLOCKRAFT_ADMIN_KEY", key)));
+        env_vars.extend(args.key.admin_key.clone().map(|key| ("BLOCKRAFT_ADMIN_KEY", key)));
         let keys: Vec<_> = accounts.iter().map(|account| account.private_key.to_string()).collect();
         // A following node has no pool to take the nonces of its own transactions from.
-        let has_signers = !args.follow.is_on() && !keys.is_empty();
-        variables.extend(has_signers.then(|| ("BLOCKRAFT_DEVNET_KEYS", keys.join(","))));
-        variables.extend(args.follow.variables());
+        let has_signers = !args.follow.is_enabled() && !keys.is_empty();
+        env_vars.extend(has_signers.then(|| ("BLOCKRAFT_DEVNET_KEYS", keys.join(","))));
+        env_vars.extend(args.follow.to_env_vars());
         // An inherited variable would override the flag, which is in the nodes' files.
         let hosts = args.http_vhosts.as_ref().map(|hosts| hosts.join(","));
-        variables.extend(hosts.map(|hosts| ("BLOCKRAFT_HTTP_VHOSTS", hosts)));
-        let follows =
-            args.follow.options(local_addr)?.upstreams.iter().map(|it| it.host()).collect();
-        accounts::read_balances(&genesis.accounts, &mut accounts);
-        let authrpc = engine_api::shared(&args.authrpc, &root)?;
+        env_vars.extend(hosts.map(|hosts| ("BLOCKRAFT_HTTP_VHOSTS", hosts)));
+        let followed_hosts =
+            args.follow.to_options(local_addr)?.upstreams.iter().map(|it| it.host()).collect();
+        accounts::read_genesis_balances(&genesis.accounts, &mut accounts);
+        let authrpc = engine_api::shared_devnet_authrpc_args(&args.authrpc, &root_dir)?;
         let nodes = (0..)
-            .zip(addresses::node_ports(args, args.nodes.unwrap_or(recorded_count))?)
+            .zip(addresses::choose_node_ports(args, args.nodes.unwrap_or(recorded_count))?)
             .map(|(offset, (rpc_port, raft_port)): (u16, _)| {
                 let id = NodeId::from(offset) + 1;
-                Ok(PlannedNode {
+                Ok(DevnetNodePlan {
                     id,
-                    datadir: root.join(format!("node-{id}")),
-                    raft_addr: ports::loopback(raft_port, 0)?,
+                    datadir: root_dir.join(format!("node-{id}")),
+                    raft_addr: ports::loopback_address(raft_port, 0)?,
                     rpc_addr: SocketAddr::new(args.host, rpc_port),
-                    authrpc: engine_api::of_node(&authrpc, offset)?,
+                    authrpc: engine_api::authrpc_args_for_node(&authrpc, offset)?,
                 })
             })
             .collect::<anyhow::Result<_>>()?;
         let block_time_ms = args.chain.block_time.map(|time| time.0);
         let block_time_ms = block_time_ms
-            .or_else(|| (!args.follow.is_on()).then_some(genesis.options.block_time_ms));
-        let builds_blocks = !args.authrpc.is_on() && !args.follow.is_on();
+            .or_else(|| (!args.follow.is_enabled()).then_some(genesis.options.block_time_ms));
+        let builds_blocks = !args.authrpc.is_enabled() && !args.follow.is_enabled();
         // The block interval hides the round trip to the partition owners.
         let has_block_time = builds_blocks && block_time_ms > Some(0);
-        let default = if has_block_time { Distribution::Always } else { Distribution::Auto };
+        let default =
+            if has_block_time { DistributionPolicy::Always } else { DistributionPolicy::Auto };
         Ok(Self {
             block_time_ms,
-            checks_block_time: builds_blocks
+            warns_if_block_time_ignored: builds_blocks
                 && args.chain.block_time.is_some()
                 && !existing.is_empty(),
-            run: last_run,
-            follows,
-            root,
+            last_run,
+            followed_hosts,
+            root_dir,
             genesis,
-            cluster_name: init::cluster_name(&first_datadir),
+            cluster_name: init::read_cluster_name(&first_datadir),
             accounts,
             mnemonic,
             nodes,
-            history: History::within(args.chain.history, args.chain.blocks, History::Full)?,
-            blocks: args.chain.blocks,
-            distribution: args.distribution.map_or(default, Distribution::from),
+            state_retention: BlockRetention::resolve_state_history(
+                args.chain.history,
+                args.chain.blocks,
+                BlockRetention::Full,
+            )?,
+            block_retention: args.chain.blocks,
+            distribution: args.distribution.map_or(default, DistributionPolicy::from),
             client_name: args.client_name.clone(),
-            virtual_hosts: virtual_hosts(args.host, args.http_vhosts.as_deref()),
-            fork,
-            variables,
+            virtual_hosts: allowed_virtual_hosts(args.host, args.http_vhosts.as_deref()),
+            fork_summary,
+            env_vars,
             test_key,
-            load: args.load,
+            load_tps: args.load,
             exit_with_parent: args.exit_with_parent,
         })
     }
 
-    pub(super) fn node(&self, id: NodeId) -> Option<&PlannedNode> {
+    pub(super) fn node(&self, id: NodeId) -> Option<&DevnetNodePlan> {
         self.nodes.iter().find(|node| node.id == id)
     }
 
@@ -201,8 +212,8 @@ impl Plan {
     }
 
     /// Returns the command that starts a node without the devnet's help. Secrets are placeholders.
-    pub(super) fn manual_command(&self, node: &PlannedNode) -> String {
-        let config = output::shell_word(config_path(&node.datadir));
+    pub(super) fn manual_start_command(&self, node: &DevnetNodePlan) -> String {
+        let config = output::shell_quote(node_config_path(&node.datadir));
         let mut command = format!("blockraft node --config {config}");
         for (variable, flag) in [
             ("BLOCKRAFT_TEST_KEY", " --test-key KEY"),
@@ -210,7 +221,7 @@ impl Plan {
             ("BLOCKRAFT_FOLLOW", " --follow URL"),
             ("BLOCKRAFT_FORK_URL", " --fork-url URL"),
         ] {
-            if self.variables.iter().any(|(name, _)| *name == variable) {
+            if self.env_vars.iter().any(|(name, _)| *name == variable) {
                 command.push_str(flag);
             }
         }
@@ -220,35 +231,40 @@ impl Plan {
     /// Prepares the nodes' directories, and writes the files of this run.
     pub(super) fn write_files(&self) -> anyhow::Result<()> {
         self.nodes.iter().try_for_each(|node| self.prepare_directory(node))?;
-        self.run.write(&self.root);
+        self.last_run.write(&self.root_dir);
         let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
-        for (node, files) in self.nodes.iter().zip(&self.certificates(&ids)?) {
-            write_config(node, files, self)?;
+        for (node, files) in self.nodes.iter().zip(&self.ensure_certificates(&ids)?) {
+            write_node_config(node, files, self)?;
         }
         Ok(())
     }
 
     /// Creates the files that a stopped node lacks. After its directory was emptied, it joins with
     /// the genesis and downloads the chain from the others.
-    pub(super) fn restore_files(&self, node: &PlannedNode) -> anyhow::Result<()> {
-        if !has_chain(&node.datadir) {
+    pub(super) fn recreate_missing_files(&self, node: &DevnetNodePlan) -> anyhow::Result<()> {
+        if !datadir_has_chain(&node.datadir) {
             self.prepare_directory(node)?;
         }
-        let files = self.certificates(&[node.id])?;
-        if !config_path(&node.datadir).exists() {
-            write_config(node, &files[0], self)?;
+        let files = self.ensure_certificates(&[node.id])?;
+        if !node_config_path(&node.datadir).exists() {
+            write_node_config(node, &files[0], self)?;
         }
         Ok(())
     }
 
-    fn prepare_directory(&self, node: &PlannedNode) -> anyhow::Result<()> {
-        let recorded = has_chain(&node.datadir).then(|| init::cluster_name(&node.datadir));
+    fn prepare_directory(&self, node: &DevnetNodePlan) -> anyhow::Result<()> {
+        let recorded =
+            datadir_has_chain(&node.datadir).then(|| init::read_cluster_name(&node.datadir));
         let name = recorded.as_ref().unwrap_or(&self.cluster_name);
-        reopen::prepare(&node.datadir, &self.genesis, node.id, name)
+        reopen::prepare_dev_datadir(&node.datadir, &self.genesis, node.id, name)
     }
 
-    fn certificates(&self, ids: &[NodeId]) -> anyhow::Result<Vec<MemberFiles>> {
-        certificates::make_missing(&self.root.join("certificates"), ids, certificates::DAYS_LONG)
+    fn ensure_certificates(&self, ids: &[NodeId]) -> anyhow::Result<Vec<MemberTlsFiles>> {
+        certificates::create_missing_certificates(
+            &self.root_dir.join("certificates"),
+            ids,
+            certificates::AUTO_CERT_VALIDITY_DAYS,
+        )
     }
 }
 
@@ -260,10 +276,11 @@ fn new_genesis(
     let default = args.chain.genesis.is_none().then_some(BLOCK_TIME_DEFAULT_MS);
     let block_time_ms = args.chain.block_time.map(|time| time.0).or(default);
     // The faucet's key is public. Without it, the load funds its senders by a test method.
-    let faucet = (args.load.is_some() && accounts::are_public(accounts)).then(load::faucet);
+    let faucet = (args.load.is_some() && accounts::are_public_test_accounts(accounts))
+        .then(load::load_faucet_account);
     let funded: Vec<_> = accounts.iter().cloned().chain(faucet).collect();
-    if args.follow.is_on() {
-        followed_genesis(args, &funded, block_time_ms)
+    if args.follow.is_enabled() {
+        followed_chain_genesis(args, &funded, block_time_ms)
     } else {
         init::development_genesis(&args.chain, &funded, block_time_ms)
     }
@@ -271,12 +288,12 @@ fn new_genesis(
 
 /// Returns the genesis of a devnet with `--follow`: the named file as it is, or that of `dev`
 /// without the development mode.
-fn followed_genesis(
+fn followed_chain_genesis(
     args: &DevnetArgs,
     funded: &[accounts::DevAccount],
     block_time_ms: Option<u64>,
 ) -> anyhow::Result<ClusterGenesis> {
-    let ChainArgs { genesis: file, hardfork, chain_id, gas_limit, .. } = &args.chain;
+    let DevChainArgs { genesis: file, hardfork, chain_id, gas_limit, .. } = &args.chain;
     if let Some(file) = file {
         anyhow::ensure!(
             hardfork.is_none() && chain_id.is_none() && gas_limit.is_none(),
@@ -294,7 +311,7 @@ fn followed_genesis(
 /// The content of a devnet node's `node.toml`, in the format that an operator would write by hand.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
-struct ConfigFile<'a> {
+struct NodeConfigFile<'a> {
     datadir: &'a Path,
     node_id: NodeId,
     raft_addr: SocketAddr,
@@ -306,10 +323,10 @@ struct ConfigFile<'a> {
     rpc_addr: SocketAddr,
     /// The block time in seconds. The data directory may have been created with a different one.
     block_time: Option<f64>,
-    history: History,
-    blocks: Option<History>,
+    history: BlockRetention,
+    blocks: Option<BlockRetention>,
     distribution: &'a str,
-    members: Vec<MemberArg>,
+    members: Vec<ClusterMemberArg>,
     client_name: Option<&'a str>,
     /// The allowed CORS origins. A development chain allows all.
     http_corsdomain: [&'a str; 1],
@@ -328,13 +345,17 @@ struct ConfigFile<'a> {
     authrpc: &'a AuthRpcArgs,
 }
 
-fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow::Result<()> {
-    let member = |n: &PlannedNode| MemberArg {
+fn write_node_config(
+    node: &DevnetNodePlan,
+    files: &MemberTlsFiles,
+    plan: &DevnetLaunchPlan,
+) -> anyhow::Result<()> {
+    let member = |n: &DevnetNodePlan| ClusterMemberArg {
         id: n.id,
         raft_addr: n.raft_addr.to_string(),
-        rpc_addr: reachable(n.rpc_addr).to_string(),
+        rpc_addr: locally_reachable_address(n.rpc_addr).to_string(),
     };
-    let config = ConfigFile {
+    let config = NodeConfigFile {
         datadir: &node.datadir,
         node_id: node.id,
         raft_addr: node.raft_addr,
@@ -344,8 +365,8 @@ fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow:
         raft_tls_optional: true,
         rpc_addr: node.rpc_addr,
         block_time: plan.block_time_ms.map(|ms| ms as f64 / 1000.0),
-        history: plan.history,
-        blocks: plan.blocks,
+        history: plan.state_retention,
+        blocks: plan.block_retention,
         distribution: plan.distribution.name(),
         client_name: plan.client_name.as_deref(),
         members: plan.nodes.iter().map(member).collect(),
@@ -357,12 +378,12 @@ fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow:
         drain: 0,
         authrpc: &node.authrpc,
     };
-    let path = config_path(&node.datadir);
+    let path = node_config_path(&node.datadir);
     let text = toml::to_string(&config).context("cannot serialise a node's configuration")?;
-    blockraft_storage::write_file(&path, text.as_bytes())
+    blockraft_storage::write_file_durably(&path, text.as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-pub(super) fn config_path(datadir: &Path) -> PathBuf {
+pub(super) fn node_config_path(datadir: &Path) -> PathBuf {
     datadir.join("node.toml")
 }

@@ -1,34 +1,37 @@
 //! Waits until the nodes of a devnet serve clients.
 
-use super::plan::Plan;
+use super::plan::DevnetLaunchPlan;
 use crate::{
     commands::status,
     development::reopen,
-    system::{client::Endpoint, output, ports::reachable},
+    system::{client::RpcEndpoint, output, ports::locally_reachable_address},
 };
 use anyhow::ensure;
 use blockraft_api::{BlockraftApiClient, ClusterStatus};
-use blockraft_node::Distribution;
+use blockraft_node::DistributionPolicy;
 use blockraft_primitives::NodeId;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// How long the banner waits for every node to own partitions.
-const OWNERS_TIMEOUT: Duration = Duration::from_secs(3);
+const PARTITION_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until every member is ready and reports the same leader, and returns that leader. Until
 /// then, `unready_reason` holds the reason for waiting.
-pub(super) async fn ready(plan: &Plan, unready_reason: &mut String) -> anyhow::Result<NodeId> {
+pub(super) async fn wait_for_cluster_ready(
+    plan: &DevnetLaunchPlan,
+    unready_reason: &mut String,
+) -> anyhow::Result<NodeId> {
     let (leader, members) = loop {
         let mut statuses = Vec::new();
         for node in &plan.nodes {
             // Catching up with a followed chain may take much longer than a start.
-            let status = status::fetch(&node.url()).await.ok();
+            let status = status::fetch_status_by_url(&node.rpc_url()).await.ok();
             statuses.extend(status.map(|status| ClusterStatus { follow: None, ..status.cluster }));
         }
-        check_majority(plan, &statuses)?;
-        match agreement(plan, &statuses) {
+        ensure_majority_started(plan, &statuses)?;
+        match agreed_leader_and_members(plan, &statuses) {
             Ok(agreed) => break agreed,
             Err(reason) => *unready_reason = reason,
         }
@@ -38,25 +41,32 @@ pub(super) async fn ready(plan: &Plan, unready_reason: &mut String) -> anyhow::R
         // `--nodes` leaves out the highest ids, so lowering it helps only if this id is above those
         // of all members.
         let is_above_members = members.iter().all(|id| *id < node.id);
-        output::warning(&format!(
+        output::print_warning(&format!(
             "node {0} is not a member of the cluster and serves no current chain: {1}add it with \
              `blockraft member add {0}={2}/{3} --datadir {4}`",
             node.id,
             if is_above_members { "lower --nodes, or " } else { "stop it, or " },
             node.raft_addr,
-            reachable(node.rpc_addr),
-            output::shell_word(&plan.root)
+            locally_reachable_address(node.rpc_addr),
+            output::shell_quote(&plan.root_dir)
         ));
     }
     // The leader may have probed a node before it was up. The cluster serves either way.
-    let _ = timeout(OWNERS_TIMEOUT, inspect(plan, &members)).await;
+    let _ = timeout(
+        PARTITION_ASSIGNMENT_TIMEOUT,
+        check_block_time_and_await_partitions(plan, &members),
+    )
+    .await;
     Ok(leader)
 }
 
 /// Fails if `--nodes` leaves out so many voters that no leader can be elected.
-fn check_majority(plan: &Plan, statuses: &[ClusterStatus]) -> anyhow::Result<()> {
+fn ensure_majority_started(
+    plan: &DevnetLaunchPlan,
+    statuses: &[ClusterStatus],
+) -> anyhow::Result<()> {
     let count = plan.nodes.len();
-    if plan.run.node_count.is_some_and(|recorded_count| count < recorded_count.into())
+    if plan.last_run.node_count.is_some_and(|recorded_count| count < recorded_count.into())
         && statuses.len() == count
         && let Some(newest) = statuses.iter().max_by_key(|status| status.last_log_index)
     {
@@ -72,7 +82,10 @@ fn check_majority(plan: &Plan, statuses: &[ClusterStatus]) -> anyhow::Result<()>
 }
 
 /// Returns the leader and the nodes that are members, or the reason why one of them is not ready.
-fn agreement(plan: &Plan, statuses: &[ClusterStatus]) -> Result<(NodeId, Vec<NodeId>), String> {
+fn agreed_leader_and_members(
+    plan: &DevnetLaunchPlan,
+    statuses: &[ClusterStatus],
+) -> Result<(NodeId, Vec<NodeId>), String> {
     let with_leader = statuses.iter().find_map(|status| Some((status.leader?, &status.members)));
     let (leader, members) = with_leader.ok_or("no leader is known")?;
     let mut ids: Vec<_> = plan.nodes.iter().map(|node| node.id).collect();
@@ -92,15 +105,22 @@ fn agreement(plan: &Plan, statuses: &[ClusterStatus]) -> Result<(NodeId, Vec<Nod
 
 /// Checks the block time, and completes once the leader's partition map, if it dispatches by one,
 /// includes all `members`.
-async fn inspect(plan: &Plan, members: &[NodeId]) -> anyhow::Result<()> {
+async fn check_block_time_and_await_partitions(
+    plan: &DevnetLaunchPlan,
+    members: &[NodeId],
+) -> anyhow::Result<()> {
     let Some(node) = plan.nodes.iter().find(|node| members.contains(&node.id)) else {
         return Ok(());
     };
-    let client = Endpoint::new(&node.url(), None)?.client(OWNERS_TIMEOUT)?;
-    if let Some(given_ms) = plan.block_time_ms.filter(|_| plan.checks_block_time) {
-        reopen::check_block_time(given_ms, client.cluster_report(None).await?.block_time_ms);
+    let client =
+        RpcEndpoint::new(&node.rpc_url(), None)?.rpc_client(PARTITION_ASSIGNMENT_TIMEOUT)?;
+    if let Some(given_ms) = plan.block_time_ms.filter(|_| plan.warns_if_block_time_ignored) {
+        reopen::warn_if_block_time_ignored(
+            given_ms,
+            client.cluster_report(None).await?.block_time_ms,
+        );
     }
-    while plan.distribution == Distribution::Always
+    while plan.distribution == DistributionPolicy::Always
         && let Some(map) = client.cluster_report(None).await?.partition_map
         && !members.iter().all(|id| map.owners.contains(id))
     {

@@ -1,6 +1,6 @@
 //! `blockraft devnet restart`: this process becomes a stopped member of a running devnet.
 
-use super::plan::config_path;
+use super::plan::node_config_path;
 use crate::{
     cli::DevnetRestartArgs,
     commands::devnet_socket::{self, DevnetRequest, MemberCommandLine},
@@ -20,23 +20,27 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) fn run(args: &DevnetRestartArgs) -> anyhow::Result<ExitCode> {
     let DevnetRestartArgs { id, datadir } = args;
     let request = DevnetRequest::Restart(*id);
-    let response = devnet_socket::request::<MemberCommandLine>(datadir, &request, RESPONSE_TIMEOUT);
+    let response = devnet_socket::send_devnet_request::<MemberCommandLine>(
+        datadir,
+        &request,
+        RESPONSE_TIMEOUT,
+    );
     let mut command = match response? {
         Some((command_line, connection)) => {
-            let mut command = command_line.command()?;
+            let mut command = command_line.to_command()?;
             // Each side notices the exit of the other when this connection is closed.
             command.stdin(OwnedFd::from(connection));
             command
         }
         None => {
-            let config = config_path(&datadir.join(format!("node-{id}")));
-            let root = output::shell_word(datadir);
+            let config = node_config_path(&datadir.join(format!("node-{id}")));
+            let root = output::shell_quote(datadir);
             ensure!(
                 config.exists(),
                 "no devnet is running on {root}: check --datadir, or start all nodes with \
                  `blockraft devnet --datadir {root}`"
             );
-            output::warning(&format!(
+            output::print_warning(&format!(
                 "no devnet is running on {root}: node {id} starts from its node.toml, without the \
                  devnet's keys and upstreams"
             ));

@@ -3,18 +3,20 @@
 //! The members that the devnet starts are its child processes. A restarted member is a child of the
 //! user's shell, and the devnet tracks it through [its socket](crate::commands::devnet_socket).
 
-use super::plan::{Plan, PlannedNode, config_path};
+use super::plan::{DevnetLaunchPlan, DevnetNodePlan, node_config_path};
 use crate::{
     commands::{
-        devnet_member::restart_command,
-        devnet_socket::{self, Attachment, DevnetRequest, MemberCommandLine, SOCKET_NAME},
+        devnet_member::member_restart_command,
+        devnet_socket::{
+            self, AttachResponse, DEVNET_SOCKET_NAME, DevnetRequest, MemberCommandLine,
+        },
     },
     development::activity,
-    system::{output, ports::reachable},
+    system::{output, ports::locally_reachable_address},
 };
 use anyhow::{Context, ensure};
-use blockraft_api::ActivityLine;
-use blockraft_node::operator::SocketPath;
+use blockraft_api::ActivityLogLine;
+use blockraft_node::operator::UnixSocketPath;
 use blockraft_primitives::NodeId;
 use nix::{
     sys::signal::{Signal, kill},
@@ -40,23 +42,23 @@ use tokio::{
 };
 
 /// How long the devnet outlives its last node, so that a user can start one again.
-const RESTART_GRACE: Duration = Duration::from_secs(8);
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(8);
 /// How long a node may take to hand over, flush and exit before it is killed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const GRACEFUL_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a restart waits for the exit of a member that has just been signalled.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+const PROCESS_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a client of the socket may take to send its request or to read the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which running members are checked for an exit.
-const WATCH_INTERVAL: Duration = Duration::from_millis(200);
+const PROCESS_WATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval at which an expected exit is polled.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-type Connection = Lines<BufReader<UnixStream>>;
+type MemberSocketConnection = Lines<BufReader<UnixStream>>;
 
 /// Watches the processes of a devnet's members, and serves the devnet's socket.
-pub(super) struct Supervisor<'a> {
-    plan: &'a Plan,
+pub(super) struct DevnetSupervisor<'a> {
+    plan: &'a DevnetLaunchPlan,
     /// The devnet's Unix socket, or `None` if the directory cannot hold one.
     listener: Option<UnixListener>,
     /// The processes whose exit has not been reported, oldest first.
@@ -65,18 +67,18 @@ pub(super) struct Supervisor<'a> {
     connections: JoinSet<()>,
     prints_activity: bool,
     /// The printer of members' lines. It is set after the banner, and earlier lines are dropped.
-    terminal: Arc<OnceLock<mpsc::Sender<ActivityLine>>>,
+    terminal_printer: Arc<OnceLock<mpsc::Sender<ActivityLogLine>>>,
 }
 
 struct MemberProcess {
     id: NodeId,
     pid: u32,
-    handle: ProcessHandle,
+    handle: MemberProcessHandle,
     /// Whether the process's start has been reported to the user.
     is_announced: bool,
 }
 
-enum ProcessHandle {
+enum MemberProcessHandle {
     Child(Child),
     /// The task that reads the process's connection, and ends when that is closed.
     Connection(AbortHandle),
@@ -84,38 +86,40 @@ enum ProcessHandle {
 
 impl MemberProcess {
     /// Describes the exit of the process; `None` while it runs.
-    fn exit(&mut self) -> Option<String> {
+    fn describe_exit(&mut self) -> Option<String> {
         match &mut self.handle {
-            ProcessHandle::Child(child) => child.try_wait().ok()?.map(|status| status.to_string()),
-            ProcessHandle::Connection(task) => {
+            MemberProcessHandle::Child(child) => {
+                child.try_wait().ok()?.map(|status| status.to_string())
+            }
+            MemberProcessHandle::Connection(task) => {
                 task.is_finished().then(|| format!("pid {} has exited", self.pid))
             }
         }
     }
 
-    fn signal(&mut self, signal: Signal) {
+    fn send_signal(&mut self, signal: Signal) {
         // The pid of a process that has exited may belong to another one.
-        if self.exit().is_none() {
+        if self.describe_exit().is_none() {
             let _ = kill(Pid::from_raw(self.pid.cast_signed()), signal);
         }
     }
 
     /// Waits for the process to exit, and returns whether it did so by the deadline.
-    async fn wait_until(&mut self, deadline: Instant) -> bool {
-        while self.exit().is_none() && Instant::now() < deadline {
+    async fn wait_for_exit(&mut self, deadline: Instant) -> bool {
+        while self.describe_exit().is_none() && Instant::now() < deadline {
             sleep(EXIT_POLL_INTERVAL).await;
         }
-        self.exit().is_some()
+        self.describe_exit().is_some()
     }
 }
 
-impl<'a> Supervisor<'a> {
+impl<'a> DevnetSupervisor<'a> {
     /// Opens the socket. With `prints_activity`, members send `console.log` and revert reasons.
-    pub(super) fn new(plan: &'a Plan, prints_activity: bool) -> Self {
-        let listener = listen(&plan.root).inspect_err(|error| {
-            output::warning(&format!(
+    pub(super) fn new(plan: &'a DevnetLaunchPlan, prints_activity: bool) -> Self {
+        let listener = bind_devnet_socket(&plan.root_dir).inspect_err(|error| {
+            output::print_warning(&format!(
                 "cannot create {}: {error}; members that you start again will outlive this devnet",
-                plan.root.join(SOCKET_NAME).display()
+                plan.root_dir.join(DEVNET_SOCKET_NAME).display()
             ));
         });
         Self {
@@ -124,16 +128,16 @@ impl<'a> Supervisor<'a> {
             processes: Vec::new(),
             connections: JoinSet::new(),
             prints_activity,
-            terminal: Arc::default(),
+            terminal_printer: Arc::default(),
         }
     }
 
     /// Starts a process for each node.
     pub(super) fn spawn_all(&mut self) -> anyhow::Result<()> {
         for node in &self.plan.nodes {
-            let child = spawn(node, self.plan)?;
+            let child = spawn_node(node, self.plan)?;
             let pid = child.id().unwrap_or_default();
-            let handle = ProcessHandle::Child(child);
+            let handle = MemberProcessHandle::Child(child);
             self.processes.push(MemberProcess { id: node.id, pid, handle, is_announced: true });
         }
         Ok(())
@@ -144,7 +148,7 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Completes when a node exits during the start, with the end of its log.
-    pub(super) async fn first_exit(&mut self) -> anyhow::Error {
+    pub(super) async fn wait_for_startup_failure(&mut self) -> anyhow::Error {
         loop {
             let Some((node, exit)) = self.step().await else { continue };
             let path = node.log_path();
@@ -160,33 +164,33 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Reports each node that stops. Completes when all have stopped and none was started again.
-    pub(super) async fn watch(&mut self) -> anyhow::Error {
+    pub(super) async fn watch_until_all_stopped(&mut self) -> anyhow::Error {
         if self.prints_activity
-            && let Some(printer) = activity::terminal_printer()
+            && let Some(printer) = activity::spawn_terminal_printer()
         {
-            self.terminal.get_or_init(|| printer);
+            self.terminal_printer.get_or_init(|| printer);
         }
         let mut alive_at = Instant::now();
-        while alive_at.elapsed() < RESTART_GRACE {
+        while alive_at.elapsed() < RESTART_GRACE_PERIOD {
             if let Some((node, exit)) = self.step().await {
                 let command = match self.listener {
-                    Some(_) => restart_command(&self.plan.root, node.id),
-                    None => self.plan.manual_command(node),
+                    Some(_) => member_restart_command(&self.plan.root_dir, node.id),
+                    None => self.plan.manual_start_command(node),
                 };
                 let id = node.id;
-                output::progress(&format!(
+                output::print_progress(&format!(
                     "node {id} stopped ({exit}); start it again with: {command}"
                 ));
             }
             // A member of an earlier release does not connect to the socket.
-            if !self.processes.is_empty() || is_any_listening(self.plan).await {
+            if !self.processes.is_empty() || is_any_node_listening(self.plan).await {
                 alive_at = Instant::now();
             }
         }
         anyhow::anyhow!(
             "all nodes have stopped; their logs: {}; continue the chain with --datadir {}",
             self.plan.log_paths(),
-            output::shell_word(&self.plan.root)
+            output::shell_quote(&self.plan.root_dir)
         )
     }
 
@@ -194,28 +198,30 @@ impl<'a> Supervisor<'a> {
     pub(super) async fn stop_all(mut self) {
         if self.listener.take().is_some() {
             // If this fails, the next run replaces the socket.
-            let _ = fs::remove_file(self.plan.root.join(SOCKET_NAME));
+            let _ = fs::remove_file(self.plan.root_dir.join(DEVNET_SOCKET_NAME));
         }
         for process in &mut self.processes {
-            process.signal(Signal::SIGTERM);
+            process.send_signal(Signal::SIGTERM);
             // A paused process handles the signal only when it continues.
-            process.signal(Signal::SIGCONT);
+            process.send_signal(Signal::SIGCONT);
         }
-        let deadline = Instant::now() + STOP_TIMEOUT;
+        let deadline = Instant::now() + GRACEFUL_STOP_TIMEOUT;
         for process in &mut self.processes {
-            if !process.wait_until(deadline).await {
-                output::progress("killing a node that did not shut down in time");
-                process.signal(Signal::SIGKILL);
-                process.wait_until(Instant::now() + EXIT_TIMEOUT).await;
+            if !process.wait_for_exit(deadline).await {
+                output::print_progress("killing a node that did not shut down in time");
+                process.send_signal(Signal::SIGKILL);
+                process.wait_for_exit(Instant::now() + PROCESS_EXIT_TIMEOUT).await;
             }
         }
     }
 
     /// Returns a node that has exited, or else serves the socket for up to one interval.
-    async fn step(&mut self) -> Option<(&'a PlannedNode, String)> {
+    async fn step(&mut self) -> Option<(&'a DevnetNodePlan, String)> {
         while self.connections.try_join_next().is_some() {}
         let mut processes = self.processes.iter_mut().enumerate();
-        if let Some((index, exit)) = processes.find_map(|(index, it)| Some((index, it.exit()?))) {
+        if let Some((index, exit)) =
+            processes.find_map(|(index, it)| Some((index, it.describe_exit()?)))
+        {
             let id = self.processes.remove(index).id;
             // A second process for a running member fails on the directory's lock.
             let is_duplicate = self.processes[..index].iter().any(|earlier| earlier.id == id);
@@ -223,13 +229,13 @@ impl<'a> Supervisor<'a> {
         }
         self.announce_starts();
         let accepted = match &self.listener {
-            Some(listener) => timeout(WATCH_INTERVAL, listener.accept()).await.ok()?.ok(),
+            Some(listener) => timeout(PROCESS_WATCH_INTERVAL, listener.accept()).await.ok()?.ok(),
             None => None,
         };
         match accepted {
             // The client reports a failed request.
-            Some((stream, _)) => drop(self.serve(stream).await),
-            None => sleep(WATCH_INTERVAL).await,
+            Some((stream, _)) => drop(self.serve_connection(stream).await),
+            None => sleep(PROCESS_WATCH_INTERVAL).await,
         }
         None
     }
@@ -242,21 +248,21 @@ impl<'a> Supervisor<'a> {
             let pid = process.pid;
             if seen.insert(id) && !process.is_announced {
                 process.is_announced = true;
-                output::progress(&format!("node {id} is starting again (pid {pid})"));
+                output::print_progress(&format!("node {id} is starting again (pid {pid})"));
             }
         }
     }
 
     /// Responds to a request, and watches the process that sent it.
-    async fn serve(&mut self, stream: UnixStream) -> anyhow::Result<()> {
-        devnet_socket::check_user(&stream)?;
+    async fn serve_connection(&mut self, stream: UnixStream) -> anyhow::Result<()> {
+        devnet_socket::check_peer_is_same_user(&stream)?;
         // A process in another pid namespace has pid 0 here, which would signal the whole group.
         let pid = stream.peer_cred()?.pid().filter(|pid| *pid > 0).map(i32::cast_unsigned);
         let mut connection = BufReader::new(stream).lines();
         let line = timeout(REQUEST_TIMEOUT, connection.next_line()).await??.unwrap_or_default();
         let request = serde_json::from_str(&line)?;
         let (DevnetRequest::Restart(id) | DevnetRequest::Attach(id)) = request;
-        let (node, pid) = match self.identify(id, pid) {
+        let (node, pid) = match self.identify_member(id, pid) {
             Ok(member) => member,
             Err(error) => return respond::<()>(&mut connection, Err(error)).await,
         };
@@ -267,50 +273,60 @@ impl<'a> Supervisor<'a> {
             }
             DevnetRequest::Attach(_) => {
                 let has_test_key = self.plan.test_key.is_some();
-                let attachment = Attachment { has_test_key, prints_activity: self.prints_activity };
+                let attachment =
+                    AttachResponse { has_test_key, prints_activity: self.prints_activity };
                 respond(&mut connection, Ok(attachment)).await?;
             }
         }
-        let task = self.connections.spawn(relay_activity(connection, self.terminal.clone()));
+        let task =
+            self.connections.spawn(relay_activity(connection, self.terminal_printer.clone()));
         if !self.processes.iter().any(|process| process.pid == pid) {
-            let handle = ProcessHandle::Connection(task);
+            let handle = MemberProcessHandle::Connection(task);
             self.processes.push(MemberProcess { id, pid, handle, is_announced: false });
         }
         Ok(())
     }
 
-    fn identify(&self, id: NodeId, pid: Option<u32>) -> anyhow::Result<(&'a PlannedNode, u32)> {
+    fn identify_member(
+        &self,
+        id: NodeId,
+        pid: Option<u32>,
+    ) -> anyhow::Result<(&'a DevnetNodePlan, u32)> {
         let count = self.plan.nodes.len();
         let unknown = || format!("the devnet has no node {id}: its ids are 1 to {count}");
         let node = self.plan.node(id).with_context(unknown)?;
         Ok((node, pid.context("the devnet runs in another container: run this command there")?))
     }
 
-    async fn prepare_restart(&mut self, node: &PlannedNode) -> anyhow::Result<MemberCommandLine> {
-        let deadline = Instant::now() + EXIT_TIMEOUT;
+    async fn prepare_restart(
+        &mut self,
+        node: &DevnetNodePlan,
+    ) -> anyhow::Result<MemberCommandLine> {
+        let deadline = Instant::now() + PROCESS_EXIT_TIMEOUT;
         for process in self.processes.iter_mut().filter(|process| process.id == node.id) {
-            let has_exited = process.wait_until(deadline).await;
+            let has_exited = process.wait_for_exit(deadline).await;
             ensure!(has_exited, "node {} is running (pid {}): stop it first", node.id, process.pid);
         }
-        self.plan.restore_files(node)?;
-        Ok(command_line(node, self.plan))
+        self.plan.recreate_missing_files(node)?;
+        Ok(member_command_line(node, self.plan))
     }
 }
 
 /// Sends a response. Fails if that is an error, which ends the connection.
 async fn respond<T: Serialize + Send>(
-    connection: &mut Connection,
+    connection: &mut MemberSocketConnection,
     response: anyhow::Result<T>,
 ) -> anyhow::Result<()> {
-    let line = devnet_socket::json_line(&response.as_ref().map_err(|error| format!("{error:#}")));
+    let line =
+        devnet_socket::encode_json_line(&response.as_ref().map_err(|error| format!("{error:#}")));
     timeout(REQUEST_TIMEOUT, connection.get_mut().write_all(&line)).await??;
     response.map(drop)
 }
 
 /// Passes a member's lines to the terminal until its connection is closed.
 async fn relay_activity(
-    mut connection: Connection,
-    terminal: Arc<OnceLock<mpsc::Sender<ActivityLine>>>,
+    mut connection: MemberSocketConnection,
+    terminal: Arc<OnceLock<mpsc::Sender<ActivityLogLine>>>,
 ) {
     while let Ok(Some(line)) = connection.next_line().await {
         if let Some(terminal) = terminal.get()
@@ -322,8 +338,8 @@ async fn relay_activity(
     }
 }
 
-fn listen(root: &Path) -> io::Result<UnixListener> {
-    let socket = SocketPath::named(root, SOCKET_NAME)?;
+fn bind_devnet_socket(root: &Path) -> io::Result<UnixListener> {
+    let socket = UnixSocketPath::with_file_name(root, DEVNET_SOCKET_NAME)?;
     // A killed devnet leaves its socket. If it cannot be removed, binding fails.
     let _ = fs::remove_file(&socket.path);
     let listener = UnixListener::bind(&socket.path)?;
@@ -333,10 +349,10 @@ fn listen(root: &Path) -> io::Result<UnixListener> {
 
 /// Returns the command line that starts a node. The node exits when the devnet closes its standard
 /// input.
-fn command_line(node: &PlannedNode, plan: &Plan) -> MemberCommandLine {
+fn member_command_line(node: &DevnetNodePlan, plan: &DevnetLaunchPlan) -> MemberCommandLine {
     // These variables are not inherited, because they would override the per-node values in the
     // configuration file. The container image sets the first of them.
-    const OWN_SETTINGS: [&str; 8] = [
+    const PER_NODE_ENV_VARS: [&str; 8] = [
         "BLOCKRAFT_DATADIR",
         "BLOCKRAFT_GENESIS",
         "BLOCKRAFT_NODE_ID",
@@ -347,10 +363,10 @@ fn command_line(node: &PlannedNode, plan: &Plan) -> MemberCommandLine {
         "BLOCKRAFT_DISTRIBUTION",
     ];
     let inherited = std::env::vars_os()
-        .filter(|(name, _)| !OWN_SETTINGS.iter().any(|excluded| name == excluded));
-    let planned = plan.variables.iter().map(|(name, value)| (name.into(), value.into()));
+        .filter(|(name, _)| !PER_NODE_ENV_VARS.iter().any(|excluded| name == excluded));
+    let planned = plan.env_vars.iter().map(|(name, value)| (name.into(), value.into()));
     let mut arguments = Vec::from(["node", "--exit-with-parent", "--config"].map(Into::into));
-    arguments.push(config_path(&node.datadir).into_os_string());
+    arguments.push(node_config_path(&node.datadir).into_os_string());
     MemberCommandLine {
         working_directory: std::env::current_dir().ok().map(Into::into),
         arguments,
@@ -360,13 +376,14 @@ fn command_line(node: &PlannedNode, plan: &Plan) -> MemberCommandLine {
 
 /// Starts a node in its own process group, so that a terminal's Ctrl-C reaches only the devnet.
 #[expect(clippy::disallowed_methods, reason = "a log is appended to without syncing")]
-fn spawn(node: &PlannedNode, plan: &Plan) -> anyhow::Result<Child> {
+fn spawn_node(node: &DevnetNodePlan, plan: &DevnetLaunchPlan) -> anyhow::Result<Child> {
     let path = node.log_path();
     let log = fs::OpenOptions::new().create(true).append(true).open(&path);
     let log = log.with_context(|| format!("cannot open {}", path.display()))?;
     // The working directory is inherited: this user may lack the permission to enter it.
-    let command_line = MemberCommandLine { working_directory: None, ..command_line(node, plan) };
-    Command::from(command_line.command()?)
+    let command_line =
+        MemberCommandLine { working_directory: None, ..member_command_line(node, plan) };
+    Command::from(command_line.to_command()?)
         .stdin(Stdio::piped())
         .stdout(log.try_clone()?)
         .stderr(log)
@@ -377,9 +394,9 @@ fn spawn(node: &PlannedNode, plan: &Plan) -> anyhow::Result<Child> {
 }
 
 /// Returns whether a process listens on the RPC port of a node.
-async fn is_any_listening(plan: &Plan) -> bool {
+async fn is_any_node_listening(plan: &DevnetLaunchPlan) -> bool {
     for node in &plan.nodes {
-        let connecting = TcpStream::connect(reachable(node.rpc_addr));
+        let connecting = TcpStream::connect(locally_reachable_address(node.rpc_addr));
         // A paused process with a full backlog neither accepts nor refuses.
         if !matches!(timeout(Duration::from_secs(1), connecting).await, Ok(Err(_))) {
             return true;

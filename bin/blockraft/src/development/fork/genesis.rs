@@ -2,8 +2,8 @@
 //! specify.
 
 use super::{
-    Fork,
-    rules::{ARB_SYS, ARB_SYS_CODE, Family},
+    ForkedChain,
+    rules::{ARB_SYS_ADDRESS, ARB_SYS_STUB_CODE, UpstreamChainFamily},
 };
 use crate::{
     accounts::{self, DevAccount},
@@ -14,11 +14,14 @@ use alloy_eips::{
 };
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_primitives::{Address, B256, U256};
-use blockraft_primitives::{ClusterGenesis, FORK_MARKS, ForkedBlock, Hardfork, StateReader};
-use blockraft_upstream::Key;
+use blockraft_primitives::{
+    ClusterGenesis, FORK_TOMBSTONE_ADDRESS, ForkedBlock, Hardfork, StateReader,
+};
+use blockraft_upstream::UpstreamStateKey;
 use std::collections::BTreeMap;
 
-// A new hard fork may add system contracts, or header fields that `set_header` must copy.
+// A new hard fork may add system contracts, or header fields that `copy_header_to_genesis` must
+// copy.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
 /// The system contracts that every block calls, each with the hardfork that introduces it. The ring
@@ -31,26 +34,27 @@ pub(super) const SYSTEM_CONTRACTS: [(Hardfork, Address); 6] = [
     (Hardfork::Amsterdam, eip8282::BUILDER_DEPOSIT_CONTRACT_ADDRESS),
     (Hardfork::Amsterdam, eip8282::BUILDER_EXIT_CONTRACT_ADDRESS),
 ];
-const RING_BUFFER_COUNT: usize = 2;
+const RING_BUFFER_CONTRACT_COUNT: usize = 2;
 /// The number of a request queue's storage slots that every block reads: excess, count, head and
 /// tail (EIP-7002).
-const QUEUE_SLOT_COUNT: u64 = 4;
+const REQUEST_QUEUE_SLOT_COUNT: u64 = 4;
 
 /// Returns the state keys that every block reads under the hardfork `newest`.
-pub(super) fn keys_of_every_block(newest: Hardfork) -> Vec<Key> {
+pub(super) fn keys_read_by_every_block(newest: Hardfork) -> Vec<UpstreamStateKey> {
     let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(hardfork, _)| *hardfork <= newest);
     let contracts = contracts.map(|(_, address)| address);
-    let queues = contracts.clone().skip(RING_BUFFER_COUNT).flat_map(|address| {
-        (0..QUEUE_SLOT_COUNT).map(move |slot| Key::Slot(address, U256::from(slot)))
+    let queues = contracts.clone().skip(RING_BUFFER_CONTRACT_COUNT).flat_map(|address| {
+        (0..REQUEST_QUEUE_SLOT_COUNT)
+            .map(move |slot| UpstreamStateKey::Slot(address, U256::from(slot)))
     });
-    contracts.chain([Address::ZERO]).map(Key::Account).chain(queues).collect()
+    contracts.chain([Address::ZERO]).map(UpstreamStateKey::Account).chain(queues).collect()
 }
 
-impl Fork {
+impl ForkedChain {
     /// Copies the forked block's header fields into a genesis. Fields that the upstream's header
     /// lacks are left unchanged.
-    pub(crate) fn set_header(&self, genesis: &mut Genesis) {
-        let origin = self.base.origin();
+    pub(crate) fn copy_header_to_genesis(&self, genesis: &mut Genesis) {
+        let origin = self.backend.origin();
         genesis.config.chain_id = origin.chain_id;
         genesis.number = Some(origin.number);
         genesis.parent_hash = Some(origin.parent_hash);
@@ -62,12 +66,13 @@ impl Fork {
         genesis.excess_blob_gas = Some(origin.excess_blob_gas);
         genesis.blob_gas_used = Some(origin.blob_gas_used);
         genesis.slot_number = self.slot_number.or(genesis.slot_number);
-        if let Some(blobs) = self.blobs {
+        if let Some(blobs) = self.blob_params {
             let schedule = &mut genesis.config.blob_schedule;
             schedule.insert(self.hardfork.min(Hardfork::Osaka).name().to_owned(), blobs);
             // Later hardforks inherit Osaka's entry unless they have their own.
             if self.hardfork >= Hardfork::Osaka {
-                for hardfork in Hardfork::required().filter(|hardfork| *hardfork > Hardfork::Osaka)
+                for hardfork in
+                    Hardfork::all_required().filter(|hardfork| *hardfork > Hardfork::Osaka)
                 {
                     schedule.remove(hardfork.name());
                 }
@@ -77,8 +82,9 @@ impl Fork {
 
     /// Returns the genesis option that identifies the forked block.
     pub(crate) fn forked_block(&self) -> ForkedBlock {
-        let origin = self.base.origin();
-        let prev_randao = (self.family == Family::Bnb).then(|| origin.difficulty.into());
+        let origin = self.backend.origin();
+        let prev_randao =
+            (self.chain_family == UpstreamChainFamily::Bnb).then(|| origin.difficulty.into());
         ForkedBlock {
             chain_id: origin.chain_id,
             hash: origin.hash,
@@ -95,7 +101,7 @@ impl Fork {
     /// Fills in each account's missing nonce and code from the upstream. They are fetched together
     /// with the values that every block reads, which also proves that the upstream has the fork
     /// block's state.
-    pub(crate) async fn complete_accounts(
+    pub(crate) async fn complete_genesis_accounts(
         &self,
         alloc: &mut BTreeMap<Address, GenesisAccount>,
         signers: &[DevAccount],
@@ -103,13 +109,15 @@ impl Fork {
     ) -> anyhow::Result<()> {
         let built_in = ClusterGenesis::from_json(DEV_GENESIS)?;
         let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(hardfork, _)| *hardfork <= newest);
-        let accounts = alloc.keys().copied().map(Key::Account);
-        self.base.fetch(accounts.chain(keys_of_every_block(newest)).collect::<Vec<_>>()).await?;
-        let has_public_keys = accounts::are_public(signers);
+        let accounts = alloc.keys().copied().map(UpstreamStateKey::Account);
+        self.backend
+            .fetch(accounts.chain(keys_read_by_every_block(newest)).collect::<Vec<_>>())
+            .await?;
+        let has_public_keys = accounts::are_public_test_accounts(signers);
         for (address, local) in alloc.iter_mut() {
-            let Some(account) = self.base.account(*address)? else { continue };
+            let Some(account) = self.backend.account(*address)? else { continue };
             local.nonce.get_or_insert(account.nonce);
-            let code = self.base.code(account.code_hash)?;
+            let code = self.backend.code(account.code_hash)?;
             // On public chains the well-known keys are delegated to contracts that take whatever is
             // sent to them.
             let is_sweeper_delegation = has_public_keys
@@ -119,18 +127,18 @@ impl Fork {
                 local.code.get_or_insert(code);
             }
         }
-        for (_, address) in contracts.filter(|(hardfork, _)| *hardfork > self.upstream_fork) {
-            if !self.base.account(address)?.is_some_and(|account| account.has_code()) {
+        for (_, address) in contracts.filter(|(hardfork, _)| *hardfork > self.upstream_hardfork) {
+            if !self.backend.account(address)?.is_some_and(|account| account.has_code()) {
                 alloc.extend(built_in.accounts.get(address).map(|account| (address, account)));
             }
         }
-        if self.family == Family::Arbitrum {
-            alloc.entry(ARB_SYS).or_default().code.get_or_insert(ARB_SYS_CODE);
+        if self.chain_family == UpstreamChainFamily::Arbitrum {
+            alloc.entry(ARB_SYS_ADDRESS).or_default().code.get_or_insert(ARB_SYS_STUB_CODE);
         }
         // Store the fork block's state root, so that the local state root depends on it.
-        let storage = Some([(B256::ZERO, self.base.origin().state_root)].into());
+        let storage = Some([(B256::ZERO, self.backend.origin().state_root)].into());
         alloc.insert(
-            FORK_MARKS,
+            FORK_TOMBSTONE_ADDRESS,
             GenesisAccount { nonce: Some(1), storage, ..GenesisAccount::default() },
         );
         Ok(())

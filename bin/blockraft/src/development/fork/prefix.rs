@@ -1,33 +1,33 @@
 //! A fork at a transaction: its first local block has the transactions of the upstream block up to
 //! and including that one.
 
-use crate::development::hardforks::set_forks;
+use crate::development::hardforks::activate_hardforks_up_to;
 use alloy_consensus::Header;
 use alloy_primitives::{B256, U64, U256};
 use alloy_rpc_types_eth::Transaction as RpcTransaction;
 use anyhow::{Context, ensure};
-use blockraft_execution::{BlockAttributes, build_block, next_header};
+use blockraft_execution::{BlockAttributes, build_block, next_block_header};
 use blockraft_primitives::{
-    AccountChange, AccountDiff, AccountEdit, ChainSpec, ClusterGenesis, DiffIndex, DiffLayer,
-    Hardfork, LayeredState, RestoredBlock, Settings, SettingsRecord, StateReader, Transaction,
-    encode_receipts, encode_transactions,
+    AccountChange, AccountDiff, AccountEdit, BlockDiffLayer, ChainSpec, ClusterGenesis, Hardfork,
+    LayeredState, ReplicatedSettings, SavedStateBlock, SettingsRecord, StateDiffIndex, StateReader,
+    Transaction, encode_stored_receipts, encode_stored_transactions,
 };
-use blockraft_upstream::{Base, BlockRules, Trial, Upstream};
+use blockraft_upstream::{DetectedHardforkRules, ForkBackend, TrialRunStateReader, UpstreamClient};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// An upstream block's header, and its transactions up to the one at which the chain is forked.
 #[derive(Debug)]
-pub(crate) struct Prefix {
+pub(crate) struct PartialUpstreamBlock {
     pub(super) header: Header,
     transactions: Vec<Transaction>,
     /// The newest hard fork that the block is known to have on its chain.
     hardfork: Hardfork,
 }
 
-impl Prefix {
-    pub(super) async fn fetch(upstream: &Upstream, hash: B256) -> anyhow::Result<Self> {
+impl PartialUpstreamBlock {
+    pub(super) async fn fetch(upstream: &UpstreamClient, hash: B256) -> anyhow::Result<Self> {
         let found: Value = upstream.request("eth_getTransactionByHash", json!([hash])).await?;
         ensure!(!found.is_null(), "{} does not have transaction {hash}", upstream.host());
         let number =
@@ -52,29 +52,37 @@ impl Prefix {
             header: Header::deserialize(&block)
                 .context("the header of the transaction's block is not in Ethereum's format")?,
             transactions,
-            hardfork: BlockRules::fork_of_header(&block).unwrap_or(Hardfork::Frontier),
+            hardfork: DetectedHardforkRules::hardfork_from_header(&block)
+                .unwrap_or(Hardfork::Frontier),
         })
     }
 
     /// Raises the block's hard fork to that of its parent.
-    pub(super) fn with_parent_rules(self, parent: Hardfork) -> Self {
+    pub(super) fn with_parent_hardfork(self, parent: Hardfork) -> Self {
         Self { hardfork: self.hardfork.max(parent), ..self }
     }
 
     /// Returns the upstream's chain spec at this block, regardless of the fork's flags.
-    fn rules(&self, genesis: &ClusterGenesis, chain_id: u64) -> anyhow::Result<ChainSpec> {
+    fn upstream_chain_spec(
+        &self,
+        genesis: &ClusterGenesis,
+        chain_id: u64,
+    ) -> anyhow::Result<ChainSpec> {
         // The block may be the first of a hard fork that adds no header field.
-        let scheduled = BlockRules::scheduled_fork(chain_id, self.header.timestamp);
+        let scheduled = DetectedHardforkRules::scheduled_hardfork(chain_id, self.header.timestamp);
         let mut upstream_genesis = genesis.to_genesis();
         upstream_genesis.config.chain_id = chain_id;
-        set_forks(
+        activate_hardforks_up_to(
             &mut upstream_genesis.config,
             scheduled.map_or(self.hardfork, |hardfork| hardfork.max(self.hardfork)),
         );
-        Ok(Settings::new(&ClusterGenesis::new(upstream_genesis)?, SettingsRecord::default())?
-            .spec()
-            .as_ref()
-            .clone())
+        Ok(ReplicatedSettings::new(
+            &ClusterGenesis::new(upstream_genesis)?,
+            SettingsRecord::default(),
+        )?
+        .spec()
+        .as_ref()
+        .clone())
     }
 
     /// Executes the transactions under the upstream's rules, on the fork's genesis state.
@@ -82,14 +90,14 @@ impl Prefix {
     pub(crate) fn execute(
         &self,
         genesis: &ClusterGenesis,
-        backend: &Base,
-    ) -> anyhow::Result<RestoredBlock> {
+        backend: &ForkBackend,
+    ) -> anyhow::Result<SavedStateBlock> {
         let Self { header, transactions, .. } = self;
         let attributes = BlockAttributes {
             timestamp: header.timestamp,
             fee_recipient: header.beneficiary,
             gas_limit: header.gas_limit,
-            exact_gas_limit: true,
+            use_exact_gas_limit: true,
             difficulty: Some(header.difficulty),
             prev_randao: header.mix_hash,
             parent_beacon_block_root: header.parent_beacon_block_root,
@@ -97,34 +105,42 @@ impl Prefix {
             slot_number: header.slot_number,
             ..BlockAttributes::default()
         };
-        let spec = self.rules(genesis, backend.origin().chain_id)?;
-        let genesis_layer = DiffLayer {
-            diff: Arc::new(DiffIndex::new(&genesis.state())),
+        let spec = self.upstream_chain_spec(genesis, backend.origin().chain_id)?;
+        let genesis_layer = BlockDiffLayer {
+            diff: Arc::new(StateDiffIndex::new(&genesis.to_state_diff())),
             block: (genesis.header.number, genesis.hash()),
         };
-        let built = Trial::of_block(backend, transactions.len()).repeat(|trial| {
-            let state = LayeredState { base: trial, layers: vec![genesis_layer.clone()] };
-            build_block(&spec, &state, &genesis.header, &attributes, transactions)
-        })??;
+        let built = TrialRunStateReader::for_block(backend, transactions.len())
+            .repeat_until_fetched(|trial| {
+                let state = LayeredState { base: trial, layers: vec![genesis_layer.clone()] };
+                build_block(&spec, &state, &genesis.header, &attributes, transactions)
+            })??;
         let built_header = &built.header;
-        let hardfork = spec.fork_of(&built.header);
-        if let Some(index) = (0..transactions.len()).find(|index| !built.included.contains(index)) {
+        let hardfork = spec.active_hardfork(&built.header);
+        if let Some(index) =
+            (0..transactions.len()).find(|index| !built.included_indices.contains(index))
+        {
             anyhow::bail!(
                 "cannot fork at a transaction: transaction {} in the same block is invalid under the rules of {hardfork}",
                 transactions[index].tx_hash()
             );
         }
-        let post_state = DiffIndex::new(&built.diff);
-        let mut edits: Vec<_> =
-            built.diff.accounts.iter().map(|change| edit(change, &post_state, backend)).collect();
+        let post_state = StateDiffIndex::new(&built.diff);
+        let mut edits: Vec<_> = built
+            .diff
+            .accounts
+            .iter()
+            .map(|change| account_edit_from_diff(change, &post_state, backend))
+            .collect();
         // The miner is paid only at the end of the block.
         if let Some(miner) = edits.iter_mut().find(|edit| edit.address == header.beneficiary) {
             let reward = block_reward(hardfork);
             miner.balance = miner.balance.map(|balance| balance.saturating_sub(reward));
         }
-        let local_spec = Settings::new(genesis, SettingsRecord::default())?.spec().clone();
-        let local_header = next_header(&local_spec, &genesis.header, &attributes);
-        Ok(RestoredBlock {
+        let local_spec =
+            ReplicatedSettings::new(genesis, SettingsRecord::default())?.spec().clone();
+        let local_header = next_block_header(&local_spec, &genesis.header, &attributes);
+        Ok(SavedStateBlock {
             // The local chain's hardfork determines which fields the header has.
             header: Header {
                 transactions_root: built_header.transactions_root,
@@ -137,8 +153,8 @@ impl Prefix {
                 ..local_header
             },
             edits,
-            transactions: encode_transactions(&built.transactions).into(),
-            receipts: encode_receipts(&built.receipts).into(),
+            transactions: encode_stored_transactions(&built.transactions).into(),
+            receipts: encode_stored_receipts(&built.receipts).into(),
         })
     }
 }
@@ -154,7 +170,11 @@ fn block_reward(hardfork: Hardfork) -> U256 {
     U256::from(ether * 1_000_000_000_000_000_000)
 }
 
-fn edit(change: &AccountDiff, post_state: &DiffIndex, backend: &Base) -> AccountEdit {
+fn account_edit_from_diff(
+    change: &AccountDiff,
+    post_state: &StateDiffIndex,
+    backend: &ForkBackend,
+) -> AccountEdit {
     let storage = change.storage.iter().map(|slot| (slot.slot, slot.value)).collect();
     let edit = AccountEdit { address: change.address, storage, ..AccountEdit::default() };
     let account = match change.change {

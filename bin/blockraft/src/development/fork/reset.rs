@@ -1,37 +1,37 @@
 //! Moves a persistent fork to another block of its upstream.
 
-use super::{Fork, genesis::SYSTEM_CONTRACTS, genesis_template::Recipe};
+use super::{ForkedChain, genesis::SYSTEM_CONTRACTS, genesis_template::ForkGenesisTemplate};
 use crate::{
-    accounts::{self, DERIVATION_PATH, DEV_MNEMONIC},
-    commands::init::identifying_hashes,
-    development::hardforks::set_forks,
+    accounts::{self, DEV_DERIVATION_PATH, DEV_MNEMONIC},
+    commands::init::genesis_identity_hashes,
+    development::hardforks::activate_hardforks_up_to,
 };
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
 use anyhow::{Context, ensure};
 use blockraft_api::{BackendError, ForkOpener, ForkTarget, async_trait};
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock, Hardfork};
-use blockraft_upstream::{Base, OriginBlock, Upstream};
+use blockraft_upstream::{ForkBackend, ForkBlockSelector, UpstreamClient};
 use std::sync::Arc;
 
 /// The number of well-known development accounts that are checked for a delegation.
-const PUBLIC_ACCOUNT_COUNT: u32 = 20;
-const KEEPS_UPSTREAM: &str =
+const PUBLIC_TEST_ACCOUNT_COUNT: u32 = 20;
+const UPSTREAM_CHANGE_ERROR: &str =
     "a persistent fork keeps its upstream: restart the node with another --fork-url";
 
 /// Builds the genesis of a persistent fork that is reset to another block. It depends on no flag,
 /// so all members build equivalent ones.
 #[derive(Debug)]
-pub(super) struct Reset {
+pub(super) struct PersistentForkOpener {
     /// The genesis that this node started with.
     pub(super) genesis: ClusterGenesis,
 }
 
-impl Reset {
-    async fn chain(
+impl PersistentForkOpener {
+    async fn open_chain(
         &self,
         target: Option<ForkTarget>,
-        current_backend: Option<Base>,
-    ) -> anyhow::Result<(String, Base)> {
+        current_backend: Option<ForkBackend>,
+    ) -> anyhow::Result<(String, ForkBackend)> {
         let (ForkTarget { url, number }, current_backend) = target
             .zip(current_backend)
             .context("a persistent fork cannot be reset to a chain that is not a fork")?;
@@ -39,22 +39,24 @@ impl Reset {
         let expected = current_backend.origin().chain_id;
         let is_current_url =
             |url: String| url.parse().is_ok_and(|url| upstream.urls().any(|known| *known == url));
-        ensure!(url.is_none_or(is_current_url), KEEPS_UPSTREAM);
+        ensure!(url.is_none_or(is_current_url), UPSTREAM_CHANGE_ERROR);
         let trusted = upstream.options().trusts_chain_id.then_some(expected);
-        let open = |block| Fork::open(upstream.clone(), block, trusted, None);
-        let fork = open(number.map_or(OriginBlock::BelowHead(0), OriginBlock::Number)).await?;
-        let got = fork.base.origin().chain_id;
+        let open = |block| ForkedChain::open(upstream.clone(), block, trusted, None);
+        let fork =
+            open(number.map_or(ForkBlockSelector::BelowHead(0), ForkBlockSelector::Number)).await?;
+        let got = fork.backend.origin().chain_id;
         ensure!(got == expected, "the upstream now has chain id {got}, not {expected}");
-        let template =
-            self.recipe(&open(OriginBlock::Number(self.genesis.header.number)).await?)?;
+        let template = self.reconstruct_template(
+            &open(ForkBlockSelector::Number(self.genesis.header.number)).await?,
+        )?;
         let mut json = Vec::new();
-        template.genesis(&fork).await?.write_json(&mut json)?;
-        Ok((String::from_utf8(json)?, fork.base))
+        template.build_genesis(&fork).await?.write_json(&mut json)?;
+        Ok((String::from_utf8(json)?, fork.backend))
     }
 
     /// Reconstructs the inputs from which the genesis was built. `original` is the fork at the
     /// genesis block; a value that differs from it was chosen by the user.
-    fn recipe(&self, original: &Fork) -> anyhow::Result<Recipe> {
+    fn reconstruct_template(&self, original: &ForkedChain) -> anyhow::Result<ForkGenesisTemplate> {
         let mut genesis = self.genesis.to_genesis();
         // Nonces, delegations and system contracts depend on the block, and are filled in again.
         genesis.alloc.retain(|address, _| !SYSTEM_CONTRACTS.iter().any(|(_, it)| it == address));
@@ -65,7 +67,7 @@ impl Reset {
         let forked = self.genesis.options.fork.clone().context("this chain is no fork")?;
         let forked = ForkedBlock {
             first_number: forked.first_number.or(Some(self.genesis.header.number)),
-            first_hashes: Some(identifying_hashes(&self.genesis)),
+            first_hashes: Some(genesis_identity_hashes(&self.genesis)),
             ..forked
         };
         let options = ClusterOptions {
@@ -75,35 +77,41 @@ impl Reset {
         };
         genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
         let mut detected = genesis.config.clone();
-        set_forks(&mut detected, original.hardfork);
+        activate_hardforks_up_to(&mut detected, original.hardfork);
         let differs = |fork: Hardfork| {
-            fork.begins_at_time() && fork.start(&detected) != fork.start(&genesis.config)
+            fork.activates_by_timestamp()
+                && fork.activation_in_config(&detected)
+                    != fork.activation_in_config(&genesis.config)
         };
-        let has_hardfork = Hardfork::required().any(differs);
-        Ok(Recipe {
-            signers: accounts::derive(DEV_MNEMONIC, DERIVATION_PATH, PUBLIC_ACCOUNT_COUNT)?,
+        let has_explicit_hardfork = Hardfork::all_required().any(differs);
+        Ok(ForkGenesisTemplate {
+            signers: accounts::derive_accounts(
+                DEV_MNEMONIC,
+                DEV_DERIVATION_PATH,
+                PUBLIC_TEST_ACCOUNT_COUNT,
+            )?,
             chain_id: Some(genesis.config.chain_id),
             gas_limit: Some(genesis.gas_limit)
-                .filter(|gas| *gas != original.base.origin().gas_limit),
-            has_hardfork,
-            keeps_contracts: true,
-            plain: ClusterGenesis::new(genesis)?,
+                .filter(|gas| *gas != original.backend.origin().gas_limit),
+            has_explicit_hardfork,
+            retains_genesis_contracts: true,
+            unforked_genesis: ClusterGenesis::new(genesis)?,
         })
     }
 }
 
 #[async_trait]
-impl ForkOpener for Reset {
+impl ForkOpener for PersistentForkOpener {
     async fn open(
         &self,
         target: Option<ForkTarget>,
-        current_backend: Option<Base>,
-    ) -> Result<(String, Option<Base>), BackendError> {
-        let (genesis, base) = self.chain(target, current_backend).await?;
+        current_backend: Option<ForkBackend>,
+    ) -> Result<(String, Option<ForkBackend>), BackendError> {
+        let (genesis, base) = self.open_chain(target, current_backend).await?;
         Ok((genesis, Some(base)))
     }
 
-    fn upstream(&self, _: &str) -> Result<Arc<Upstream>, BackendError> {
-        Err(KEEPS_UPSTREAM.into())
+    fn upstream_client(&self, _: &str) -> Result<Arc<UpstreamClient>, BackendError> {
+        Err(UPSTREAM_CHANGE_ERROR.into())
     }
 }

@@ -3,30 +3,30 @@
 use alloy_chains::{Chain, NamedChain};
 use alloy_primitives::{Address, Bytes, address, bytes};
 use anyhow::bail;
-use blockraft_upstream::{Base, Call, Retry};
+use blockraft_upstream::{ForkBackend, UpstreamCall, UpstreamRetryPolicy};
 use serde_json::{Value, json};
 
 /// Arbitrum's precompile `ArbSys`.
-pub(super) const ARB_SYS: Address = address!("0000000000000000000000000000000000000064");
+pub(super) const ARB_SYS_ADDRESS: Address = address!("0000000000000000000000000000000000000064");
 /// Stub bytecode for `ArbSys`. It returns `NUMBER` for `arbBlockNumber()`, and reverts otherwise.
-pub(super) const ARB_SYS_CODE: Bytes =
+pub(super) const ARB_SYS_STUB_CODE: Bytes =
     bytes!("60003560e01c63a3b1b31d14601357600080fd5b4360005260206000f3");
 
 /// The chain families that a fork treats differently, or warns about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Family {
+pub(super) enum UpstreamChainFamily {
     Ethereum,
     OpStack,
     Arbitrum,
     /// BNB Smart Chain, where opcode 0x44 gives the difficulty.
     Bnb,
     /// The chain has custom precompiles.
-    OwnPrecompiles,
+    CustomPrecompiles,
 }
 
-impl Family {
+impl UpstreamChainFamily {
     /// Returns the family of a chain id. Fails for a chain that does not run EVM code.
-    pub(super) fn of(chain_id: u64) -> anyhow::Result<Self> {
+    pub(super) fn from_chain_id(chain_id: u64) -> anyhow::Result<Self> {
         use NamedChain as N;
         let chain = Chain::from_id(chain_id);
         Ok(match chain.named() {
@@ -35,7 +35,7 @@ impl Family {
             ),
             Some(N::BinanceSmartChain | N::BinanceSmartChainTestnet) => Self::Bnb,
             Some(N::Monad | N::MonadTestnet | N::Tempo | N::Celo | N::Moonbeam | N::Moonriver) => {
-                Self::OwnPrecompiles
+                Self::CustomPrecompiles
             }
             _ if chain.is_optimism() => Self::OpStack,
             _ if chain.is_arbitrum() => Self::Arbitrum,
@@ -44,7 +44,7 @@ impl Family {
     }
 
     /// Returns a note for the user on how local blocks differ from those of this chain family.
-    pub(super) fn note(self) -> Option<&'static str> {
+    pub(super) fn compatibility_note(self) -> Option<&'static str> {
         match self {
             Self::Ethereum | Self::Bnb => None,
             Self::OpStack => Some(
@@ -53,7 +53,7 @@ impl Family {
             Self::Arbitrum => Some(
                 "local blocks follow Ethereum's rules: NUMBER is the L2 number, and of Arbitrum's precompiles only arbBlockNumber() exists",
             ),
-            Self::OwnPrecompiles => Some(
+            Self::CustomPrecompiles => Some(
                 "local blocks follow Ethereum's rules: this chain's own precompiles are absent",
             ),
         }
@@ -61,13 +61,13 @@ impl Family {
 }
 
 /// Returns the result of the upstream's `eth_config`, or `null` if it has none.
-pub(super) async fn config_of_upstream(backend: &Base) -> Value {
-    let call = Call::new("eth_config", json!([]));
-    match backend.call_cached_with(call.clone(), Retry::Brief, |_| true).await {
+pub(super) async fn fetch_eth_config(backend: &ForkBackend) -> Value {
+    let call = UpstreamCall::new("eth_config", json!([]));
+    match backend.call_cached_with_retry(call.clone(), UpstreamRetryPolicy::Brief, |_| true).await {
         Ok(config) => serde_json::from_str(config.get()).unwrap_or_default(),
         Err(error) => {
             if error.is_unsupported() {
-                backend.remember(&call, "{}");
+                backend.cache_response(&call, "{}");
             }
             Value::Null
         }

@@ -2,7 +2,8 @@
 //! damage.
 
 use crate::cluster::harness::{
-    BLOCKRAFT, Devnet, block_number, blockraft, call, eventually, free_ports, transfer,
+    BINARY_PATH, Devnet, blockraft_command, eventually, latest_block_number, reserve_ports,
+    rpc_call, signed_transfer,
 };
 use alloy_primitives::Address;
 use serde_json::{Value, json};
@@ -14,7 +15,7 @@ use std::{
 };
 
 /// Runs a command that must fail, and returns its standard error.
-fn fails(command: &mut Command) -> String {
+fn expect_failure(command: &mut Command) -> String {
     let Output { status, stdout, stderr } = command.output().unwrap();
     let text = String::from_utf8_lossy(&stderr).into_owned();
     assert!(!status.success(), "should fail: {text}{}", String::from_utf8_lossy(&stdout));
@@ -23,9 +24,9 @@ fn fails(command: &mut Command) -> String {
 
 #[test]
 fn startup_error_reports_the_port_in_use() {
-    let port = free_ports(1);
+    let port = reserve_ports(1);
     let _taken = TcpListener::bind(("127.0.0.1", port)).unwrap();
-    let text = fails(&mut blockraft(&["dev", "--port", &port.to_string()]));
+    let text = expect_failure(&mut blockraft_command(&["dev", "--port", &port.to_string()]));
     assert!(text.contains(&format!("127.0.0.1:{port} is not free")), "{text}");
 }
 
@@ -43,13 +44,13 @@ fn data_directory_with_a_different_genesis_is_rejected() {
     };
     let datadir = dir.path().join("data");
     let init = |chain_id: u64| {
-        let mut command = Command::new(BLOCKRAFT);
+        let mut command = Command::new(BINARY_PATH);
         command.arg("init").arg("--genesis").arg(genesis(chain_id)).arg("--datadir").arg(&datadir);
         command
     };
     assert!(init(1).status().unwrap().success());
     assert!(init(1).status().unwrap().success(), "the same genesis again changes nothing");
-    let text = fails(&mut init(2));
+    let text = expect_failure(&mut init(2));
     assert!(text.contains("belongs to the chain with genesis hash"), "{text}");
 }
 
@@ -61,11 +62,12 @@ fn malformed_file_errors_report_the_file_and_cause() {
     let file = file.to_str().unwrap();
     let datadir = dir.path().join("data");
     let datadir = datadir.to_str().unwrap();
-    let text = fails(&mut blockraft(&["init", "--genesis", file, "--datadir", datadir]));
+    let text =
+        expect_failure(&mut blockraft_command(&["init", "--genesis", file, "--datadir", datadir]));
     assert!(text.contains("invalid genesis file"), "{text}");
-    let text = fails(&mut blockraft(&["node", "--config", file]));
+    let text = expect_failure(&mut blockraft_command(&["node", "--config", file]));
     assert!(text.contains("config file"), "{text}");
-    let text = fails(&mut blockraft(&["status", "--rpc", "http://127.0.0.1:1"]));
+    let text = expect_failure(&mut blockraft_command(&["status", "--rpc", "http://127.0.0.1:1"]));
     assert!(text.contains("no response from http://127.0.0.1:1"), "{text}");
 }
 
@@ -76,7 +78,7 @@ async fn invalid_requests_get_specific_errors_and_block_production_continues() {
     let client = net.nodes[1].client();
 
     for node in &net.nodes {
-        send_garbage(&node.raft);
+        send_invalid_handshakes(&node.raft_addr);
     }
     let error = |response: Result<Value, jsonrpsee::core::ClientError>| match response {
         Err(jsonrpsee::core::ClientError::Call(error)) => {
@@ -84,8 +86,8 @@ async fn invalid_requests_get_specific_errors_and_block_production_continues() {
         }
         other => panic!("should be refused: {other:?}"),
     };
-    let raw = |text: &str| call(&client, "eth_sendRawTransaction", vec![json!(text)]);
-    let (_, good) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    let raw = |text: &str| rpc_call(&client, "eth_sendRawTransaction", vec![json!(text)]);
+    let (_, good) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(1));
 
     let (code, message) = error(raw("0x").await);
     assert_eq!((code, message.as_str()), (-32000, "typed transaction too short"));
@@ -103,15 +105,15 @@ async fn invalid_requests_get_specific_errors_and_block_production_continues() {
     let (code, message) = error(raw(&flipped).await);
     assert!(code == -32000 && !message.is_empty(), "{code} {message}");
     let unknown =
-        call(&client, "eth_getBlockByNumber", vec![json!("0xffffff"), json!(false)]).await;
+        rpc_call(&client, "eth_getBlockByNumber", vec![json!("0xffffff"), json!(false)]).await;
     assert_eq!(unknown.unwrap(), Value::Null);
-    let (code, message) = error(call(&client, "eth_nonsense", vec![]).await);
+    let (code, message) = error(rpc_call(&client, "eth_nonsense", vec![]).await);
     assert_eq!(code, -32601);
     assert_eq!(message, "the method eth_nonsense does not exist/is not available");
 
-    let before = block_number(&client).await.unwrap();
+    let before = latest_block_number(&client).await.unwrap();
     eventually("the chain goes on", Duration::from_secs(10), async || {
-        block_number(&client).await.filter(|n| *n > before)
+        latest_block_number(&client).await.filter(|n| *n > before)
     })
     .await;
     let response = raw(&good).await.unwrap();
@@ -119,7 +121,7 @@ async fn invalid_requests_get_specific_errors_and_block_production_continues() {
 }
 
 /// Sends invalid handshakes to a Raft port. The node must close each connection.
-fn send_garbage(address: &str) {
+fn send_invalid_handshakes(address: &str) {
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 64], &[0; 1]] {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();

@@ -1,7 +1,9 @@
 //! Tests of the flags and commands that Compose, the container image and the Helm chart use.
 
-use super::harness::{blockraft, call, client, eventually, free_ports, run};
-use blockraft_test_support::Process;
+use super::harness::{
+    blockraft_command, eventually, http_client, reserve_ports, rpc_call, run_on_datadir,
+};
+use blockraft_test_support::ChildProcessGuard;
 use jsonrpsee::http_client::HttpClient;
 use serde_json::json;
 use std::{
@@ -11,30 +13,30 @@ use std::{
     time::Duration,
 };
 
-const GENESIS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/devnet-3.json");
-const PATIENCE: Duration = Duration::from_secs(60);
+const GENESIS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/devnet-3.json");
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Three members that are started one by one, as containers are.
-struct Cluster {
-    members: [Option<Process>; 3],
+struct ContainerCluster {
+    members: [Option<ChildProcessGuard>; 3],
     root: tempfile::TempDir,
-    port: u16,
+    base_port: u16,
 }
 
-impl Cluster {
+impl ContainerCluster {
     async fn start(is_development: bool) -> Self {
         let root = tempfile::tempdir().unwrap();
-        let mut cluster = Self { root, port: free_ports(6), members: [None, None, None] };
+        let mut cluster = Self { root, base_port: reserve_ports(6), members: [None, None, None] };
         (1..=3).for_each(|id| cluster.spawn(id, is_development));
-        cluster.healthy().await;
+        cluster.wait_until_healthy().await;
         cluster
     }
 
     fn spawn(&mut self, id: u16, is_development: bool) {
-        let address = |offset: u16| format!("127.0.0.1:{}", self.port + offset - 1);
+        let address = |offset: u16| format!("127.0.0.1:{}", self.base_port + offset - 1);
         let members = [1, 2, 3].map(|id| format!("{id}={}/{}", address(id + 3), address(id)));
-        let process = Process::spawn(
-            blockraft(&["node", "--genesis", GENESIS, "--drain", "0"])
+        let process = ChildProcessGuard::spawn(
+            blockraft_command(&["node", "--genesis", GENESIS_PATH, "--drain", "0"])
                 .args(["--node-id", &id.to_string(), "--members", &members.join(",")])
                 .args(["--rpc-addr", &address(id), "--raft-addr", &address(id + 3)])
                 .env("BLOCKRAFT_DATADIR", self.datadir(id))
@@ -48,19 +50,22 @@ impl Cluster {
         self.members[usize::from(id) - 1].take().unwrap().stop("TERM");
     }
 
-    async fn healthy(&self) {
+    async fn wait_until_healthy(&self) {
         for id in 1..=3 {
-            eventually("a healthy member", PATIENCE, async || self.health(id).then_some(())).await;
+            eventually("a healthy member", POLL_TIMEOUT, async || {
+                self.is_healthy(id).then_some(())
+            })
+            .await;
         }
     }
 
-    fn health(&self, id: u16) -> bool {
-        blockraft(&["health", "--rpc", &self.url(id)]).output().unwrap().status.success()
+    fn is_healthy(&self, id: u16) -> bool {
+        blockraft_command(&["health", "--rpc", &self.url(id)]).output().unwrap().status.success()
     }
 
     fn check_upgrade(&self, replicas: u16) -> Output {
         let members = (1..=replicas).map(|id| format!("{id}={}", self.url(id)));
-        blockraft(&["check-upgrade"]).args(members).output().unwrap()
+        blockraft_command(&["check-upgrade"]).args(members).output().unwrap()
     }
 
     fn datadir(&self, id: u16) -> PathBuf {
@@ -68,41 +73,41 @@ impl Cluster {
     }
 
     fn url(&self, id: u16) -> String {
-        format!("http://127.0.0.1:{}", self.port + id - 1)
+        format!("http://127.0.0.1:{}", self.base_port + id - 1)
     }
 
     fn client(&self, id: u16) -> HttpClient {
-        client(&self.url(id))
+        http_client(&self.url(id))
     }
 }
 
-fn refusal(output: &Output) -> String {
+fn stderr_of_failure(output: &Output) -> String {
     assert!(!output.status.success(), "{output:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 #[tokio::test]
 async fn dev_flag_starts_a_devnet_and_upgrade_check_refuses_changes_that_risk_its_quorum() {
-    let mut cluster = Cluster::start(true).await;
+    let mut cluster = ContainerCluster::start(true).await;
     let node = cluster.client(2);
-    let accounts = call(&node, "eth_accounts", vec![]).await.unwrap();
+    let accounts = rpc_call(&node, "eth_accounts", vec![]).await.unwrap();
     assert_eq!(accounts.as_array().unwrap().len(), 20);
-    let snapshot = eventually("test methods", PATIENCE, async || {
-        call(&node, "evm_snapshot", vec![]).await.ok()
+    let snapshot = eventually("test methods", POLL_TIMEOUT, async || {
+        rpc_call(&node, "evm_snapshot", vec![]).await.ok()
     })
     .await;
     let transfer = json!({ "from": accounts[0], "to": accounts[1], "value": "0x1" });
-    call(&node, "eth_sendTransaction", vec![transfer]).await.unwrap();
-    assert_eq!(call(&node, "evm_revert", vec![snapshot]).await.unwrap(), true);
+    rpc_call(&node, "eth_sendTransaction", vec![transfer]).await.unwrap();
+    assert_eq!(rpc_call(&node, "evm_revert", vec![snapshot]).await.unwrap(), true);
 
-    eventually("a safe upgrade", PATIENCE, async || {
+    eventually("a safe upgrade", POLL_TIMEOUT, async || {
         cluster.check_upgrade(3).status.success().then_some(())
     })
     .await;
-    assert!(refusal(&cluster.check_upgrade(1)).contains("member remove 2"));
+    assert!(stderr_of_failure(&cluster.check_upgrade(1)).contains("member remove 2"));
     cluster.stop(3);
-    assert!(!cluster.health(3));
-    assert!(refusal(&cluster.check_upgrade(3)).contains("are not ready"));
+    assert!(!cluster.is_healthy(3));
+    assert!(stderr_of_failure(&cluster.check_upgrade(3)).contains("are not ready"));
     cluster.stop(2);
     cluster.stop(1);
     assert!(cluster.check_upgrade(3).status.success(), "a first install has no members");
@@ -110,28 +115,28 @@ async fn dev_flag_starts_a_devnet_and_upgrade_check_refuses_changes_that_risk_it
 
 #[tokio::test]
 async fn development_flag_does_not_enable_dev_methods_on_an_existing_chain() {
-    let mut cluster = Cluster::start(false).await;
+    let mut cluster = ContainerCluster::start(false).await;
     for id in [2, 3] {
         cluster.stop(id);
         if id == 3 {
             fs::remove_dir_all(cluster.datadir(id)).unwrap();
         }
         cluster.spawn(id, true);
-        cluster.healthy().await;
+        cluster.wait_until_healthy().await;
     }
-    assert_eq!(call(&cluster.client(2), "eth_accounts", vec![]).await.unwrap(), json!([]));
+    assert_eq!(rpc_call(&cluster.client(2), "eth_accounts", vec![]).await.unwrap(), json!([]));
     let replaced = cluster.client(3);
-    eventually("the replaced member leads", PATIENCE, async || {
-        let _ = run(&cluster.datadir(1), &["member", "move-leader", "3"]);
-        let status = call(&replaced, "blockraft_status", vec![]).await.ok()?;
+    eventually("the replaced member leads", POLL_TIMEOUT, async || {
+        let _ = run_on_datadir(&cluster.datadir(1), &["member", "move-leader", "3"]);
+        let status = rpc_call(&replaced, "blockraft_status", vec![]).await.ok()?;
         (status["role"] == "leader").then_some(())
     })
     .await;
     // This entry comes after the entries that the new leader writes once elected.
-    run(&cluster.datadir(3), &["settings", "set", "--gas-limit", "90000000"]).unwrap();
+    run_on_datadir(&cluster.datadir(3), &["settings", "set", "--gas-limit", "90000000"]).unwrap();
     let edit = vec![json!("0x0000000000000000000000000000000000000001"), json!("0x1")];
     for id in 1..=3 {
-        let edited = call(&cluster.client(id), "anvil_setBalance", edit.clone()).await;
+        let edited = rpc_call(&cluster.client(id), "anvil_setBalance", edit.clone()).await;
         assert!(edited.is_err(), "node {id}");
     }
 }

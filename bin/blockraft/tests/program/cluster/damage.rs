@@ -1,6 +1,9 @@
 //! Tests that members detect, report and repair bit flips in their stored state and blocks.
 
-use crate::cluster::harness::{Devnet, blockraft, call, eventually, receipt, run, transfer};
+use crate::cluster::harness::{
+    Devnet, blockraft_command, eventually, rpc_call, run_on_datadir, signed_transfer,
+    wait_for_receipt,
+};
 use alloy_primitives::{Address, keccak256};
 use blockraft_test_support::http_get;
 use std::{
@@ -11,7 +14,7 @@ use std::{
 
 /// Flips a bit in the balance of an account's flat record, even while a node has the file open.
 /// Returns the account's shard and partition.
-fn flip(datadir: &std::path::Path, address: Address) -> (usize, u8) {
+fn corrupt_account_balance(datadir: &std::path::Path, address: Address) -> (usize, u8) {
     let hashed = keccak256(address);
     let shard = usize::from(hashed[0]) * 4 / 256;
     let path = datadir.join(format!("state-{shard:02}/mdbx.dat"));
@@ -42,10 +45,10 @@ async fn leader_with_corrupt_state_reports_the_location_and_steps_down() {
     let datadir = net.node(leader).datadir.clone();
     // No transaction touches the last genesis account, so it is only ever read from disk.
     let victim = net.keys.last().unwrap().address();
-    let (shard, partition) = flip(&datadir, victim);
+    let (shard, partition) = corrupt_account_balance(&datadir, victim);
 
     eventually("the damage is found and another one leads", Duration::from_secs(60), async || {
-        let status = call(&damaged, "blockraft_status", vec![]).await.ok()?;
+        let status = rpc_call(&damaged, "blockraft_status", vec![]).await.ok()?;
         let fault = status["fault"].as_str()?.to_owned();
         assert!(fault.contains(&format!("shard {shard}, partition {partition:#04x}")), "{fault}");
         status["leader"].as_u64().filter(|now| *now != leader)
@@ -57,9 +60,9 @@ async fn leader_with_corrupt_state_reports_the_location_and_steps_down() {
     assert!(log.contains("THE STATE ON DISK IS DAMAGED"), "the alarm is in the log");
 
     let peer = net.nodes.iter().find(|node| node.id != leader).unwrap().client();
-    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(7));
-    call(&peer, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    receipt(&peer, hash).await;
+    let (hash, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(7));
+    rpc_call(&peer, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    wait_for_receipt(&peer, hash).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,21 +72,21 @@ async fn corrupt_state_is_repaired_at_startup_before_serving() {
     let victim = net.keys.last().unwrap().address();
     let id = net.nodes.iter().map(|node| node.id).find(|id| *id != net.leader).unwrap();
     let leader = net.node(net.leader).client();
-    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(7));
-    call(&leader, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    receipt(&leader, hash).await;
+    let (hash, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(7));
+    rpc_call(&leader, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    wait_for_receipt(&leader, hash).await;
 
     net.node(id).kill();
     let datadir = net.node(id).datadir.clone();
-    flip(&datadir, victim);
+    corrupt_account_balance(&datadir, victim);
     net.node(id).restart();
     let repaired = net.node(id).client();
     let balance = || vec![victim.to_string().into(), "latest".into()];
-    let expected = call(&leader, "eth_getBalance", balance()).await.unwrap();
+    let expected = rpc_call(&leader, "eth_getBalance", balance()).await.unwrap();
     eventually("it serves the chain's state", Duration::from_secs(60), async || {
-        let balance = call(&repaired, "eth_getBalance", balance()).await.ok()?;
+        let balance = rpc_call(&repaired, "eth_getBalance", balance()).await.ok()?;
         assert_eq!(balance, expected, "nothing wrong is ever served");
-        call(&repaired, "eth_getTransactionReceipt", vec![hash.to_string().into()])
+        rpc_call(&repaired, "eth_getTransactionReceipt", vec![hash.to_string().into()])
             .await
             .ok()
             .filter(|receipt| !receipt.is_null())
@@ -99,24 +102,25 @@ async fn blocks_outside_retention_return_the_pruned_history_error() {
     let mut net = Devnet::start(dir.path(), &["--blocks", "2"]);
     let client = net.node(net.leader).client();
     let block = async |number: &str| {
-        call(&client, "eth_getBlockByNumber", vec![number.into(), false.into()]).await
+        rpc_call(&client, "eth_getBlockByNumber", vec![number.into(), false.into()]).await
     };
     let refusal = eventually("block 1 is pruned", Duration::from_secs(30), async || {
-        call(&client, "evm_mine", vec![]).await.unwrap();
+        rpc_call(&client, "evm_mine", vec![]).await.unwrap();
         block("0x1").await.err()
     })
     .await;
     assert!(refusal.to_string().contains("pruned history unavailable"), "{refusal}");
-    let logs = call(&client, "eth_getLogs", vec![serde_json::json!({"fromBlock": "0x0"})]).await;
+    let logs =
+        rpc_call(&client, "eth_getLogs", vec![serde_json::json!({"fromBlock": "0x0"})]).await;
     assert_eq!(logs.unwrap_err().to_string(), refusal.to_string());
     for retained in ["0x0", "latest"] {
         assert!(block(retained).await.unwrap().is_object(), "{retained}");
     }
-    call(&client, "eth_gasPrice", vec![]).await.unwrap();
+    rpc_call(&client, "eth_gasPrice", vec![]).await.unwrap();
 }
 
 /// Flips a bit in the middle of each of a member's segments.
-fn flip_segments(datadir: &std::path::Path) {
+fn corrupt_segments(datadir: &std::path::Path) {
     let files = fs::read_dir(datadir.join("chain/segments")).unwrap().map(|f| f.unwrap().path());
     let segments: Vec<_> = files.filter(|path| path.extension().unwrap() == "blocks").collect();
     assert!(!segments.is_empty());
@@ -142,36 +146,36 @@ async fn corrupt_segment_is_repaired_both_offline_and_online() {
     let leader = net.node(net.leader).client();
     let mut receipts = Vec::new();
     for nonce in 0..2 {
-        let (hash, raw) = transfer(&net.keys[0], nonce, Address::repeat_byte(7));
-        call(&leader, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-        receipts.push(receipt(&client, hash).await);
+        let (hash, raw) = signed_transfer(&net.keys[0], nonce, Address::repeat_byte(7));
+        rpc_call(&leader, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+        receipts.push(wait_for_receipt(&client, hash).await);
     }
     let backup = dir.path().join("backup").to_str().unwrap().to_owned();
-    run(&datadir, &["snapshot", "save", &backup]).unwrap();
+    run_on_datadir(&datadir, &["snapshot", "save", &backup]).unwrap();
     net.node(id).terminate();
     let db = |args: &[&str]| {
         let args = [&["db"], args, &["--datadir", datadir.to_str().unwrap()]].concat();
-        blockraft(&args).output().unwrap().status.code()
+        blockraft_command(&args).output().unwrap().status.code()
     };
     assert_eq!(db(&["compact"]), Some(0));
-    flip_segments(&datadir);
+    corrupt_segments(&datadir);
     assert_eq!([db(&["check"]), db(&["scrub"]), db(&["repair"])], [Some(1); 3]);
     assert_eq!(db(&["repair", "--from", &backup]), Some(0));
-    flip_segments(&datadir);
+    corrupt_segments(&datadir);
     let leader = net.node(net.leader);
-    let peer = format!("{}={}", leader.id, leader.raft);
+    let peer = format!("{}={}", leader.id, leader.raft_addr);
     eventually("the repair succeeds", Duration::from_secs(30), async || {
         (db(&["repair", "--peer", &peer]) == Some(0)).then_some(())
     })
     .await;
     assert_eq!(db(&["scrub"]), Some(0));
 
-    flip_segments(&datadir);
+    corrupt_segments(&datadir);
     net.node(id).restart();
     let expected = &receipts[0];
     eventually("the receipt is served again", Duration::from_secs(60), async || {
         let hash = expected["transactionHash"].clone();
-        let got = call(&client, "eth_getTransactionReceipt", vec![hash]).await.ok()?;
+        let got = rpc_call(&client, "eth_getTransactionReceipt", vec![hash]).await.ok()?;
         assert_eq!(got, *expected, "nothing wrong is ever served");
         Some(())
     })

@@ -1,21 +1,21 @@
 //! Tests that a devnet supervises its members, however they were started.
 
-use super::harness::{blockraft, free_ports, run, signal};
-use blockraft_test_support::{NodeProcess, RpcClient, http_get, until, wait_for_pid};
+use super::harness::{blockraft_command, reserve_ports, run_on_datadir, send_signal};
+use blockraft_test_support::{NodeProcess, RpcClient, http_get, wait_for_pid_exit, wait_until};
 use serde_json::json;
 use std::{fs, path::Path};
 
-const KEY: &str = "the-key-of-this-devnet";
+const TEST_KEY: &str = "the-key-of-this-devnet";
 
 /// Starts a command line in `folder`.
-fn start(folder: &Path, line: &str) -> NodeProcess {
-    let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
+fn spawn_command_line(folder: &Path, line: &str) -> NodeProcess {
+    let mut command = blockraft_command(&line.split(' ').collect::<Vec<_>>());
     NodeProcess::spawn_graceful(command.current_dir(folder))
 }
 
 /// Runs a command line that must fail, and returns its standard error.
-fn refusal(folder: &Path, line: &str) -> String {
-    let mut process = start(folder, line);
+fn expect_failure(folder: &Path, line: &str) -> String {
+    let mut process = spawn_command_line(folder, line);
     assert!(!process.wait_for_exit().success(), "{line}");
     process.stderr()
 }
@@ -28,17 +28,17 @@ fn wait_until_ready(process: &mut NodeProcess, port: u16) {
 /// Returns whether a node serves a test method without a key, and whether it does so with the
 /// devnet's test key.
 fn test_method_access(port: u16) -> [bool; 2] {
-    let node = RpcClient::local(port);
-    [&node, &node.with_path(KEY)].map(|it| it.try_call("anvil_getAutomine", json!([])).is_ok())
+    let node = RpcClient::localhost(port);
+    [&node, &node.with_path(TEST_KEY)].map(|it| it.try_call("anvil_getAutomine", json!([])).is_ok())
 }
 
 /// Kills a process of node 1, and returns the arguments of the restart command that the devnet
 /// prints.
-fn kill(devnet: &NodeProcess, pid: u32) -> String {
+fn kill_and_read_restart_command(devnet: &NodeProcess, pid: u32) -> String {
     let known = devnet.stderr().len();
-    signal(pid, "KILL");
-    wait_for_pid(pid);
-    until("the report of the exit", || {
+    send_signal(pid, "KILL");
+    wait_for_pid_exit(pid);
+    wait_until("the report of the exit", || {
         let messages = devnet.stderr();
         let report = messages[known..].split_once("node 1 stopped")?.1.split_once('\n')?.0;
         Some(report.split_once("again with: blockraft ")?.1.to_owned())
@@ -48,30 +48,31 @@ fn kill(devnet: &NodeProcess, pid: u32) -> String {
 #[test]
 fn restarted_member_keeps_its_guard_and_is_watched_and_stopped_by_its_devnet() {
     let dir = tempfile::tempdir().unwrap();
-    let port = free_ports(6);
+    let port = reserve_ports(6);
     let folder = dir.path();
     let member = dir.path().join("net/node-1");
     let rerun = format!("devnet -o json -b 0 --datadir net -p {port} --raft-port {}", port + 3);
     let by_hand = "node --config net/node-1/node.toml";
-    let mut devnet = start(folder, &format!("{rerun} --test-key {KEY} --client-name first"));
+    let mut devnet =
+        spawn_command_line(folder, &format!("{rerun} --test-key {TEST_KEY} --client-name first"));
     let first_pid = devnet.wait_for_banner().unwrap()["nodes"][0]["pid"].as_u64().unwrap();
-    RpcClient::local(port).with_path(KEY).call("anvil_mine", json!(["0x3"]));
-    assert!(refusal(folder, &rerun).contains("in use by a running devnet"));
-    assert!(refusal(folder, "devnet restart 4 --datadir net").contains("no node 4"));
+    RpcClient::localhost(port).with_path(TEST_KEY).call("anvil_mine", json!(["0x3"]));
+    assert!(expect_failure(folder, &rerun).contains("in use by a running devnet"));
+    assert!(expect_failure(folder, "devnet restart 4 --datadir net").contains("no node 4"));
 
     // The printed command needs neither the member's files nor the devnet's working directory.
-    let restart = kill(&devnet, first_pid as u32);
+    let restart = kill_and_read_restart_command(&devnet, first_pid as u32);
     fs::remove_dir_all(&member).unwrap();
-    assert!(refusal(folder, by_hand).contains(&restart));
-    let mut restarted = start(Path::new("/"), &restart);
+    assert!(expect_failure(folder, by_hand).contains(&restart));
+    let mut restarted = spawn_command_line(Path::new("/"), &restart);
     wait_until_ready(&mut restarted, port);
     assert_eq!(test_method_access(port), [false, true]);
-    let node = RpcClient::local(port);
+    let node = RpcClient::localhost(port);
     assert_eq!(node.call("eth_blockNumber", json!([])), "0x3");
     assert!(node.call("web3_clientVersion", json!([])).to_string().contains("first"));
 
-    assert_eq!(kill(&devnet, restarted.id()), restart);
-    let mut keyless = start(folder, by_hand);
+    assert_eq!(kill_and_read_restart_command(&devnet, restarted.id()), restart);
+    let mut keyless = spawn_command_line(folder, by_hand);
     wait_until_ready(&mut keyless, port);
     assert_eq!(test_method_access(port), [false, false]);
     assert!(keyless.stderr().contains(&restart), "{}", keyless.stderr());
@@ -80,10 +81,10 @@ fn restarted_member_keeps_its_guard_and_is_watched_and_stopped_by_its_devnet() {
     assert!(keyless.wait_for_exit().success());
     let files = ["../last-run.json", "node.toml"].map(|name| fs::read_to_string(member.join(name)));
     let outputs = [devnet.output(), restarted.output(), keyless.output()];
-    assert!(files.map(Result::unwrap).iter().chain(&outputs).all(|text| !text.contains(KEY)));
+    assert!(files.map(Result::unwrap).iter().chain(&outputs).all(|text| !text.contains(TEST_KEY)));
 
     // Without a running devnet, the directory records that a key was set.
-    let mut standalone = start(folder, &restart);
+    let mut standalone = spawn_command_line(folder, &restart);
     standalone.wait_for_rpc(port);
     assert_eq!(test_method_access(port), [false, false]);
 }
@@ -91,29 +92,30 @@ fn restarted_member_keeps_its_guard_and_is_watched_and_stopped_by_its_devnet() {
 #[test]
 fn commands_on_a_devnets_directory_avoid_a_removed_member() {
     let dir = tempfile::tempdir().unwrap();
-    let port = free_ports(6);
+    let port = reserve_ports(6);
     let folder = dir.path();
     let root = dir.path().join("net");
     let line = format!("devnet -o json -b 0 --datadir net -p {port} --raft-port {}", port + 3);
-    let mut devnet = start(folder, &line);
+    let mut devnet = spawn_command_line(folder, &line);
     let banner = devnet.wait_for_banner().unwrap();
-    run(&root, &["member", "remove", "1"]).unwrap();
-    let second = RpcClient::local(port + 1);
-    until("a block without node 1", || second.try_call("anvil_mine", json!(["0x3"])).ok());
+    run_on_datadir(&root, &["member", "remove", "1"]).unwrap();
+    let second = RpcClient::localhost(port + 1);
+    wait_until("a block without node 1", || second.try_call("anvil_mine", json!(["0x3"])).ok());
     let save = |name: &str| {
-        let mut process = start(folder, &format!("snapshot save {name} -o json --datadir net"));
+        let mut process =
+            spawn_command_line(folder, &format!("snapshot save {name} -o json --datadir net"));
         assert!(process.wait_for_exit().success(), "{}", process.stderr());
         let saved: serde_json::Value = serde_json::from_str(&process.stdout()).unwrap();
         (saved["block"].as_u64().unwrap() >= 3, process.stderr().contains("warning: no member"))
     };
-    until("the members are ready", || {
+    wait_until("the members are ready", || {
         let urls = [1, 2].map(|offset| format!("http://127.0.0.1:{}/readyz", port + offset));
         urls.iter().all(|url| http_get(url).is_ok_and(|it| it.0 == 200)).then_some(())
     });
     assert_eq!(save("ready"), (true, false));
 
-    signal(banner["nodes"][2]["pid"].as_u64().unwrap() as u32, "KILL");
+    send_signal(banner["nodes"][2]["pid"].as_u64().unwrap() as u32, "KILL");
     let second_url = format!("http://127.0.0.1:{}/readyz", port + 1);
-    until("node 2 has no leader", || http_get(&second_url).ok().filter(|it| it.0 != 200));
+    wait_until("node 2 has no leader", || http_get(&second_url).ok().filter(|it| it.0 != 200));
     assert_eq!(save("leaderless"), (true, true));
 }

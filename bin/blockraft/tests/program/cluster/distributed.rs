@@ -4,7 +4,10 @@
 mod partitions;
 
 use crate::cluster::{
-    harness::{Devnet, assert_same_chain, block_number, call, client_with, eventually, signal},
+    harness::{
+        Devnet, assert_same_chain, eventually, http_client_with_timeout, latest_block_number,
+        rpc_call, send_signal,
+    },
     replay,
 };
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
@@ -23,50 +26,51 @@ use std::{
     time::Duration,
 };
 
-const SENDERS: usize = 16;
+const SENDER_COUNT: usize = 16;
 
 /// Token bytecode: `balances[caller] -= arg1; balances[arg0] += arg1`, with the balances in the
 /// mapping of slot 0.
-const TOKEN: &str =
+const TOKEN_CODE: &str =
     "33600052600060205260406000208054602435900390556004356000526040600020805460243501905500";
 /// Bytecode that hashes in a loop, then performs `slot[arg0 % 2] += 1` and emits a log. Arguments
 /// never repeat, so the planner cannot predict the conflicts.
-const POOL: &str =
+const CONFLICTING_CODE: &str =
     "60ff5b6020600020600052600190038060025750 600435600116 8054600101 9055 60206000a000";
 /// Bytecode that hashes in a loop, then performs `slot[caller] += 1`. Its calls never conflict.
-pub(crate) const LOOP: &str = "60ff5b6020600020600052600190038060025750335460010133 5500";
+pub(crate) const INDEPENDENT_CODE: &str =
+    "60ff5b6020600020600052600190038060025750335460010133 5500";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_member_chain_matches_serial_execution() {
-    run(1).await;
+    check_execution_under_faults(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_members_agree_and_match_serial_execution() {
-    run(3).await;
+    check_execution_under_faults(3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn five_members_agree_and_match_serial_execution() {
-    run(5).await;
+    check_execution_under_faults(5).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn seven_members_agree_and_match_serial_execution() {
-    run(7).await;
+    check_execution_under_faults(7).await;
 }
 
-async fn run(members: usize) {
+async fn check_execution_under_faults(members: usize) {
     let dir = tempfile::tempdir().unwrap();
     let settings = [("BLOCKRAFT_DISTRIBUTION", "always")];
-    let accounts = SENDERS.to_string();
+    let accounts = SENDER_COUNT.to_string();
     let extra = ["--block-time", "0.1", "--accounts", &accounts];
-    let mut net = Devnet::start_many(members as u16, dir.path(), &extra, &settings);
-    let load = Load::start(&net).await;
-    let wait_for_progress = async |load: &Load| {
-        let goal = load.count() + 150;
+    let mut net = Devnet::start_nodes(members as u16, dir.path(), &extra, &settings);
+    let load = BackgroundLoad::start(&net).await;
+    let wait_for_progress = async |load: &BackgroundLoad| {
+        let goal = load.acknowledged_count() + 150;
         eventually("the load goes on", Duration::from_secs(60), async || {
-            (load.count() >= goal).then_some(())
+            (load.acknowledged_count() >= goal).then_some(())
         })
         .await;
     };
@@ -74,22 +78,25 @@ async fn run(members: usize) {
     if members > 1 {
         // This is checked before any kill, because a kill resets the process's counters.
         eventually("others run units", Duration::from_secs(60), async || {
-            net.nodes.iter().any(|node| metric(&node.url, ANSWERED) > 0).then_some(())
+            net.nodes
+                .iter()
+                .any(|node| read_metric(&node.url, WORK_UNIT_RESPONSES_METRIC) > 0)
+                .then_some(())
         })
         .await;
     }
     for round in 0..2 {
-        let leader = leader(&net).await;
+        let leader = wait_for_agreed_leader(&net).await;
         let follower = net.nodes.iter().map(|n| n.id).find(|id| *id != leader);
         if let Some(follower) = follower {
-            pause(net.node(follower).pid, Duration::from_millis(700)).await;
+            pause_process(net.node(follower).pid, Duration::from_millis(700)).await;
             wait_for_progress(&load).await;
             net.node(follower).kill();
             wait_for_progress(&load).await;
             net.node(follower).restart();
         }
         if round == 0 && members > 1 {
-            pause(net.node(leader).pid, Duration::from_millis(1_500)).await;
+            pause_process(net.node(leader).pid, Duration::from_millis(1_500)).await;
         } else {
             net.node(leader).kill();
             net.node(leader).restart();
@@ -100,34 +107,39 @@ async fn run(members: usize) {
     println!("{members} members: {acknowledged} transactions");
 
     let clients: Vec<HttpClient> = net.nodes.iter().map(|n| n.client()).collect();
-    let target = settled(&clients).await;
+    let target = wait_until_settled(&clients).await;
     assert!(assert_same_chain(&clients).await >= target);
     let datadirs: Vec<PathBuf> = net.nodes.iter().map(|n| n.datadir.clone()).collect();
     net.stop();
     for datadir in datadirs {
-        let report = replay::serially(&datadir);
+        let report = replay::reexecute_chain(&datadir);
         assert!(report.height >= target, "{report:?}");
-        assert!(report.transactions >= acknowledged, "{report:?}, {acknowledged} acknowledged");
+        assert!(
+            report.transaction_count >= acknowledged,
+            "{report:?}, {acknowledged} acknowledged"
+        );
     }
 }
 
 /// The metric that counts work units which other members executed in time.
-pub(crate) const ANSWERED: &str = r#"blockraft_execution_units_total{event="answered"}"#;
+pub(crate) const WORK_UNIT_RESPONSES_METRIC: &str =
+    r#"blockraft_execution_units_total{event="answered"}"#;
 
 /// Suspends a process with SIGSTOP, and resumes it after `duration`.
-async fn pause(pid: u32, duration: Duration) {
-    signal(pid, "STOP");
+async fn pause_process(pid: u32, duration: Duration) {
+    send_signal(pid, "STOP");
     tokio::time::sleep(duration).await;
-    signal(pid, "CONT");
+    send_signal(pid, "CONT");
 }
 
 /// Waits until all members agree on a leader, and returns its id.
-pub(crate) async fn leader(net: &Devnet) -> u64 {
+pub(crate) async fn wait_for_agreed_leader(net: &Devnet) -> u64 {
     let clients: Vec<HttpClient> = net.nodes.iter().map(|n| n.client()).collect();
     eventually("all agree on a leader", Duration::from_secs(20), async || {
         let mut leaders = Vec::new();
         for client in &clients {
-            leaders.push(call(client, "blockraft_status", vec![]).await.ok()?["leader"].as_u64()?);
+            leaders
+                .push(rpc_call(client, "blockraft_status", vec![]).await.ok()?["leader"].as_u64()?);
         }
         leaders.iter().all(|l| *l == leaders[0]).then_some(leaders[0])
     })
@@ -136,21 +148,21 @@ pub(crate) async fn leader(net: &Devnet) -> u64 {
 
 /// Waits until all pools are empty and every node has reached the highest head at that time.
 /// Returns that height.
-async fn settled(clients: &[HttpClient]) -> u64 {
+async fn wait_until_settled(clients: &[HttpClient]) -> u64 {
     for client in clients {
         eventually("the pool empties", Duration::from_secs(30), async || {
-            let status = call(client, "txpool_status", vec![]).await.ok()?;
+            let status = rpc_call(client, "txpool_status", vec![]).await.ok()?;
             (status["pending"] == "0x0" && status["queued"] == "0x0").then_some(())
         })
         .await;
     }
     let mut target = 0;
     for client in clients {
-        target = target.max(block_number(client).await.unwrap_or(0));
+        target = target.max(latest_block_number(client).await.unwrap_or(0));
     }
     for client in clients {
         eventually("all catch up", Duration::from_secs(30), async || {
-            block_number(client).await.filter(|n| *n >= target)
+            latest_block_number(client).await.filter(|n| *n >= target)
         })
         .await;
     }
@@ -158,46 +170,57 @@ async fn settled(clients: &[HttpClient]) -> u64 {
 }
 
 /// Returns a counter from `GET /metrics`, or 0 if it is not exported yet.
-pub(crate) fn metric(url: &str, name: &str) -> u64 {
+pub(crate) fn read_metric(url: &str, name: &str) -> u64 {
     let (_, text) = http_get(&format!("{url}/metrics")).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.map_or(0, |value| value.trim().parse::<f64>().unwrap() as u64)
 }
 
 /// Background senders that run until they are stopped.
-struct Load {
+struct BackgroundLoad {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
     tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
-impl Load {
+impl BackgroundLoad {
     async fn start(net: &Devnet) -> Self {
-        let clients: Vec<HttpClient> =
-            net.nodes.iter().map(|n| client_with(&n.url, Duration::from_secs(3))).collect();
+        let clients: Vec<HttpClient> = net
+            .nodes
+            .iter()
+            .map(|n| http_client_with_timeout(&n.url, Duration::from_secs(3)))
+            .collect();
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let deployer = &net.keys[0];
-        for (nonce, code) in [TOKEN, POOL, LOOP].into_iter().enumerate() {
-            let raw = sign(deployer, nonce as u64, TxKind::Create, deployment(code), 0);
-            send(&clients, nonce, &raw).await;
+        for (nonce, code) in
+            [TOKEN_CODE, CONFLICTING_CODE, INDEPENDENT_CODE].into_iter().enumerate()
+        {
+            let raw = sign_load_transaction(
+                deployer,
+                nonce as u64,
+                TxKind::Create,
+                init_code_for(code),
+                0,
+            );
+            send_until_acknowledged(&clients, nonce, &raw).await;
         }
         let contracts: [Address; 3] = std::array::from_fn(|n| deployer.address().create(n as u64));
         let spawn = |(index, key): (usize, &PrivateKeySigner)| {
-            let sender = Sender {
+            let sender = LoadSender {
                 key: key.clone(),
                 index,
                 nonce: if index == 0 { 3 } else { 0 },
-                everybody: net.keys.iter().map(|key| key.address()).collect(),
+                all_accounts: net.keys.iter().map(|key| key.address()).collect(),
                 contracts,
             };
             tokio::task::spawn(sender.run(clients.clone(), stop.clone(), acknowledged.clone()))
         };
-        let tasks = net.keys.iter().take(SENDERS).enumerate().map(spawn).collect();
+        let tasks = net.keys.iter().take(SENDER_COUNT).enumerate().map(spawn).collect();
         Self { stop, acknowledged, tasks }
     }
 
-    fn count(&self) -> u64 {
+    fn acknowledged_count(&self) -> u64 {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
@@ -211,19 +234,19 @@ impl Load {
 }
 
 /// One account of the background load, which sends its transactions in nonce order.
-struct Sender {
+struct LoadSender {
     key: PrivateKeySigner,
     index: usize,
     nonce: u64,
-    everybody: Vec<Address>,
+    all_accounts: Vec<Address>,
     contracts: [Address; 3],
 }
 
-impl Sender {
+impl LoadSender {
     async fn run(mut self, clients: Vec<HttpClient>, stop: Arc<AtomicBool>, sent: Arc<AtomicU64>) {
         while !stop.load(Ordering::Relaxed) {
-            let raw = self.next();
-            send(&clients, self.index + self.nonce as usize, &raw).await;
+            let raw = self.next_transaction();
+            send_until_acknowledged(&clients, self.index + self.nonce as usize, &raw).await;
             sent.fetch_add(1, Ordering::Relaxed);
             self.nonce += 1;
         }
@@ -231,10 +254,11 @@ impl Sender {
 
     /// Returns the next signed transaction. The mix has ether and token transfers to a hub and to
     /// other senders, conflicting and independent calls, and some calls that run out of gas.
-    fn next(&self) -> String {
+    fn next_transaction(&self) -> String {
         let [token, pool, independent] = self.contracts;
         let hub = Address::repeat_byte(0x77);
-        let other = self.everybody[(self.index * 7 + self.nonce as usize) % self.everybody.len()];
+        let other =
+            self.all_accounts[(self.index * 7 + self.nonce as usize) % self.all_accounts.len()];
         let tokens = |to: Address| call_data(&[to.into_word(), B256::with_last_byte(3)]);
         let (to, data, value) = match (self.index as u64 * 5 + self.nonce) % 9 {
             0 => (hub, Bytes::new(), 1),
@@ -244,7 +268,7 @@ impl Sender {
             5 | 6 => (pool, call_data(&[keccak256(format!("{} {}", self.index, self.nonce))]), 0),
             _ => (independent, call_data(&[]), 0),
         };
-        sign(&self.key, self.nonce, TxKind::Call(to), data, value)
+        sign_load_transaction(&self.key, self.nonce, TxKind::Call(to), data, value)
     }
 }
 
@@ -255,14 +279,14 @@ pub(crate) fn call_data(words: &[B256]) -> Bytes {
 }
 
 /// Returns init code that deploys the hexadecimal runtime bytecode `code`.
-pub(crate) fn deployment(code: &str) -> Bytes {
+pub(crate) fn init_code_for(code: &str) -> Bytes {
     let code = hex::decode(code.replace(' ', "")).unwrap();
     let header = [0x60, code.len() as u8, 0x80, 0x60, 0x0b, 0x60, 0, 0x39, 0x60, 0, 0xf3];
     [&header[..], &code].concat().into()
 }
 
 /// Returns a signed transaction as hexadecimal bytes. Every eleventh nonce gets a low gas limit.
-pub(crate) fn sign(
+pub(crate) fn sign_load_transaction(
     key: &PrivateKeySigner,
     nonce: u64,
     to: TxKind,
@@ -285,10 +309,10 @@ pub(crate) fn sign(
 }
 
 /// Sends a raw transaction to the nodes in turn, until one acknowledges it.
-async fn send(clients: &[HttpClient], attempt: usize, raw: &str) {
+async fn send_until_acknowledged(clients: &[HttpClient], attempt: usize, raw: &str) {
     for attempt in attempt.. {
         let client = &clients[attempt % clients.len()];
-        match call(client, "eth_sendRawTransaction", vec![raw.into()]).await {
+        match rpc_call(client, "eth_sendRawTransaction", vec![raw.into()]).await {
             Ok(_) => return,
             Err(ClientError::Call(error)) => {
                 assert_eq!(error.code(), -32002, "only `no leader` may be refused: {error}");

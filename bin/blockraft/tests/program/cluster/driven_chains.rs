@@ -1,22 +1,22 @@
 //! Tests that follow or export a chain whose blocks a consensus client drives.
 
 use crate::cluster::{
-    engine_api::authorized,
-    harness::{BLOCKRAFT, Devnet, call, eventually, free_ports, run},
-    replaced_blocks::{head, lead, request, until_same_head},
-    upgrade::release,
+    engine_api::authenticated_engine_client,
+    harness::{BINARY_PATH, Devnet, eventually, reserve_ports, rpc_call, run_on_datadir},
+    replaced_blocks::{call_with_retries, head_hash, move_leadership_to, wait_for_same_head},
+    upgrade::release_binary,
 };
 use alloy_primitives::{Address, B256};
 use blockraft_rpc::JwtSecret;
 use serde_json::{Value, json};
 use std::{fs, path::Path, time::Duration};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const NO_DRAIN: [(&str, &str); 1] = [("BLOCKRAFT_DRAIN", "0")];
-const GENESIS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json");
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
+const NO_DRAIN_ENV: [(&str, &str); 1] = [("BLOCKRAFT_DRAIN", "0")];
+const GENESIS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json");
 
 /// A single-node chain whose blocks the test builds through the Engine API.
-struct DrivenChain {
+struct EngineDrivenChain {
     net: Devnet,
     engine_url: String,
     secret: JwtSecret,
@@ -25,30 +25,30 @@ struct DrivenChain {
     timestamp: u64,
 }
 
-impl DrivenChain {
+impl EngineDrivenChain {
     async fn start(program: &Path, dir: &Path, genesis: &str) -> Self {
-        let port = free_ports(1).to_string();
+        let port = reserve_ports(1).to_string();
         let net = Devnet::start_program(
             program,
             1,
             dir,
             &["--authrpc.port", &port, "--genesis", genesis],
-            &NO_DRAIN,
+            &NO_DRAIN_ENV,
         );
         let secret =
             JwtSecret::from_hex(&fs::read_to_string(dir.join("jwtsecret")).unwrap()).unwrap();
         let engine_url = format!("http://127.0.0.1:{port}");
-        let hashes = vec![head(&net.nodes[0]).await];
+        let hashes = vec![head_hash(&net.nodes[0]).await];
         Self { net, engine_url, secret, hashes, timestamp: u32::MAX.into() }
     }
 
     /// Replaces the blocks above `parent` with `count` new ones.
-    async fn build(&mut self, parent: usize, count: usize) {
-        let engine = authorized(&self.engine_url, &self.secret);
+    async fn build_blocks(&mut self, parent: usize, count: usize) {
+        let engine = authenticated_engine_client(&self.engine_url, &self.secret);
         let genesis = self.hashes[0].clone();
         let update_forkchoice = async |head: &Value, attributes: Value| {
             let state = json!({ "headBlockHash": head, "safeBlockHash": genesis, "finalizedBlockHash": genesis });
-            call(&engine, "engine_forkchoiceUpdatedV3", vec![state, attributes]).await.unwrap()
+            rpc_call(&engine, "engine_forkchoiceUpdatedV3", vec![state, attributes]).await.unwrap()
         };
         self.hashes.truncate(parent + 1);
         for number in parent..parent + count {
@@ -58,59 +58,63 @@ impl DrivenChain {
                 "suggestedFeeRecipient": Address::ZERO, "parentBeaconBlockRoot": B256::ZERO,
             });
             let id = update_forkchoice(&self.hashes[number], attributes).await["payloadId"].take();
-            let mut built = call(&engine, "engine_getPayloadV5", vec![id]).await.unwrap();
+            let mut built = rpc_call(&engine, "engine_getPayloadV5", vec![id]).await.unwrap();
             self.hashes.push(built["executionPayload"]["blockHash"].take());
             update_forkchoice(&self.hashes[number + 1], Value::Null).await;
         }
-        assert_eq!(head(&self.net.nodes[0]).await, self.hashes[parent + count]);
+        assert_eq!(head_hash(&self.net.nodes[0]).await, self.hashes[parent + count]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_cluster_halts_if_its_upstream_reorgs_to_a_block_that_a_majority_has_pruned() {
     let dir = tempfile::tempdir().unwrap();
-    let mut upstream =
-        DrivenChain::start(Path::new(BLOCKRAFT), &dir.path().join("upstream"), GENESIS).await;
-    upstream.build(0, 12).await;
-    let flags = ["--follow", &upstream.net.nodes[0].url, "--genesis", GENESIS];
-    let mut net = Devnet::start_with(&dir.path().join("net"), &flags, &NO_DRAIN);
+    let mut upstream = EngineDrivenChain::start(
+        Path::new(BINARY_PATH),
+        &dir.path().join("upstream"),
+        GENESIS_PATH,
+    )
+    .await;
+    upstream.build_blocks(0, 12).await;
+    let flags = ["--follow", &upstream.net.nodes[0].url, "--genesis", GENESIS_PATH];
+    let mut net = Devnet::start_with_env(&dir.path().join("net"), &flags, &NO_DRAIN_ENV);
     for node in &mut net.nodes[1..] {
-        node.set("BLOCKRAFT_HISTORY", "4".to_owned());
-        node.replace().await;
+        node.set_env("BLOCKRAFT_HISTORY", "4".to_owned());
+        node.restart_gracefully().await;
         let is_pruned = async || {
-            upstream.build(upstream.hashes.len() - 1, 1).await;
-            until_same_head(node, &upstream.net.nodes[0]).await;
-            call(&node.client(), "eth_getBalance", vec![json!(Address::ZERO), json!("0x2")])
+            upstream.build_blocks(upstream.hashes.len() - 1, 1).await;
+            wait_for_same_head(node, &upstream.net.nodes[0]).await;
+            rpc_call(&node.client(), "eth_getBalance", vec![json!(Address::ZERO), json!("0x2")])
                 .await
                 .err()
         };
-        eventually("the member prunes block 2", PATIENCE, is_pruned).await;
+        eventually("the member prunes block 2", POLL_TIMEOUT, is_pruned).await;
     }
-    lead(&mut net, 1).await;
-    upstream.build(upstream.hashes.len() - 3, 3).await;
+    move_leadership_to(&mut net, 1).await;
+    upstream.build_blocks(upstream.hashes.len() - 3, 3).await;
     for node in &net.nodes {
-        until_same_head(node, &upstream.net.nodes[0]).await;
+        wait_for_same_head(node, &upstream.net.nodes[0]).await;
     }
 
-    let halted_head = head(net.node(1)).await;
-    upstream.build(2, upstream.hashes.len()).await;
+    let halted_head = head_hash(net.node(1)).await;
+    upstream.build_blocks(2, upstream.hashes.len()).await;
     for node in &net.nodes {
         let has_halted = async || {
-            let status = request(node, "blockraft_status", vec![]).await;
+            let status = call_with_retries(node, "blockraft_status", vec![]).await;
             status["follow"]["fault"].as_str()?.contains("forks off too deep").then_some(())
         };
-        eventually("the cluster halts", PATIENCE, has_halted).await;
-        assert_eq!(head(node).await, halted_head);
+        eventually("the cluster halts", POLL_TIMEOUT, has_halted).await;
+        assert_eq!(head_hash(node).await, halted_head);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn chain_export_reimports_after_a_hardfork_was_scheduled_under_release_0_3_0() {
-    let Some(program) = release("dfeb786") else { return };
+    let Some(program) = release_binary("dfeb786") else { return };
     let dir = tempfile::tempdir().unwrap();
     let [genesis, file] =
         ["genesis.json", "chain.rlp"].map(|name| dir.path().join(name).display().to_string());
-    let mut rules: Value = serde_json::from_slice(&fs::read(GENESIS).unwrap()).unwrap();
+    let mut rules: Value = serde_json::from_slice(&fs::read(GENESIS_PATH).unwrap()).unwrap();
     // The upgrade records the installation of this contract.
     for (section, key) in
         [("alloc", "0x000064d678505ad48f8ccb093bc65613800e8282"), ("config", "osakaTime")]
@@ -118,14 +122,16 @@ async fn chain_export_reimports_after_a_hardfork_was_scheduled_under_release_0_3
         rules[section].as_object_mut().unwrap().remove(key).unwrap();
     }
     fs::write(&genesis, rules.to_string()).unwrap();
-    let mut chain = DrivenChain::start(&program, &dir.path().join("net"), &genesis).await;
+    let mut chain = EngineDrivenChain::start(&program, &dir.path().join("net"), &genesis).await;
     let datadir = chain.net.node(1).datadir.clone();
-    run(&datadir, &["settings", "set", "--hardfork", "osaka"]).unwrap();
-    chain.build(0, 2).await;
+    run_on_datadir(&datadir, &["settings", "set", "--hardfork", "osaka"]).unwrap();
+    chain.build_blocks(0, 2).await;
     chain.net.node(1).stop().await;
-    run(&datadir, &["export", "--out", &file]).unwrap();
-    let imported =
-        run(&dir.path().join("copy"), &["import", "--genesis", &genesis, "--chain", &file])
-            .unwrap();
+    run_on_datadir(&datadir, &["export", "--out", &file]).unwrap();
+    let imported = run_on_datadir(
+        &dir.path().join("copy"),
+        &["import", "--genesis", &genesis, "--chain", &file],
+    )
+    .unwrap();
     assert!(imported.to_string().contains(chain.hashes[2].as_str().unwrap()), "{imported}");
 }

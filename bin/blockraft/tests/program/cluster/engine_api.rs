@@ -2,10 +2,13 @@
 //! only when a consensus client requests them.
 
 use crate::cluster::{
-    distributed::{ANSWERED, LOOP, call_data, deployment, leader, metric, sign},
+    distributed::{
+        INDEPENDENT_CODE, WORK_UNIT_RESPONSES_METRIC, call_data, init_code_for, read_metric,
+        sign_load_transaction, wait_for_agreed_leader,
+    },
     harness::{
-        Devnet, assert_same_chain, block_number, call, client, eventually, free_ports, quantity,
-        transfer,
+        Devnet, assert_same_chain, eventually, http_client, latest_block_number, parse_quantity,
+        reserve_ports, rpc_call, signed_transfer,
     },
 };
 use alloy_primitives::{Address, B256, TxKind};
@@ -18,7 +21,7 @@ use std::{
 };
 
 /// Returns an Engine API client with a fresh JWT.
-pub(crate) fn authorized(url: &str, secret: &JwtSecret) -> HttpClient {
+pub(crate) fn authenticated_engine_client(url: &str, secret: &JwtSecret) -> HttpClient {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
     let bearer = HeaderValue::from_str(&format!("Bearer {}", secret.token(now))).unwrap();
     let headers = HeaderMap::from_iter([("authorization".parse().unwrap(), bearer)]);
@@ -28,25 +31,26 @@ pub(crate) fn authorized(url: &str, secret: &JwtSecret) -> HttpClient {
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_api_devnet_builds_blocks_only_for_the_consensus_client() {
     let dir = tempfile::tempdir().unwrap();
-    let port = free_ports(3);
+    let port = reserve_ports(3);
     let net = Devnet::start(dir.path(), &["--authrpc.port", &port.to_string()]);
     let secret = std::fs::read_to_string(dir.path().join("jwtsecret")).unwrap();
     let secret = JwtSecret::from_hex(&secret).unwrap();
-    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
-    call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    let (hash, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    rpc_call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
 
     for (offset, node) in (0..).zip(&net.nodes) {
         let url = format!("http://127.0.0.1:{}", port + offset);
-        let refused = call(&client(&url), "eth_chainId", vec![]).await.unwrap_err();
+        let refused = rpc_call(&http_client(&url), "eth_chainId", vec![]).await.unwrap_err();
         assert!(refused.to_string().contains("401"), "{refused}");
-        let engine = authorized(&url, &secret);
-        let methods = call(&engine, "engine_exchangeCapabilities", vec![json!([])]).await.unwrap();
+        let engine = authenticated_engine_client(&url, &secret);
+        let methods =
+            rpc_call(&engine, "engine_exchangeCapabilities", vec![json!([])]).await.unwrap();
         assert!(methods.as_array().unwrap().contains(&json!("engine_newPayloadV4")));
         // The transaction is admitted, but stays pending until a client requests a block.
-        assert_eq!(block_number(&node.client()).await, Some(0));
+        assert_eq!(latest_block_number(&node.client()).await, Some(0));
     }
-    let engine = authorized(&format!("http://127.0.0.1:{}", port + 1), &secret);
-    let head = call(&engine, "eth_getBlockByNumber", vec!["latest".into(), false.into()]).await;
+    let engine = authenticated_engine_client(&format!("http://127.0.0.1:{}", port + 1), &secret);
+    let head = rpc_call(&engine, "eth_getBlockByNumber", vec!["latest".into(), false.into()]).await;
     let head = head.unwrap()["hash"].clone();
     let zero = format!("0x{}", "0".repeat(64));
     let state = json!({
@@ -56,25 +60,25 @@ async fn engine_api_devnet_builds_blocks_only_for_the_consensus_client() {
         "timestamp": format!("0x{:x}", u32::MAX), "prevRandao": zero, "withdrawals": [],
         "suggestedFeeRecipient": Address::ZERO, "parentBeaconBlockRoot": zero,
     });
-    let updated = call(&engine, "engine_forkchoiceUpdatedV3", vec![state, attributes]).await;
+    let updated = rpc_call(&engine, "engine_forkchoiceUpdatedV3", vec![state, attributes]).await;
     let id = updated.unwrap()["payloadId"].clone();
-    let built = call(&engine, "engine_getPayloadV5", vec![id]).await.unwrap();
+    let built = rpc_call(&engine, "engine_getPayloadV5", vec![id]).await.unwrap();
     let payload = built["executionPayload"].clone();
     assert_eq!(payload["transactions"].as_array().map(Vec::len), Some(1), "{hash}: {payload}");
     let params =
         vec![payload.clone(), json!([]), zero.clone().into(), built["executionRequests"].clone()];
-    let status = call(&engine, "engine_newPayloadV4", params).await.unwrap();
+    let status = rpc_call(&engine, "engine_newPayloadV4", params).await.unwrap();
     assert_eq!(status["status"], "VALID");
     let state = json!({
         "headBlockHash": payload["blockHash"], "safeBlockHash": zero, "finalizedBlockHash": zero,
     });
-    let updated = call(&engine, "engine_forkchoiceUpdatedV3", vec![state]).await.unwrap();
+    let updated = rpc_call(&engine, "engine_forkchoiceUpdatedV3", vec![state]).await.unwrap();
     assert_eq!(updated["payloadStatus"]["status"], "VALID");
-    assert_eq!(block_number(&net.nodes[1].client()).await, Some(1));
+    assert_eq!(latest_block_number(&net.nodes[1].client()).await, Some(1));
 }
 
 /// A devnet that always distributes execution, and for which the test acts as consensus client.
-struct EngineDevnet {
+struct EngineApiDevnet {
     net: Devnet,
     port: u16,
     secret: JwtSecret,
@@ -82,65 +86,70 @@ struct EngineDevnet {
     timestamp: u64,
 }
 
-impl EngineDevnet {
+impl EngineApiDevnet {
     fn start(dir: &Path) -> Self {
-        let port = free_ports(3);
+        let port = reserve_ports(3);
         let arguments = ["--authrpc.port", &port.to_string(), "--accounts", "12"];
-        let net = Devnet::start_with(dir, &arguments, &[("BLOCKRAFT_DISTRIBUTION", "always")]);
+        let net = Devnet::start_with_env(dir, &arguments, &[("BLOCKRAFT_DISTRIBUTION", "always")]);
         let secret = std::fs::read_to_string(dir.join("jwtsecret")).unwrap();
         let secret = JwtSecret::from_hex(&secret).unwrap();
         Self { net, port, secret, timestamp: u64::from(u32::MAX) }
     }
 
-    fn engine(&self, id: u64) -> HttpClient {
-        authorized(&format!("http://127.0.0.1:{}", u64::from(self.port) + id - 1), &self.secret)
+    fn engine_client(&self, id: u64) -> HttpClient {
+        authenticated_engine_client(
+            &format!("http://127.0.0.1:{}", u64::from(self.port) + id - 1),
+            &self.secret,
+        )
     }
 
     /// Makes node `id` build a block from the pool on its head, and returns the payload envelope.
-    async fn build(&mut self, id: u64) -> Value {
-        let engine = self.engine(id);
+    async fn build_payload(&mut self, id: u64) -> Value {
+        let engine = self.engine_client(id);
         let latest = vec!["latest".into(), false.into()];
-        let head = call(&engine, "eth_getBlockByNumber", latest).await.unwrap()["hash"].clone();
+        let head = rpc_call(&engine, "eth_getBlockByNumber", latest).await.unwrap()["hash"].clone();
         self.timestamp += 1;
         let attributes = json!({
             "timestamp": format!("0x{:x}", self.timestamp), "prevRandao": B256::ZERO,
             "withdrawals": [], "suggestedFeeRecipient": Address::ZERO,
             "parentBeaconBlockRoot": B256::ZERO,
         });
-        let params = vec![state_of(&head), attributes];
-        let updated = call(&engine, "engine_forkchoiceUpdatedV3", params).await.unwrap();
-        call(&engine, "engine_getPayloadV5", vec![updated["payloadId"].clone()]).await.unwrap()
+        let params = vec![forkchoice_state(&head), attributes];
+        let updated = rpc_call(&engine, "engine_forkchoiceUpdatedV3", params).await.unwrap();
+        rpc_call(&engine, "engine_getPayloadV5", vec![updated["payloadId"].clone()]).await.unwrap()
     }
 
     /// Sends `engine_newPayload` to a node that has not seen the block, and returns the response
     /// time.
-    async fn name(&self, id: u64, built: &Value) -> Duration {
+    async fn submit_payload(&self, id: u64, built: &Value) -> Duration {
         let requests = built["executionRequests"].clone();
         let payload = built["executionPayload"].clone();
         let params = vec![payload, json!([]), json!(B256::ZERO), requests];
         let started_at = Instant::now();
-        let status = call(&self.engine(id), "engine_newPayloadV4", params).await.unwrap();
+        let status =
+            rpc_call(&self.engine_client(id), "engine_newPayloadV4", params).await.unwrap();
         assert_eq!(status["status"], "VALID", "{status}");
         started_at.elapsed()
     }
 
     /// Makes the block the head through node `id`, and waits until the nodes in `awaited_ids` have
     /// it.
-    async fn adopt(&self, id: u64, built: &Value, awaited_ids: &[u64]) {
+    async fn set_head(&self, id: u64, built: &Value, awaited_ids: &[u64]) {
         let hash = &built["executionPayload"]["blockHash"];
         let what = "the head moves";
         eventually(what, Duration::from_secs(30), async || {
-            let params = vec![state_of(hash)];
-            let response =
-                call(&self.engine(id), "engine_forkchoiceUpdatedV3", params).await.ok()?;
+            let params = vec![forkchoice_state(hash)];
+            let response = rpc_call(&self.engine_client(id), "engine_forkchoiceUpdatedV3", params)
+                .await
+                .ok()?;
             (response["payloadStatus"]["status"] == "VALID").then_some(())
         })
         .await;
-        let number = quantity(&built["executionPayload"]["blockNumber"]);
+        let number = parse_quantity(&built["executionPayload"]["blockNumber"]);
         for id in awaited_ids {
             let client = self.net.nodes[*id as usize - 1].client();
             eventually("the others follow", Duration::from_secs(30), async || {
-                (block_number(&client).await == Some(number)).then_some(())
+                (latest_block_number(&client).await == Some(number)).then_some(())
             })
             .await;
         }
@@ -148,73 +157,81 @@ impl EngineDevnet {
 
     /// Sends one transaction from every account. Nonce 0 deploys a contract, and later nonces call
     /// it.
-    async fn send_from_all(&self, id: u64, nonce: u64) {
+    async fn send_from_all_accounts(&self, id: u64, nonce: u64) {
         let client = self.net.nodes[id as usize - 1].client();
         for key in &self.net.keys {
             let raw = match nonce {
-                0 => sign(key, nonce, TxKind::Create, deployment(LOOP), 0),
+                0 => sign_load_transaction(
+                    key,
+                    nonce,
+                    TxKind::Create,
+                    init_code_for(INDEPENDENT_CODE),
+                    0,
+                ),
                 _ => {
                     let contract = TxKind::Call(key.address().create(0));
-                    sign(key, nonce, contract, call_data(&[]), 0)
+                    sign_load_transaction(key, nonce, contract, call_data(&[]), 0)
                 }
             };
-            call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+            rpc_call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
         }
     }
 }
 
-fn state_of(head: &Value) -> Value {
+fn forkchoice_state(head: &Value) -> Value {
     json!({"headBlockHash": head, "safeBlockHash": B256::ZERO, "finalizedBlockHash": B256::ZERO})
 }
 
 /// The metric that counts work units which a node executed for its peers.
-const RUN: &str = "blockraft_execution_units_run_total";
+const WORK_UNITS_EXECUTED_METRIC: &str = "blockraft_execution_units_run_total";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn distributed_payload_execution_survives_a_killed_member() {
     let dir = tempfile::tempdir().unwrap();
-    let mut driven = EngineDevnet::start(dir.path());
-    let leader_id = leader(&driven.net).await;
+    let mut driven = EngineApiDevnet::start(dir.path());
+    let leader_id = wait_for_agreed_leader(&driven.net).await;
     // The payloads are sent to a follower for validation.
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader_id).collect();
     let validating = others[0];
     let third = others[1];
-    let metric_of = |driven: &EngineDevnet, id: u64, name: &str| {
-        metric(&driven.net.nodes[id as usize - 1].url, name)
+    let metric_of = |driven: &EngineApiDevnet, id: u64, name: &str| {
+        read_metric(&driven.net.nodes[id as usize - 1].url, name)
     };
 
     // The leader already has each block when `engine_newPayload` is sent, so all later work units
     // are executed for the validating follower. On a busy machine, some results arrive too late to
     // count.
-    let run =
-        |driven: &EngineDevnet| metric_of(driven, leader_id, RUN) + metric_of(driven, third, RUN);
+    let run = |driven: &EngineApiDevnet| {
+        metric_of(driven, leader_id, WORK_UNITS_EXECUTED_METRIC)
+            + metric_of(driven, third, WORK_UNITS_EXECUTED_METRIC)
+    };
     let mut blocks = 0;
     eventually("units are run and come back in time", Duration::from_secs(120), async || {
-        driven.send_from_all(leader_id, blocks).await;
-        let built = driven.build(leader_id).await;
+        driven.send_from_all_accounts(leader_id, blocks).await;
+        let built = driven.build_payload(leader_id).await;
         let count = built["executionPayload"]["transactions"].as_array().unwrap().len();
         assert_eq!(count, driven.net.keys.len());
         let executed_before = run(&driven);
-        let responses_before = metric_of(&driven, validating, ANSWERED);
-        driven.name(validating, &built).await;
-        driven.adopt(validating, &built, &[1, 2, 3]).await;
+        let responses_before = metric_of(&driven, validating, WORK_UNIT_RESPONSES_METRIC);
+        driven.submit_payload(validating, &built).await;
+        driven.set_head(validating, &built, &[1, 2, 3]).await;
         blocks += 1;
         (blocks > 2
             && run(&driven) > executed_before
-            && metric_of(&driven, validating, ANSWERED) > responses_before)
+            && metric_of(&driven, validating, WORK_UNIT_RESPONSES_METRIC) > responses_before)
             .then_some(())
     })
     .await;
 
     // A killed member does not respond to its work units, and the block is still valid.
-    driven.send_from_all(leader_id, blocks).await;
-    let built = driven.build(leader_id).await;
+    driven.send_from_all_accounts(leader_id, blocks).await;
+    let built = driven.build_payload(leader_id).await;
     driven.net.node(third).kill();
-    let elapsed = driven.name(validating, &built).await;
+    let elapsed = driven.submit_payload(validating, &built).await;
     assert!(elapsed < Duration::from_secs(5), "a killed member cost {elapsed:?}");
-    driven.adopt(validating, &built, &[leader_id, validating]).await;
+    driven.set_head(validating, &built, &[leader_id, validating]).await;
     driven.net.node(third).restart();
-    driven.adopt(validating, &built, &[1, 2, 3]).await;
+    driven.set_head(validating, &built, &[1, 2, 3]).await;
     let clients: Vec<HttpClient> = driven.net.nodes.iter().map(|node| node.client()).collect();
     assert_eq!(assert_same_chain(&clients).await, blocks + 1);
 }
@@ -222,31 +239,33 @@ async fn distributed_payload_execution_survives_a_killed_member() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reorg_deeper_than_the_history_retained_by_a_majority_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let mut driven = EngineDevnet::start(dir.path());
-    let id = leader(&driven.net).await;
+    let mut driven = EngineApiDevnet::start(dir.path());
+    let id = wait_for_agreed_leader(&driven.net).await;
     let others = [id % 3 + 1, (id + 1) % 3 + 1];
     for other in others {
         let node = driven.net.node(other);
-        node.set("BLOCKRAFT_HISTORY", "256".to_owned());
-        node.replace().await;
+        node.set_env("BLOCKRAFT_HISTORY", "256".to_owned());
+        node.restart_gracefully().await;
     }
     let mut blocks = Vec::new();
     for _ in 0..260 {
-        let built = driven.build(id).await;
-        driven.adopt(id, &built, &[]).await;
+        let built = driven.build_payload(id).await;
+        driven.set_head(id, &built, &[]).await;
         blocks.push(built);
     }
     for other in others {
         let client = driven.net.node(other).client();
         let params = vec![json!(Address::ZERO), json!("0x1")];
-        let is_pruned = async || call(&client, "eth_getBalance", params.clone()).await.err();
+        let is_pruned = async || rpc_call(&client, "eth_getBalance", params.clone()).await.err();
         eventually("the member prunes block 1", Duration::from_secs(60), is_pruned).await;
     }
-    driven.adopt(id, &blocks[250], &[1, 2, 3]).await;
-    let params = vec![state_of(&blocks[0]["executionPayload"]["blockHash"])];
-    let refusal = call(&driven.engine(id), "engine_forkchoiceUpdatedV3", params).await.unwrap_err();
+    driven.set_head(id, &blocks[250], &[1, 2, 3]).await;
+    let params = vec![forkchoice_state(&blocks[0]["executionPayload"]["blockHash"])];
+    let refusal = rpc_call(&driven.engine_client(id), "engine_forkchoiceUpdatedV3", params)
+        .await
+        .unwrap_err();
     assert!(format!("{refusal:?}").contains("below the history of a majority"), "{refusal:?}");
-    driven.adopt(id, &blocks[10], &[1, 2, 3]).await;
+    driven.set_head(id, &blocks[10], &[1, 2, 3]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -254,31 +273,32 @@ async fn new_payload_returns_a_status_while_its_parent_is_unwound_and_restored()
     /// Bytecode that hashes until 50,000 gas are left, and then reads a slot.
     const SLOW: &str = "5b6120005f205061c3505a115f575f5400";
     let dir = tempfile::tempdir().unwrap();
-    let mut driven = EngineDevnet::start(dir.path());
+    let mut driven = EngineApiDevnet::start(dir.path());
     let client = driven.net.node(1).client();
-    let rival = driven.build(1).await;
-    let parent = driven.build(1).await;
-    driven.adopt(1, &parent, &[1, 2, 3]).await;
+    let rival = driven.build_payload(1).await;
+    let parent = driven.build_payload(1).await;
+    driven.set_head(1, &parent, &[1, 2, 3]).await;
     for key in &driven.net.keys {
         let contract = TxKind::Call(key.address().create(0));
         for raw in [
-            sign(key, 0, TxKind::Create, deployment(SLOW), 0),
-            sign(key, 1, contract, call_data(&[]), 0),
+            sign_load_transaction(key, 0, TxKind::Create, init_code_for(SLOW), 0),
+            sign_load_transaction(key, 1, contract, call_data(&[]), 0),
         ] {
-            call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+            rpc_call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
         }
     }
     for _ in 0..10 {
-        let built = driven.build(1).await;
-        let engine = driven.engine(2);
+        let built = driven.build_payload(1).await;
+        let engine = driven.engine_client(2);
         let payload = &built["executionPayload"];
         let requests = &built["executionRequests"];
         let params = vec![payload.clone(), json!([]), json!(B256::ZERO), requests.clone()];
         let reorganise = async {
-            driven.adopt(1, &rival, &[]).await;
-            driven.adopt(1, &parent, &[]).await;
+            driven.set_head(1, &rival, &[]).await;
+            driven.set_head(1, &parent, &[]).await;
         };
-        let (status, ()) = tokio::join!(call(&engine, "engine_newPayloadV4", params), reorganise);
+        let (status, ()) =
+            tokio::join!(rpc_call(&engine, "engine_newPayloadV4", params), reorganise);
         assert_ne!(status.unwrap()["status"], "INVALID");
     }
 }

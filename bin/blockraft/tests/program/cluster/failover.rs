@@ -2,7 +2,8 @@
 //! transaction is lost.
 
 use crate::cluster::harness::{
-    Devnet, assert_same_chain, block_number, call, eventually, quantity, transfer,
+    Devnet, assert_same_chain, eventually, latest_block_number, parse_quantity, rpc_call,
+    signed_transfer,
 };
 use alloy_primitives::{Address, B256};
 use jsonrpsee::http_client::HttpClient;
@@ -15,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-const ROUNDS: usize = 3;
+const FAILOVER_COUNT: usize = 3;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killing_the_leader_under_load_loses_no_transaction() {
@@ -31,32 +32,32 @@ async fn killing_the_leader_under_load_loses_no_transaction() {
         })
         .collect();
 
-    for round in 0..ROUNDS {
+    for round in 0..FAILOVER_COUNT {
         tokio::time::sleep(Duration::from_millis(700)).await;
-        let leader = leader(&clients).await;
-        let others: Vec<_> = survivors(&net, &clients, leader);
+        let leader = wait_for_agreed_leader(&clients).await;
+        let others: Vec<_> = surviving_clients(&net, &clients, leader);
         let killed = Instant::now();
         net.node(leader).kill();
         // Blocks of the old leader may still arrive, so the base height is read once another member
         // leads.
         let before = eventually("another leader", Duration::from_secs(5), async || {
-            let status = call(&others[0], "blockraft_status", vec![]).await.ok()?;
+            let status = rpc_call(&others[0], "blockraft_status", vec![]).await.ok()?;
             status["leader"].as_u64().filter(|id| *id != leader)?;
-            Some(highest(&others).await)
+            Some(highest_block_number(&others).await)
         })
         .await;
         eventually(
             "a new block",
             Duration::from_secs(5).saturating_sub(killed.elapsed()),
-            async || (highest(&others).await > before).then_some(()),
+            async || (highest_block_number(&others).await > before).then_some(()),
         )
         .await;
         println!("round {round}: next block {} ms after the kill", killed.elapsed().as_millis());
         net.node(leader).restart();
         let restarted = net.node(leader).client();
-        let target = highest(&others).await;
+        let target = highest_block_number(&others).await;
         eventually("the killed node catches up", Duration::from_secs(20), async || {
-            block_number(&restarted).await.filter(|n| *n >= target)
+            latest_block_number(&restarted).await.filter(|n| *n >= target)
         })
         .await;
     }
@@ -86,11 +87,12 @@ async fn send_until_stopped(
     let mut attempt = account;
     let mut nonce = 0;
     while !stop.load(Ordering::Relaxed) {
-        let (hash, raw) = transfer(&key, nonce, Address::with_last_byte(0xf0 + account as u8));
+        let (hash, raw) =
+            signed_transfer(&key, nonce, Address::with_last_byte(0xf0 + account as u8));
         loop {
             attempt += 1;
             let client = &clients[attempt % clients.len()];
-            match call(client, "eth_sendRawTransaction", vec![raw.clone().into()]).await {
+            match rpc_call(client, "eth_sendRawTransaction", vec![raw.clone().into()]).await {
                 Ok(response) => {
                     assert_eq!(response, hash.to_string());
                     break;
@@ -107,26 +109,27 @@ async fn send_until_stopped(
     acknowledged
 }
 
-async fn leader(clients: &[HttpClient]) -> u64 {
+async fn wait_for_agreed_leader(clients: &[HttpClient]) -> u64 {
     eventually("all agree on a leader", Duration::from_secs(20), async || {
         let mut leaders = Vec::new();
         for client in clients {
-            leaders.push(call(client, "blockraft_status", vec![]).await.ok()?["leader"].as_u64()?);
+            leaders
+                .push(rpc_call(client, "blockraft_status", vec![]).await.ok()?["leader"].as_u64()?);
         }
         leaders.iter().all(|l| *l == leaders[0]).then_some(leaders[0])
     })
     .await
 }
 
-fn survivors(net: &Devnet, clients: &[HttpClient], leader: u64) -> Vec<HttpClient> {
+fn surviving_clients(net: &Devnet, clients: &[HttpClient], leader: u64) -> Vec<HttpClient> {
     let pairs = net.nodes.iter().zip(clients).filter(|(n, _)| n.id != leader);
     pairs.map(|(_, client)| client.clone()).collect()
 }
 
-async fn highest(clients: &[HttpClient]) -> u64 {
+async fn highest_block_number(clients: &[HttpClient]) -> u64 {
     let mut highest = 0;
     for client in clients {
-        highest = highest.max(block_number(client).await.unwrap_or(0));
+        highest = highest.max(latest_block_number(client).await.unwrap_or(0));
     }
     highest
 }
@@ -137,15 +140,15 @@ async fn highest(clients: &[HttpClient]) -> u64 {
 async fn assert_each_has_one_receipt(clients: &[HttpClient], acknowledged: &[B256], last: &[B256]) {
     for client in clients {
         for hash in last {
-            crate::cluster::harness::receipt(client, *hash).await;
+            crate::cluster::harness::wait_for_receipt(client, *hash).await;
         }
-        let height = block_number(client).await.unwrap();
+        let height = latest_block_number(client).await.unwrap();
         let mut included = std::collections::BTreeMap::<String, usize>::new();
         for number in 0..=height {
             let params: Vec<Value> = vec![format!("0x{number:x}").into()];
-            let receipts = call(client, "eth_getBlockReceipts", params).await.unwrap();
+            let receipts = rpc_call(client, "eth_getBlockReceipts", params).await.unwrap();
             for receipt in receipts.as_array().unwrap() {
-                assert_eq!(quantity(&receipt["blockNumber"]), number);
+                assert_eq!(parse_quantity(&receipt["blockNumber"]), number);
                 *included
                     .entry(receipt["transactionHash"].as_str().unwrap().into())
                     .or_default() += 1;

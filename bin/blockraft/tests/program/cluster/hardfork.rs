@@ -1,6 +1,6 @@
 //! Tests `blockraft settings set --hardfork` on a running chain.
 
-use super::harness::{CHAIN_ID, Devnet, call, receipt, run};
+use super::harness::{CHAIN_ID, Devnet, rpc_call, run_on_datadir, wait_for_receipt};
 use alloy_consensus::{SignableTransaction, TxEnvelope, TxLegacy};
 use alloy_eips::{eip2718::Encodable2718, eip2935::HISTORY_STORAGE_ADDRESS};
 use alloy_primitives::{Bytes, TxKind, bytes, hex};
@@ -13,7 +13,11 @@ use serde_json::{Value, json};
 const OSAKA_CODE: Bytes = bytes!("5f5f5f5e5f1e00");
 
 /// Runs init code in a transaction with a gas price of 0, and returns its receipt.
-async fn run_for_free(client: &HttpClient, key: &PrivateKeySigner, nonce: u64) -> Value {
+async fn run_osaka_code_without_fee(
+    client: &HttpClient,
+    key: &PrivateKeySigner,
+    nonce: u64,
+) -> Value {
     let tx = TxLegacy {
         chain_id: Some(CHAIN_ID),
         nonce,
@@ -25,8 +29,8 @@ async fn run_for_free(client: &HttpClient, key: &PrivateKeySigner, nonce: u64) -
     let signature = key.sign_hash_sync(&tx.signature_hash()).unwrap();
     let tx = TxEnvelope::from(tx.into_signed(signature));
     let raw = hex::encode_prefixed(tx.encoded_2718());
-    call(client, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
-    receipt(client, *tx.tx_hash()).await
+    rpc_call(client, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
+    wait_for_receipt(client, *tx.tx_hash()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,29 +49,29 @@ async fn zero_fee_chain_upgrades_from_istanbul_to_osaka_in_one_block() {
     let follower = &net.nodes[net.leader as usize % 3];
     let client = follower.client();
     let key = PrivateKeySigner::random();
-    assert_eq!(run_for_free(&client, &key, 0).await["status"], "0x0");
+    assert_eq!(run_osaka_code_without_fee(&client, &key, 0).await["status"], "0x0");
 
     let upgrade = ["settings", "set", "--hardfork", "osaka", "--free-gas"];
-    let refusal = run(&follower.datadir, &upgrade[..4]).unwrap_err();
+    let refusal = run_on_datadir(&follower.datadir, &upgrade[..4]).unwrap_err();
     assert!(refusal.contains("`--free-gas`"), "{refusal}");
-    let hardforks = run(&follower.datadir, &upgrade).unwrap()["forks"].take();
+    let hardforks = run_on_datadir(&follower.datadir, &upgrade).unwrap()["forks"].take();
     assert_eq!(
         (&hardforks["londonBlock"], &hardforks["petersburgBlock"]),
         (&json!(2), &Value::Null)
     );
 
     let first =
-        call(&client, "eth_getBlockByNumber", vec![json!("0x2"), json!(false)]).await.unwrap();
+        rpc_call(&client, "eth_getBlockByNumber", vec![json!("0x2"), json!(false)]).await.unwrap();
     assert_eq!(first["baseFeePerGas"], "0x0");
     assert!(first["requestsHash"].is_string(), "{first}");
-    let code = call(&client, "eth_getCode", vec![json!(HISTORY_STORAGE_ADDRESS), json!("0x2")]);
+    let code = rpc_call(&client, "eth_getCode", vec![json!(HISTORY_STORAGE_ADDRESS), json!("0x2")]);
     assert_ne!(code.await.unwrap(), "0x");
-    assert_eq!(run_for_free(&client, &key, 1).await["status"], "0x1");
-    assert_eq!(run(&follower.datadir, &upgrade).unwrap()["forks"], hardforks);
+    assert_eq!(run_osaka_code_without_fee(&client, &key, 1).await["status"], "0x1");
+    assert_eq!(run_on_datadir(&follower.datadir, &upgrade).unwrap()["forks"], hardforks);
 
     // Block 1 would have Shanghai's fields without London's.
-    let refusal = call(&client, "debug_setHead", vec![json!("0x0")]).await.unwrap_err();
+    let refusal = rpc_call(&client, "debug_setHead", vec![json!("0x0")]).await.unwrap_err();
     assert!(refusal.to_string().contains("block 0 is too far back"), "{refusal}");
-    call(&client, "debug_setHead", vec![json!("0x1")]).await.unwrap();
-    assert_eq!(run_for_free(&client, &key, 1).await["status"], "0x1");
+    rpc_call(&client, "debug_setHead", vec![json!("0x1")]).await.unwrap();
+    assert_eq!(run_osaka_code_without_fee(&client, &key, 1).await["status"], "0x1");
 }

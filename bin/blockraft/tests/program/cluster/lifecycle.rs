@@ -1,10 +1,11 @@
 //! Tests of starting, stopping and restarting nodes and devnets.
 
 use crate::cluster::harness::{
-    Devnet, assert_same_chain, block_number, blockraft, call, eventually, receipt, transfer,
+    Devnet, assert_same_chain, blockraft_command, eventually, latest_block_number, rpc_call,
+    signed_transfer, wait_for_receipt,
 };
 use alloy_primitives::Address;
-use blockraft_test_support::Process;
+use blockraft_test_support::ChildProcessGuard;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -14,21 +15,21 @@ async fn every_node_accepts_transactions_and_serves_the_same_chain() {
     let clients: Vec<_> = net.nodes.iter().map(|n| n.client()).collect();
     for (index, sender) in clients.iter().enumerate() {
         let to = Address::repeat_byte(0xa0 + index as u8);
-        let (hash, raw) = transfer(&net.keys[index], 0, to);
+        let (hash, raw) = signed_transfer(&net.keys[index], 0, to);
         let response =
-            call(sender, "eth_sendRawTransaction", vec![raw.clone().into()]).await.unwrap();
+            rpc_call(sender, "eth_sendRawTransaction", vec![raw.clone().into()]).await.unwrap();
         assert_eq!(response, hash.to_string());
         // Resending the transaction to any node returns the same hash.
         for other in &clients {
             let again =
-                call(other, "eth_sendRawTransaction", vec![raw.clone().into()]).await.unwrap();
+                rpc_call(other, "eth_sendRawTransaction", vec![raw.clone().into()]).await.unwrap();
             assert_eq!(again, response);
         }
         for reader in &clients {
-            let receipt = receipt(reader, hash).await;
+            let receipt = wait_for_receipt(reader, hash).await;
             assert_eq!(receipt["status"], "0x1");
             let balance =
-                call(reader, "eth_getBalance", vec![to.to_string().into(), "latest".into()]);
+                rpc_call(reader, "eth_getBalance", vec![to.to_string().into(), "latest".into()]);
             assert_eq!(balance.await.unwrap(), "0x1");
         }
     }
@@ -39,18 +40,18 @@ async fn every_node_accepts_transactions_and_serves_the_same_chain() {
 async fn stopped_devnet_resumes_from_its_data_directory() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
-    let (first, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
-    call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    receipt(&net.nodes[0].client(), first).await;
+    let (first, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    rpc_call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    wait_for_receipt(&net.nodes[0].client(), first).await;
     assert!(net.interrupt().success(), "Ctrl-C ends a devnet cleanly");
 
     let net = Devnet::start(dir.path(), &["--block-time", "0"]);
     for node in &net.nodes {
-        assert_eq!(receipt(&node.client(), first).await["status"], "0x1");
+        assert_eq!(wait_for_receipt(&node.client(), first).await["status"], "0x1");
     }
-    let (second, raw) = transfer(&net.keys[0], 1, Address::repeat_byte(1));
-    call(&net.nodes[1].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    assert_eq!(receipt(&net.nodes[2].client(), second).await["status"], "0x1");
+    let (second, raw) = signed_transfer(&net.keys[0], 1, Address::repeat_byte(1));
+    rpc_call(&net.nodes[1].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    assert_eq!(wait_for_receipt(&net.nodes[2].client(), second).await["status"], "0x1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -64,7 +65,7 @@ async fn graceful_shutdown_transfers_leadership_and_exits_cleanly() {
     let clients: Vec<_> = net.nodes.iter().map(|n| n.client()).collect();
     let restarted = net.node(leader).client();
     eventually("the node leads or follows again", Duration::from_secs(20), async || {
-        let status = call(&restarted, "blockraft_status", vec![]).await.ok()?;
+        let status = rpc_call(&restarted, "blockraft_status", vec![]).await.ok()?;
         status["leader"].as_u64()
     })
     .await;
@@ -72,9 +73,9 @@ async fn graceful_shutdown_transfers_leadership_and_exits_cleanly() {
     assert!(net.node(leader).terminate().success(), "SIGTERM ends a node with status 0");
     assert!(started_at.elapsed() < Duration::from_secs(10), "within 10 s");
     let other = clients.iter().zip(&net.nodes).find(|(_, n)| n.id != leader).unwrap().0;
-    let before = block_number(other).await.unwrap();
+    let before = latest_block_number(other).await.unwrap();
     eventually("the others go on", Duration::from_secs(10), async || {
-        block_number(other).await.filter(|n| *n > before)
+        latest_block_number(other).await.filter(|n| *n > before)
     })
     .await;
 }
@@ -86,9 +87,9 @@ fn signal_during_startup_terminates_the_process() {
         let dir = tempfile::tempdir().unwrap();
         let genesis = dir.path().join("genesis.json");
         assert!(std::process::Command::new("mkfifo").arg(&genesis).status().unwrap().success());
-        let mut start = blockraft(&[command]);
+        let mut start = blockraft_command(&[command]);
         start.arg("--datadir").arg(dir.path().join("data")).arg("--genesis").arg(&genesis);
-        let mut process = Process::spawn(start.env("BLOCKRAFT_NODE_ID", "1"));
+        let mut process = ChildProcessGuard::spawn(start.env("BLOCKRAFT_NODE_ID", "1"));
         // Opening returns when the process reads its genesis, which never arrives.
         let _pipe = std::fs::File::options().write(true).open(&genesis).unwrap();
         assert_eq!(process.stop(name).code(), Some(0), "{command}, {name}");
@@ -99,7 +100,7 @@ fn signal_during_startup_terminates_the_process() {
 fn init_waits_for_the_previous_process_to_release_the_data_directory_lock() {
     let dir = tempfile::tempdir().unwrap();
     let genesis = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json");
-    let init = || super::harness::run(dir.path(), &["init", "--genesis", genesis]);
+    let init = || super::harness::run_on_datadir(dir.path(), &["init", "--genesis", genesis]);
     init().unwrap();
     let store = blockraft_storage::Store::open(dir.path()).unwrap();
     std::thread::scope(|scope| {

@@ -2,15 +2,15 @@
 //! one node continues alone after the others are lost (`blockraft recover`).
 
 use crate::cluster::{
-    distributed::leader,
+    distributed::wait_for_agreed_leader,
     harness::{
-        Devnet, Node, assert_same_chain, block_number, blockraft, call, eventually, receipt, run,
-        transfer,
+        Devnet, DevnetNode, assert_same_chain, blockraft_command, eventually, latest_block_number,
+        rpc_call, run_on_datadir, signed_transfer, wait_for_receipt,
     },
 };
 use alloy_primitives::{Address, B256};
-use blockraft_node::operator::AskError;
-use blockraft_test_support::TIMEOUT;
+use blockraft_node::operator::OperatorRequestError;
+use blockraft_test_support::WAIT_TIMEOUT;
 use serde_json::{Value, json};
 use std::{
     io::{BufRead, BufReader, Write},
@@ -21,12 +21,12 @@ use std::{
 
 /// Runs a `blockraft member` subcommand on a running node. Returns the resulting membership, or the
 /// error.
-fn member(datadir: &Path, args: &[&str]) -> Result<Value, String> {
-    run(datadir, &[&["member"], args].concat())
+fn run_member_command(datadir: &Path, args: &[&str]) -> Result<Value, String> {
+    run_on_datadir(datadir, &[&["member"], args].concat())
 }
 
 /// Returns the ids of the voters and those of the learners.
-fn ids(cluster: &Value) -> [Vec<u64>; 2] {
+fn voter_and_learner_ids(cluster: &Value) -> [Vec<u64>; 2] {
     [true, false].map(|voter| {
         let members = cluster["members"].as_array().expect("members").iter();
         members.filter(|m| m["voter"] == voter).map(|m| m["id"].as_u64().expect("an id")).collect()
@@ -37,47 +37,54 @@ fn ids(cluster: &Value) -> [Vec<u64>; 2] {
 async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
-    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
-    call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    receipt(&net.nodes[0].client(), hash).await;
+    let (hash, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    rpc_call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    wait_for_receipt(&net.nodes[0].client(), hash).await;
 
     // Any member accepts commands, and serves several connections concurrently.
     let [first, second] = [0, 1].map(|index| net.nodes[index].datadir.clone());
     let mut slow = UnixStream::connect(first.join("operator.sock")).unwrap();
     slow.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    assert_eq!(ids(&member(&first, &["list"]).unwrap()), [vec![1, 2, 3], vec![]]);
+    assert_eq!(
+        voter_and_learner_ids(&run_member_command(&first, &["list"]).unwrap()),
+        [vec![1, 2, 3], vec![]]
+    );
     slow.write_all(b"{\"Members\":\"list\"}\n").unwrap();
     let mut response = String::new();
     BufReader::new(slow).read_line(&mut response).unwrap();
     assert!(response.starts_with("{\"Done\":"), "{response}");
-    let new = net.start_stranger(4, dir.path().join("node-4"));
+    let new = net.start_non_member(4, dir.path().join("node-4"));
     let client = new.client();
-    let address = format!("4={}/{}", new.raft, new.url.trim_start_matches("http://"));
-    assert_eq!(member(&second, &["promote", "4"]), Err("node 4 is not a member".to_owned()));
-    let added = member(&second, &["add", &address]).unwrap();
-    assert_eq!(ids(&added), [vec![1, 2, 3], vec![4]]);
-    assert_eq!(receipt(&client, hash).await["status"], "0x1");
+    let address = format!("4={}/{}", new.raft_addr, new.url.trim_start_matches("http://"));
+    assert_eq!(
+        run_member_command(&second, &["promote", "4"]),
+        Err("node 4 is not a member".to_owned())
+    );
+    let added = run_member_command(&second, &["add", &address]).unwrap();
+    assert_eq!(voter_and_learner_ids(&added), [vec![1, 2, 3], vec![4]]);
+    assert_eq!(wait_for_receipt(&client, hash).await["status"], "0x1");
     let promoted = eventually("it has caught up", Duration::from_secs(20), async || {
-        member(&first, &["promote", "4"]).ok()
+        run_member_command(&first, &["promote", "4"]).ok()
     });
-    assert_eq!(ids(&promoted.await), [vec![1, 2, 3, 4], vec![]]);
+    assert_eq!(voter_and_learner_ids(&promoted.await), [vec![1, 2, 3, 4], vec![]]);
 
-    let old = leader(&net).await;
-    let after_removal = member(&first, &["remove", &old.to_string()]).unwrap();
+    let old = wait_for_agreed_leader(&net).await;
+    let after_removal = run_member_command(&first, &["remove", &old.to_string()]).unwrap();
     assert!(
-        !ids(&after_removal)[0].contains(&old) && ids(&after_removal)[0].len() == 3,
+        !voter_and_learner_ids(&after_removal)[0].contains(&old)
+            && voter_and_learner_ids(&after_removal)[0].len() == 3,
         "{after_removal}"
     );
     let removed = net.node(old).client();
     eventually("who is left out is not ready", Duration::from_secs(20), async || {
-        call(&removed, "blockraft_status", vec![]).await.ok()?["leader"].is_null().then_some(())
+        rpc_call(&removed, "blockraft_status", vec![]).await.ok()?["leader"].is_null().then_some(())
     })
     .await;
     net.node(old).kill();
     net.nodes.retain(|node| node.id != old);
     let datadir = net.node(4).datadir.clone();
-    if leader(&net).await != 4 {
-        assert_eq!(member(&datadir, &["move-leader", "4"]).unwrap()["leader"], 4);
+    if wait_for_agreed_leader(&net).await != 4 {
+        assert_eq!(run_member_command(&datadir, &["move-leader", "4"]).unwrap()["leader"], 4);
     }
 
     // A majority of the three remaining members is two, so the new member is needed for a quorum.
@@ -86,17 +93,20 @@ async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
     let remaining = others.next().unwrap();
     net.node(lost).kill();
     eventually("the leader notices", Duration::from_secs(20), async || {
-        let cluster = member(&datadir, &["list"]).ok()?;
+        let cluster = run_member_command(&datadir, &["list"]).ok()?;
         let mut members = cluster["members"].as_array()?.iter();
         members.find(|member| member["id"] == lost && member["answers"] == false).cloned()
     })
     .await;
     let reason =
         "only 1 of the 2 remaining voters are reachable, so the cluster would lose its quorum";
-    assert_eq!(member(&datadir, &["remove", &remaining.to_string()]), Err(reason.to_owned()));
-    let (hash, raw) = transfer(&net.keys[0], 1, Address::repeat_byte(1));
-    call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    assert_eq!(receipt(&client, hash).await["status"], "0x1");
+    assert_eq!(
+        run_member_command(&datadir, &["remove", &remaining.to_string()]),
+        Err(reason.to_owned())
+    );
+    let (hash, raw) = signed_transfer(&net.keys[0], 1, Address::repeat_byte(1));
+    rpc_call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    assert_eq!(wait_for_receipt(&client, hash).await["status"], "0x1");
     let clients: Vec<_> =
         net.nodes.iter().filter(|node| node.id != lost).map(|node| node.client()).collect();
     assert_same_chain(&clients).await;
@@ -106,20 +116,23 @@ async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
 async fn last_surviving_member_continues_alone_after_forced_recovery() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
-    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
-    call(&net.nodes[1].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    receipt(&net.nodes[0].client(), hash).await;
+    let (hash, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    rpc_call(&net.nodes[1].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    wait_for_receipt(&net.nodes[0].client(), hash).await;
     let survivor = net.nodes[0].datadir.clone();
     let lost = net.nodes[1].datadir.clone();
-    assert!(run(&survivor, &["recover"]).unwrap_err().contains("in use by another process"));
+    assert!(
+        run_on_datadir(&survivor, &["recover"]).unwrap_err().contains("in use by another process")
+    );
     assert!(net.interrupt().success());
 
-    let survey = run(&survivor, &["recover"]).unwrap();
+    let survey = run_on_datadir(&survivor, &["recover"]).unwrap();
     assert_eq!((&survey["members"], &survey["isAlone"]), (&json!([1, 2, 3]), &json!(false)));
     let force_new_cluster = ["recover", "--force-new-cluster", "--cluster-name"];
-    let refused = run(&survivor, &[&force_new_cluster[..], &["blockraft"]].concat()).unwrap_err();
+    let refused =
+        run_on_datadir(&survivor, &[&force_new_cluster[..], &["blockraft"]].concat()).unwrap_err();
     assert!(refused.contains("is already named blockraft"), "{refused}");
-    let recover = || run(&survivor, &[&force_new_cluster[..], &["phoenix"]].concat());
+    let recover = || run_on_datadir(&survivor, &[&force_new_cluster[..], &["phoenix"]].concat());
     assert_eq!(recover().unwrap()["wasComplete"], false);
     assert_eq!(recover().unwrap()["wasComplete"], true);
 
@@ -127,18 +140,25 @@ async fn last_surviving_member_continues_alone_after_forced_recovery() {
     net.nodes[0].restart();
     net.nodes[1].restart();
     let client = net.nodes[0].client();
-    let (next, raw) = transfer(&net.keys[0], 1, Address::repeat_byte(1));
+    let (next, raw) = signed_transfer(&net.keys[0], 1, Address::repeat_byte(1));
     eventually("it leads alone", Duration::from_secs(20), async || {
-        call(&client, "eth_sendRawTransaction", vec![raw.clone().into()]).await.ok()
+        rpc_call(&client, "eth_sendRawTransaction", vec![raw.clone().into()]).await.ok()
     })
     .await;
     for hash in [hash, next] {
-        assert_eq!(receipt(&client, hash).await["status"], "0x1");
+        assert_eq!(wait_for_receipt(&client, hash).await["status"], "0x1");
     }
-    assert_eq!(ids(&member(&survivor, &["list"]).unwrap()), [vec![1], vec![]]);
+    assert_eq!(
+        voter_and_learner_ids(&run_member_command(&survivor, &["list"]).unwrap()),
+        [vec![1], vec![]]
+    );
     let other = net.nodes[1].client();
-    eventually("it answers", Duration::from_secs(20), async || block_number(&other).await).await;
-    assert_eq!(member(&lost, &["list"]), Err(AskError::NoLeader.to_string()));
+    eventually("it answers", Duration::from_secs(20), async || latest_block_number(&other).await)
+        .await;
+    assert_eq!(
+        run_member_command(&lost, &["list"]),
+        Err(OperatorRequestError::NoLeader.to_string())
+    );
     net.nodes[0].kill();
     let refused = recover().unwrap_err();
     assert!(refused.contains("is already named phoenix"), "{refused}");
@@ -146,85 +166,89 @@ async fn last_surviving_member_continues_alone_after_forced_recovery() {
 
 /// Simulates a disk replacement: deletes a node's data directory, and initialises it again with the
 /// same configuration.
-fn lose_disk(node: &Node, genesis: &Path) {
+fn wipe_data_directory(node: &DevnetNode, genesis: &Path) {
     let config = std::fs::read(node.datadir.join("node.toml")).unwrap();
     std::fs::remove_dir_all(&node.datadir).unwrap();
     let id = node.id.to_string();
     let genesis = genesis.to_str().unwrap();
-    run(&node.datadir, &["init", "--genesis", genesis, "--node-id", &id]).unwrap();
+    run_on_datadir(&node.datadir, &["init", "--genesis", genesis, "--node-id", &id]).unwrap();
     std::fs::write(node.datadir.join("node.toml"), config).unwrap();
     std::fs::write(node.datadir.join("node.log"), []).unwrap();
 }
 
 /// Starts a devnet, stops it after one value transfer, and wipes its first node. Returns the devnet
 /// and the transaction's hash.
-async fn stopped_without_a_disk(dir: &Path) -> (Devnet, B256) {
+async fn stopped_devnet_with_wiped_member(dir: &Path) -> (Devnet, B256) {
     let mut net = Devnet::start(dir, &["--block-time", "0.1"]);
-    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
-    call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    receipt(&net.nodes[0].client(), hash).await;
+    let (hash, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    rpc_call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    wait_for_receipt(&net.nodes[0].client(), hash).await;
     assert!(net.interrupt().success());
-    lose_disk(&net.nodes[0], &net.nodes[1].datadir.join("genesis.json"));
+    wipe_data_directory(&net.nodes[0], &net.nodes[1].datadir.join("genesis.json"));
     (net, hash)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_member_that_starts_first_rejoins_its_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut net, hash) = stopped_without_a_disk(dir.path()).await;
+    let (mut net, hash) = stopped_devnet_with_wiped_member(dir.path()).await;
 
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
     net.nodes[0].restart();
-    eventually("it answers", Duration::from_secs(20), async || block_number(&clients[0]).await)
-        .await;
+    eventually("it answers", Duration::from_secs(20), async || {
+        latest_block_number(&clients[0]).await
+    })
+    .await;
     net.nodes[1].restart();
     net.nodes[2].restart();
-    assert_eq!(receipt(&clients[0], hash).await["status"], "0x1");
+    assert_eq!(wait_for_receipt(&clients[0], hash).await["status"], "0x1");
     let datadir = net.nodes[0].datadir.clone();
     eventually("it votes again, once", Duration::from_secs(30), async || {
-        (ids(&member(&datadir, &["list"]).ok()?) == [vec![1, 2, 3], vec![]]).then_some(())
+        (voter_and_learner_ids(&run_member_command(&datadir, &["list"]).ok()?)
+            == [vec![1, 2, 3], vec![]])
+        .then_some(())
     })
     .await;
     // Its vote is needed now.
     net.nodes[1].kill();
-    let (next, raw) = transfer(&net.keys[0], 1, Address::repeat_byte(1));
+    let (next, raw) = signed_transfer(&net.keys[0], 1, Address::repeat_byte(1));
     eventually("the two go on", Duration::from_secs(20), async || {
-        call(&clients[0], "eth_sendRawTransaction", vec![raw.clone().into()]).await.ok()
+        rpc_call(&clients[0], "eth_sendRawTransaction", vec![raw.clone().into()]).await.ok()
     })
     .await;
-    assert_eq!(receipt(&clients[2], next).await["status"], "0x1");
+    assert_eq!(wait_for_receipt(&clients[2], next).await["status"], "0x1");
     assert_same_chain(&[clients[0].clone(), clients[2].clone()]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_sole_founder_waits_for_its_peers_and_warns_while_it_has_none() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut net, hash) = stopped_without_a_disk(dir.path()).await;
-    let entry = |node: &Node| {
-        format!("{}={}/{}", node.id, node.raft, node.url.trim_start_matches("http://"))
+    let (mut net, hash) = stopped_devnet_with_wiped_member(dir.path()).await;
+    let entry = |node: &DevnetNode| {
+        format!("{}={}/{}", node.id, node.raft_addr, node.url.trim_start_matches("http://"))
     };
     let entries: Vec<_> = net.nodes.iter().map(entry).collect();
     let client = net.node(1).client();
-    let status = async || call(&client, "blockraft_status", vec![]).await.ok();
+    let status = async || rpc_call(&client, "blockraft_status", vec![]).await.ok();
 
-    net.node(1).set("BLOCKRAFT_MEMBERS", entries[0].clone());
-    net.node(1).set("BLOCKRAFT_PEERS", entries.join(","));
+    net.node(1).set_env("BLOCKRAFT_MEMBERS", entries[0].clone());
+    net.node(1).set_env("BLOCKRAFT_PEERS", entries.join(","));
     net.node(1).restart();
-    eventually("it waits for its peers", TIMEOUT, async || {
+    eventually("it waits for its peers", WAIT_TIMEOUT, async || {
         status().await?["fault"].as_str()?.contains("node 2 of --peers").then_some(())
     })
     .await;
     net.node(2).restart();
     net.node(3).restart();
-    assert_eq!(receipt(&client, hash).await["status"], "0x1");
+    assert_eq!(wait_for_receipt(&client, hash).await["status"], "0x1");
 
     let all_peers = entries.join(",");
     for (peers, bootstrap, has_warning) in
         [(&all_peers, true, false), (&entries[0], true, true), (&entries[0], false, false)]
     {
-        net.node(1).set("BLOCKRAFT_PEERS", peers.clone());
-        net.node(1).set("BLOCKRAFT_BOOTSTRAP", bootstrap.to_string());
-        net.node(1).replace().await;
+        net.node(1).set_env("BLOCKRAFT_PEERS", peers.clone());
+        net.node(1).set_env("BLOCKRAFT_BOOTSTRAP", bootstrap.to_string());
+        net.node(1).restart_gracefully().await;
         let status = status().await.unwrap();
         assert_eq!(status["warning"].is_string(), has_warning, "{peers} {bootstrap}: {status}");
     }
@@ -233,43 +257,49 @@ async fn wiped_sole_founder_waits_for_its_peers_and_warns_while_it_has_none() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_bootstrap_member_rejoins_when_its_peers_return() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut net, hash) = stopped_without_a_disk(dir.path()).await;
+    let (mut net, hash) = stopped_devnet_with_wiped_member(dir.path()).await;
 
     // Node 1 lists only itself, as if the others had been added to a single-member cluster.
     let bootstrap_node = &mut net.nodes[0];
-    let members =
-        format!("1={}/{}", bootstrap_node.raft, bootstrap_node.url.trim_start_matches("http://"));
-    bootstrap_node.settings.push(("BLOCKRAFT_MEMBERS".to_owned(), members));
+    let members = format!(
+        "1={}/{}",
+        bootstrap_node.raft_addr,
+        bootstrap_node.url.trim_start_matches("http://")
+    );
+    bootstrap_node.env_vars.push(("BLOCKRAFT_MEMBERS".to_owned(), members));
     bootstrap_node.restart();
     let client = bootstrap_node.client();
     eventually("it has a chain of its own", Duration::from_secs(20), async || {
-        block_number(&client).await.filter(|number| *number > 0)
+        latest_block_number(&client).await.filter(|number| *number > 0)
     })
     .await;
     net.nodes[1].restart();
     net.nodes[2].restart();
     let datadir = net.nodes[0].datadir.clone();
     eventually("it votes again", Duration::from_secs(40), async || {
-        (ids(&member(&datadir, &["list"]).ok()?) == [vec![1, 2, 3], vec![]]).then_some(())
+        (voter_and_learner_ids(&run_member_command(&datadir, &["list"]).ok()?)
+            == [vec![1, 2, 3], vec![]])
+        .then_some(())
     })
     .await;
-    assert_eq!(receipt(&client, hash).await["status"], "0x1");
+    assert_eq!(wait_for_receipt(&client, hash).await["status"], "0x1");
     assert_same_chain(&[client, net.nodes[1].client()]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn configured_members_unknown_to_the_raft_log_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let mut net = Devnet::start_many(1, dir.path(), &[], &[]);
+    let mut net = Devnet::start_nodes(1, dir.path(), &[], &[]);
     assert!(net.interrupt().success());
     let node = &net.nodes[0];
-    let members = format!("1={}/127.0.0.1:2,2=127.0.0.1:3/127.0.0.1:4", node.raft);
-    let mut command = blockraft(&["node", "--raft-addr", &node.raft, "--members", &members]);
+    let members = format!("1={}/127.0.0.1:2,2=127.0.0.1:3/127.0.0.1:4", node.raft_addr);
+    let mut command =
+        blockraft_command(&["node", "--raft-addr", &node.raft_addr, "--members", &members]);
     let refused = command.arg("--datadir").arg(&node.datadir).output().unwrap();
     let text = String::from_utf8(refused.stderr).unwrap();
     let expected = format!(
         "--members names node 1 ({0}), node 2 (127.0.0.1:3), but the data directory belongs to a cluster of node 1 ({0})",
-        node.raft
+        node.raft_addr
     );
     assert!(!refused.status.success() && text.contains(&expected), "{text}");
 }
@@ -280,19 +310,25 @@ async fn two_wiped_members_do_not_bootstrap_a_second_chain() {
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
     let client = net.nodes[0].client();
     eventually("there are blocks", Duration::from_secs(20), async || {
-        block_number(&client).await.filter(|number| *number > 0)
+        latest_block_number(&client).await.filter(|number| *number > 0)
     })
     .await;
     assert!(net.interrupt().success());
     let genesis = net.nodes[0].datadir.join("genesis.json");
-    net.nodes[1..].iter().for_each(|node| lose_disk(node, &genesis));
+    net.nodes[1..].iter().for_each(|node| wipe_data_directory(node, &genesis));
 
     net.nodes[0].restart();
-    eventually("it answers", Duration::from_secs(20), async || block_number(&client).await).await;
+    eventually("it answers", Duration::from_secs(20), async || latest_block_number(&client).await)
+        .await;
     net.nodes[1].restart();
     net.nodes[2].restart();
     let new = net.nodes[1].client();
-    eventually("it answers", Duration::from_secs(20), async || block_number(&new).await).await;
-    let result = member(&net.nodes[1].datadir, &["list"]);
-    assert_eq!(result, Err(AskError::NoLeader.to_string()), "a majority without a log elected one");
+    eventually("it answers", Duration::from_secs(20), async || latest_block_number(&new).await)
+        .await;
+    let result = run_member_command(&net.nodes[1].datadir, &["list"]);
+    assert_eq!(
+        result,
+        Err(OperatorRequestError::NoLeader.to_string()),
+        "a majority without a log elected one"
+    );
 }

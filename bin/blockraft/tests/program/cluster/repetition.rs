@@ -1,9 +1,12 @@
 //! Repeating an interrupted command finishes it, repeating a completed one changes nothing, and a
 //! completed one survives a power cut.
 
-use super::harness::{Devnet, blockraft, call, eventually, receipt, run, transfer};
+use super::harness::{
+    Devnet, blockraft_command, eventually, rpc_call, run_on_datadir, signed_transfer,
+    wait_for_receipt,
+};
 use alloy_primitives::Address;
-use blockraft_test_support::{PowerDisk, TIMEOUT, skip};
+use blockraft_test_support::{PowerLossDisk, WAIT_TIMEOUT, report_skipped_test};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
@@ -18,69 +21,85 @@ const LAST_STEP_COUNT: usize = 8;
 const EARLIER_STEP_COUNT: usize = 2;
 
 /// A test case for an offline command that changes the files in its working directory.
-struct Case {
-    line: &'static str,
+struct OfflineCommandCase {
+    command_line: &'static str,
     /// The name of the data directory that is copied to `data` before the command runs.
     template: Option<&'static str>,
     /// Returns the deterministic parts of the command's result.
     observe: fn(&Path) -> Value,
     /// The expected error of a repetition, for a command that only creates a file. Such a command
     /// is refused once the file exists.
-    refusal: Option<&'static str>,
+    repetition_error: Option<&'static str>,
 }
 
-const fn case(
-    line: &'static str,
+const fn offline_case(
+    command_line: &'static str,
     template: Option<&'static str>,
     observe: fn(&Path) -> Value,
-) -> Case {
-    Case { line, template, observe, refusal: None }
+) -> OfflineCommandCase {
+    OfflineCommandCase { command_line, template, observe, repetition_error: None }
 }
 
-const OFFLINE: [Case; 14] = [
-    Case {
-        refusal: Some("must not exist"),
-        ..case("genesis --chain-id 5 --free-gas --out out", None, output_file)
+const OFFLINE_CASES: [OfflineCommandCase; 14] = [
+    OfflineCommandCase {
+        repetition_error: Some("must not exist"),
+        ..offline_case("genesis --chain-id 5 --free-gas --out out", None, observe_output_file)
     },
-    Case {
-        refusal: Some("ca.pem already exists"),
-        ..case("cluster ca --dir keys", None, key_pairs)
+    OfflineCommandCase {
+        repetition_error: Some("ca.pem already exists"),
+        ..offline_case("cluster ca --dir keys", None, observe_key_pairs)
     },
-    case("cluster cert --dir keys --node-id 1,2 --missing", None, key_pairs),
-    case(
+    offline_case("cluster cert --dir keys --node-id 1,2 --missing", None, observe_key_pairs),
+    offline_case(
         "init --genesis ../member/genesis.json --cluster-name new --datadir data",
         None,
-        directory,
+        observe_data_directory,
     ),
-    case(
+    offline_case(
         "import --genesis ../member/genesis.json --chain ../chain.rlp --datadir data",
         None,
-        directory,
+        observe_data_directory,
     ),
-    case(
+    offline_case(
         "snapshot restore ../backup --cluster-name new --member 1=a:1/a:2 --datadir data",
         None,
-        directory,
+        observe_data_directory,
     ),
-    case("export --out out --datadir data", Some("member"), output_file),
-    case(
+    offline_case("export --out out --datadir data", Some("member"), observe_output_file),
+    offline_case(
         "recover --force-new-cluster --cluster-name new --datadir data",
         Some("member"),
-        directory,
+        observe_data_directory,
     ),
-    case("recover --accept-log-loss --datadir data", Some("without-log"), directory),
-    case("take-over --datadir data", Some("unused"), directory),
-    case("db compact --datadir data", Some("member"), directory),
-    case("db repair --from ../backup --datadir data", Some("without-shard"), directory),
-    Case {
-        refusal: Some("File exists"),
-        ..case("db retired save chain-1 out --datadir data", Some("retired"), saved_generation)
+    offline_case(
+        "recover --accept-log-loss --datadir data",
+        Some("without-log"),
+        observe_data_directory,
+    ),
+    offline_case("take-over --datadir data", Some("unused"), observe_data_directory),
+    offline_case("db compact --datadir data", Some("member"), observe_data_directory),
+    offline_case(
+        "db repair --from ../backup --datadir data",
+        Some("without-shard"),
+        observe_data_directory,
+    ),
+    OfflineCommandCase {
+        repetition_error: Some("File exists"),
+        ..offline_case(
+            "db retired save chain-1 out --datadir data",
+            Some("retired"),
+            observe_saved_generation,
+        )
     },
-    case("db retired remove chain-1 --datadir data", Some("retired"), retired_files),
+    offline_case(
+        "db retired remove chain-1 --datadir data",
+        Some("retired"),
+        observe_retired_files,
+    ),
 ];
 
 /// Commands that `repeated_commands_of_a_running_cluster_change_nothing` repeats.
-const ONLINE: [&str; 6] = [
+const ONLINE_COMMANDS: [&str; 6] = [
     "member add",
     "member promote",
     "member remove",
@@ -90,10 +109,10 @@ const ONLINE: [&str; 6] = [
 ];
 
 /// Commands whose restarts and interruptions have their own tests.
-const TESTED_ELSEWHERE: [&str; 5] = ["dev", "anvil", "devnet", "devnet restart", "node"];
+const COMMANDS_TESTED_ELSEWHERE: [&str; 5] = ["dev", "anvil", "devnet", "devnet restart", "node"];
 
 /// Commands that change no data directory and no membership or setting.
-const READ_ONLY: [&str; 19] = [
+const READ_ONLY_COMMANDS: [&str; 19] = [
     "forward",
     "blocktest",
     "statetest",
@@ -118,8 +137,8 @@ const READ_ONLY: [&str; 19] = [
 #[test]
 fn every_command_is_classified() {
     let words = |line: &'static str| line.split(' ');
-    let lines = OFFLINE.iter().map(|case| case.line).chain(ONLINE);
-    let lines: Vec<_> = lines.chain(TESTED_ELSEWHERE).chain(READ_ONLY).collect();
+    let lines = OFFLINE_CASES.iter().map(|case| case.command_line).chain(ONLINE_COMMANDS);
+    let lines: Vec<_> = lines.chain(COMMANDS_TESTED_ELSEWHERE).chain(READ_ONLY_COMMANDS).collect();
     let mut checked_count = 0;
     let mut paths = vec![Vec::new()];
     while let Some(path) = paths.pop() {
@@ -131,12 +150,12 @@ fn every_command_is_classified() {
         }
         paths.extend(nested.into_iter().map(|name| [path.clone(), vec![name]].concat()));
     }
-    assert!(checked_count > READ_ONLY.len(), "the help text is understood");
+    assert!(checked_count > READ_ONLY_COMMANDS.len(), "the help text is understood");
 }
 
 /// Returns the commands that the help text of `path` lists.
 fn subcommands(path: &[String]) -> Vec<String> {
-    let output = blockraft(&[]).args(path).arg("-h").output().unwrap();
+    let output = blockraft_command(&[]).args(path).arg("-h").output().unwrap();
     let help = String::from_utf8(output.stdout).unwrap();
     let entries = help.lines().filter_map(|line| line.strip_prefix("  ")?.split_once("  "));
     let is_name = |name: &&str| {
@@ -150,53 +169,59 @@ fn subcommands(path: &[String]) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_commands_finish_when_repeated() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = PowerDisk::mount();
+    let disk = PowerLossDisk::mount();
     let Some(library) = compile_interrupter(dir.path()) else {
-        return skip("`cc` on Linux with glibc", None);
+        return report_skipped_test("`cc` on Linux with glibc", None);
     };
-    let root = disk.as_ref().map_or_else(|| dir.path(), PowerDisk::path);
+    let root = disk.as_ref().map_or_else(|| dir.path(), PowerLossDisk::path);
     prepare_templates(root).await;
-    for case in &OFFLINE {
-        check(case, root, &library, disk.as_ref());
+    for case in &OFFLINE_CASES {
+        check_repetition(case, root, &library, disk.as_ref());
     }
 }
 
 /// Runs a command to completion, and then interrupted at selected steps. Repeating it must always
 /// give the result of the complete run.
-fn check(case: &Case, root: &Path, library: &Path, disk: Option<&PowerDisk>) {
-    let line = case.line;
+fn check_repetition(
+    case: &OfflineCommandCase,
+    root: &Path,
+    library: &Path,
+    disk: Option<&PowerLossDisk>,
+) {
+    let line = case.command_line;
     let folder = root.join("work");
     let run_until = |step: usize| {
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir(&folder).unwrap();
         if let Some(template) = case.template {
-            copy(&root.join(template), &folder.join("data"));
+            copy_directory(&root.join(template), &folder.join("data"));
         }
         if step == 0 && disk.is_some() {
             assert!(Command::new("sync").arg("-f").arg(root).status().unwrap().success());
         }
-        let mut command = command_in(&folder, line);
+        let mut command = command_in_dir(&folder, line);
         command.env("LD_PRELOAD", library).env("INTERRUPT_AT", step.to_string()).output().unwrap()
     };
     let completed = run_until(0);
     assert!(completed.status.success(), "{line}: {completed:?}");
     let names = file_names(&folder);
     if let Some(disk) = disk {
-        disk.cut();
+        disk.cut_power();
         assert!(file_names(&folder).is_superset(&names), "{line}, after a power cut");
     }
     let expected = (case.observe)(&folder);
     let keys = key_files(&folder);
     let repeat = |context: &str| {
-        let repeated = command_in(&folder, line).output().unwrap();
-        let is_refused = case.refusal.is_some_and(|text| stderr(&repeated).contains(text));
+        let repeated = command_in_dir(&folder, line).output().unwrap();
+        let is_refused =
+            case.repetition_error.is_some_and(|text| stderr_text(&repeated).contains(text));
         assert!(repeated.status.success() || is_refused, "{context}: {repeated:?}");
         assert_eq!((case.observe)(&folder), expected, "{context}");
     };
     repeat(&format!("{line}, repeated"));
     assert_eq!(key_files(&folder), keys, "{line}, repeated");
 
-    let step_count = stderr(&completed).matches("\nSTEP ").count();
+    let step_count = stderr_text(&completed).matches("\nSTEP ").count();
     assert!(step_count > 0, "{line} flushes nothing");
     let earlier_count = step_count.saturating_sub(LAST_STEP_COUNT);
     let earlier = (1..=EARLIER_STEP_COUNT).map(|i| i * earlier_count / EARLIER_STEP_COUNT);
@@ -210,22 +235,25 @@ fn check(case: &Case, root: &Path, library: &Path, disk: Option<&PowerDisk>) {
     }
 }
 
-/// Creates the inputs of [`OFFLINE`] from a voter with one block and one replica.
+/// Creates the inputs of [`OFFLINE_CASES`] from a voter with one block and one replica.
 async fn prepare_templates(root: &Path) {
     let dir = tempfile::tempdir().unwrap();
     let mut net =
-        Devnet::start_many(1, dir.path(), &["--block-time", "0"], &[("BLOCKRAFT_DRAIN", "0")]);
-    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
-    call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    receipt(&net.nodes[0].client(), hash).await;
+        Devnet::start_nodes(1, dir.path(), &["--block-time", "0"], &[("BLOCKRAFT_DRAIN", "0")]);
+    let (hash, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    rpc_call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    wait_for_receipt(&net.nodes[0].client(), hash).await;
     let datadir = net.nodes[0].datadir.clone();
-    run(&datadir, &["snapshot", "save", root.join("backup").to_str().unwrap()]).unwrap();
-    let port = blockraft_test_support::free_ports(2);
-    run(&datadir, &["member", "add", &format!("2=127.0.0.1:{port}/127.0.0.1:{}", port + 1)])
-        .unwrap();
+    run_on_datadir(&datadir, &["snapshot", "save", root.join("backup").to_str().unwrap()]).unwrap();
+    let port = blockraft_test_support::reserve_ports(2);
+    run_on_datadir(
+        &datadir,
+        &["member", "add", &format!("2=127.0.0.1:{port}/127.0.0.1:{}", port + 1)],
+    )
+    .unwrap();
     net.stop();
     for template in ["member", "without-log", "without-shard", "retired"] {
-        copy(&datadir, &root.join(template));
+        copy_directory(&datadir, &root.join(template));
     }
     blockraft_storage::Store::open(&root.join("retired")).unwrap().retire_chain("test").unwrap();
     fs::remove_dir_all(root.join("without-log/log")).unwrap();
@@ -234,7 +262,7 @@ async fn prepare_templates(root: &Path) {
         "export --out chain.rlp --datadir member",
         "init --genesis member/genesis.json --datadir unused",
     ] {
-        let output = command_in(root, line).output().unwrap();
+        let output = command_in_dir(root, line).output().unwrap();
         assert!(output.status.success(), "{line}: {output:?}");
     }
 }
@@ -250,17 +278,17 @@ fn compile_interrupter(folder: &Path) -> Option<PathBuf> {
     Some(library)
 }
 
-fn command_in(folder: &Path, line: &str) -> Command {
-    let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
+fn command_in_dir(folder: &Path, line: &str) -> Command {
+    let mut command = blockraft_command(&line.split(' ').collect::<Vec<_>>());
     command.current_dir(folder);
     command
 }
 
-fn stderr(output: &Output) -> String {
+fn stderr_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
 }
 
@@ -283,26 +311,26 @@ fn key_files(folder: &Path) -> Vec<(PathBuf, String)> {
     keys.map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
 }
 
-fn output_file(folder: &Path) -> Value {
+fn observe_output_file(folder: &Path) -> Value {
     json!(alloy_primitives::keccak256(fs::read(folder.join("out")).unwrap()))
 }
 
-fn saved_generation(folder: &Path) -> Value {
-    let verified = command_in(folder, "snapshot verify out -o json").output().unwrap();
+fn observe_saved_generation(folder: &Path) -> Value {
+    let verified = command_in_dir(folder, "snapshot verify out -o json").output().unwrap();
     let verified: Value = serde_json::from_slice(&verified.stdout).unwrap();
     assert_eq!(verified["block"], 1);
-    json!([verified, retired_files(folder)["names"]])
+    json!([verified, observe_retired_files(folder)["names"]])
 }
 
-fn retired_files(folder: &Path) -> Value {
+fn observe_retired_files(folder: &Path) -> Value {
     let datadir = folder.join("data");
-    let listed = blockraft_storage::list_retired(&datadir).unwrap();
+    let listed = blockraft_storage::list_retired_generations(&datadir).unwrap();
     let names: Vec<_> = listed.into_iter().map(|entry| entry.name).collect();
     json!({ "names": names, "files": file_names(&datadir.join("retired")) })
 }
 
 /// Returns the names of the keys, after checking that each belongs to its certificate.
-fn key_pairs(folder: &Path) -> Value {
+fn observe_key_pairs(folder: &Path) -> Value {
     let keys = key_files(folder);
     for (path, text) in &keys {
         let pem = fs::read(path.with_extension("pem")).unwrap();
@@ -314,13 +342,13 @@ fn key_pairs(folder: &Path) -> Value {
     keys.iter().map(|(path, _)| json!(path)).collect()
 }
 
-fn directory(folder: &Path) -> Value {
+fn observe_data_directory(folder: &Path) -> Value {
     let datadir = folder.join("data");
     let (cluster_id, settings) = {
         let store = blockraft_storage::Store::open(&datadir).unwrap();
         (store.identity().cluster_id, format!("{:?}", store.settings().record()))
     };
-    let mut survey = run(&datadir, &["recover"]).unwrap();
+    let mut survey = run_on_datadir(&datadir, &["recover"]).unwrap();
     // Each attempt of `recover` begins a new term.
     survey["lastLogEntry"]["term"].take();
     let name = fs::read_to_string(datadir.join("cluster-name")).ok();
@@ -331,14 +359,14 @@ fn directory(folder: &Path) -> Value {
 async fn repeated_commands_of_a_running_cluster_change_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut net =
-        Devnet::start_many(1, dir.path(), &["--block-time", "0"], &[("BLOCKRAFT_DRAIN", "0")]);
+        Devnet::start_nodes(1, dir.path(), &["--block-time", "0"], &[("BLOCKRAFT_DRAIN", "0")]);
     let datadir = net.nodes[0].datadir.clone();
     let backup = dir.path().join("backup");
     let observe = || {
-        let cluster = run(&datadir, &["member", "list"]).unwrap();
+        let cluster = run_on_datadir(&datadir, &["member", "list"]).unwrap();
         let members = cluster["members"].as_array().unwrap().iter();
         let members: Vec<_> = members.map(|it| json!([it["id"], it["voter"]])).collect();
-        let settings = run(&datadir, &["settings", "show"]).unwrap();
+        let settings = run_on_datadir(&datadir, &["settings", "show"]).unwrap();
         let saved_at = backup.metadata().ok().map(|metadata| metadata.modified().unwrap());
         (
             members,
@@ -349,9 +377,10 @@ async fn repeated_commands_of_a_running_cluster_change_nothing() {
     };
     let twice = async |args: &[&str]| {
         // A learner may still be catching up.
-        eventually(&args.join(" "), TIMEOUT, async || run(&datadir, args).ok()).await;
+        eventually(&args.join(" "), WAIT_TIMEOUT, async || run_on_datadir(&datadir, args).ok())
+            .await;
         let expected = observe();
-        let repeated = run(&datadir, args);
+        let repeated = run_on_datadir(&datadir, args);
         assert_eq!(observe(), expected, "{args:?}");
         repeated
     };
@@ -359,8 +388,8 @@ async fn repeated_commands_of_a_running_cluster_change_nothing() {
     let refusal = twice(&["snapshot", "save", backup.to_str().unwrap()]).await.unwrap_err();
     assert!(refusal.contains("File exists"), "{refusal}");
     for id in [2, 3] {
-        let node = net.start_stranger(id, dir.path().join(format!("stranger-{id}")));
-        let member = format!("{id}={}/{}", node.raft, node.url.trim_start_matches("http://"));
+        let node = net.start_non_member(id, dir.path().join(format!("stranger-{id}")));
+        let member = format!("{id}={}/{}", node.raft_addr, node.url.trim_start_matches("http://"));
         let repeated = twice(&["member", "add", &member]).await.unwrap();
         assert_eq!(repeated["warning"], format!("node {id} is already a member"));
     }
@@ -374,5 +403,8 @@ async fn repeated_commands_of_a_running_cluster_change_nothing() {
         assert_eq!(twice(args).await.unwrap()["warning"], warning);
     }
     assert_eq!(observe().0, [1, 2].map(|id| json!([id, true])));
-    assert_eq!(run(&datadir, &["member", "remove", "9"]).unwrap_err(), "node 9 is not a member");
+    assert_eq!(
+        run_on_datadir(&datadir, &["member", "remove", "9"]).unwrap_err(),
+        "node 9 is not a member"
+    );
 }

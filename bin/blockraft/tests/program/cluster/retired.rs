@@ -1,12 +1,12 @@
 //! Tests of retired generations on mounted volumes and under an earlier release.
 
 use super::{
-    full_disk::{Disks, fill},
-    harness::{blockraft, run},
-    upgrade::release,
+    full_disk::{TmpfsMounts, fill_disk},
+    harness::{blockraft_command, run_on_datadir},
+    upgrade::release_binary,
 };
 use blockraft_storage::{StorageError, Store};
-use blockraft_test_support::{NodeProcess, free_ports};
+use blockraft_test_support::{NodeProcess, reserve_ports};
 use serde_json::json;
 use std::{
     fs,
@@ -16,18 +16,19 @@ use std::{
 };
 
 /// The commit of 0.3.0, the last release without retired generations.
-const UNAWARE_RELEASE: &str = "dfeb786";
-const GENESIS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json");
+const RELEASE_WITHOUT_RETIREMENT: &str = "dfeb786";
+const GENESIS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json");
 
-fn save_and_remove(datadir: &Path) {
+fn save_and_remove_generation(datadir: &Path) {
     let backup = datadir.with_extension("backup");
-    run(datadir, &["db", "retired", "save", "chain-1", backup.to_str().unwrap()]).unwrap();
-    run(datadir, &["db", "retired", "remove", "chain-1"]).unwrap();
+    run_on_datadir(datadir, &["db", "retired", "save", "chain-1", backup.to_str().unwrap()])
+        .unwrap();
+    run_on_datadir(datadir, &["db", "retired", "remove", "chain-1"]).unwrap();
 }
 
 #[test]
 fn older_release_preserves_an_archived_diverged_chain_or_rejects_the_data_directory() {
-    let Some(program) = release(UNAWARE_RELEASE) else { return };
+    let Some(program) = release_binary(RELEASE_WITHOUT_RETIREMENT) else { return };
     for is_linked in [false, true] {
         let [dir, volume] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let datadir = dir.path().join("data");
@@ -35,14 +36,14 @@ fn older_release_preserves_an_archived_diverged_chain_or_rejects_the_data_direct
         if is_linked {
             symlink(volume.path(), datadir.join("chain")).unwrap();
         }
-        run(&datadir, &["init", "--genesis", GENESIS]).unwrap();
+        run_on_datadir(&datadir, &["init", "--genesis", GENESIS_PATH]).unwrap();
         Store::open(&datadir).unwrap().retire_chain("test").unwrap();
         // This command opens the directory as a node does, and so removes leftovers.
         let mut compact = Command::new(&program);
         let output = compact.args(["db", "compact", "--datadir"]).arg(&datadir).output().unwrap();
         let is_refused = String::from_utf8_lossy(&output.stderr).contains("format version 5");
         assert_eq!((output.status.success(), is_refused), (!is_linked, is_linked), "{output:?}");
-        save_and_remove(&datadir);
+        save_and_remove_generation(&datadir);
         assert!(compact.output().unwrap().status.success());
     }
 }
@@ -52,24 +53,24 @@ fn archiving_a_diverged_chain_keeps_it_on_the_same_volume_and_needs_free_space_t
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("data");
     let disk = datadir.join("state-00");
-    let Some(_disks) = Disks::mount(vec![disk.clone(), datadir.join("log")]) else {
-        return blockraft_test_support::skip("the right to mount", None);
+    let Some(_disks) = TmpfsMounts::mount(vec![disk.clone(), datadir.join("log")]) else {
+        return blockraft_test_support::report_skipped_test("the right to mount", None);
     };
-    run(&datadir, &["init", "--genesis", GENESIS]).unwrap();
+    run_on_datadir(&datadir, &["init", "--genesis", GENESIS_PATH]).unwrap();
     let store = Store::open(&datadir).unwrap();
-    fill(&disk);
-    let refused = store.check_retirement();
+    fill_disk(&disk);
+    let refused = store.ensure_can_retire_chain();
     assert!(
-        matches!(&refused, Err(StorageError::NoRoom { path, .. }) if *path == disk),
+        matches!(&refused, Err(StorageError::InsufficientSpace { path, .. }) if *path == disk),
         "{refused:?}"
     );
     fs::remove_file(disk.join("filler")).unwrap();
-    store.check_retirement().unwrap();
+    store.ensure_can_retire_chain().unwrap();
     store.retire_chain("test").unwrap();
     assert!(disk.join("retired-1/mdbx.dat").exists());
     let format_file = datadir.join("log/mdbx.dat");
     chown(&format_file, Some(1234), None).unwrap();
-    save_and_remove(&datadir);
+    save_and_remove_generation(&datadir);
     assert!(!disk.join("retired-1").exists());
     assert_eq!(format_file.metadata().unwrap().uid(), 1234);
 }
@@ -78,16 +79,17 @@ fn archiving_a_diverged_chain_keeps_it_on_the_same_volume_and_needs_free_space_t
 fn retired_generation_on_a_full_disk_is_saved_and_exported_to_another_disk() {
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("data");
-    let Some(_disks) = Disks::mount(vec![datadir.clone()]) else {
-        return blockraft_test_support::skip("the right to mount", None);
+    let Some(_disks) = TmpfsMounts::mount(vec![datadir.clone()]) else {
+        return blockraft_test_support::report_skipped_test("the right to mount", None);
     };
-    call_on(&datadir, "anvil_mine");
+    run_test_method_on_datadir(&datadir, "anvil_mine");
     let retired = Store::open(&datadir).unwrap().retire_chain("test").unwrap();
-    fill(&datadir);
+    fill_disk(&datadir);
     let blocks = dir.path().join("blocks.rlp");
-    let exported = run(&retired, &["export", "--out", blocks.to_str().unwrap()]).unwrap();
+    let exported =
+        run_on_datadir(&retired, &["export", "--out", blocks.to_str().unwrap()]).unwrap();
     assert_eq!(exported["to"], 2);
-    save_and_remove(&datadir);
+    save_and_remove_generation(&datadir);
     let mut names: Vec<_> =
         fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     names.sort();
@@ -98,21 +100,22 @@ fn retired_generation_on_a_full_disk_is_saved_and_exported_to_another_disk() {
 fn node_refuses_to_start_from_the_archive_directory_of_an_abandoned_chain() {
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("data");
-    run(&datadir, &["init", "--genesis", GENESIS]).unwrap();
+    run_on_datadir(&datadir, &["init", "--genesis", GENESIS_PATH]).unwrap();
     let retired = Store::open(&datadir).unwrap().retire_chain("test").unwrap();
-    let mut node = blockraft(&["node", "--raft-addr", "127.0.0.1:0", "--rpc-addr", "127.0.0.1:0"]);
+    let mut node =
+        blockraft_command(&["node", "--raft-addr", "127.0.0.1:0", "--rpc-addr", "127.0.0.1:0"]);
     let mut node = NodeProcess::spawn(node.arg("--datadir").arg(retired));
     assert!(!node.wait_for_exit().success());
     let errors = node.stderr();
     assert!(errors.contains("holds a retired generation"), "{errors}");
-    save_and_remove(&datadir);
+    save_and_remove_generation(&datadir);
 }
 
 /// Starts a development node on `datadir`, calls a test method, and stops the node.
-fn call_on(datadir: &Path, method: &str) {
-    let port = free_ports(1);
+fn run_test_method_on_datadir(datadir: &Path, method: &str) {
+    let port = reserve_ports(1);
     let mut dev =
-        blockraft(&["dev", "--block-time", "0", "--port", &port.to_string(), "--datadir"]);
+        blockraft_command(&["dev", "--block-time", "0", "--port", &port.to_string(), "--datadir"]);
     let mut node = NodeProcess::spawn(dev.arg(datadir));
     let client = node.wait_for_rpc(port);
     client.call(method, json!([2]));
@@ -126,9 +129,9 @@ fn saving_a_retired_generation_applies_only_committed_unwinds() {
     for (is_committed, expected_block) in [(false, 2), (true, 0)] {
         let dir = tempfile::tempdir().unwrap();
         let [datadir, later, backup] = ["data", "later", "backup"].map(|it| dir.path().join(it));
-        call_on(&datadir, "anvil_mine");
+        run_test_method_on_datadir(&datadir, "anvil_mine");
         assert!(Command::new("cp").arg("-R").args([&datadir, &later]).status().unwrap().success());
-        call_on(&later, "anvil_rollback");
+        run_test_method_on_datadir(&later, "anvil_rollback");
 
         // The directory receives the entries up to the rollback, but does not apply them.
         let store = Store::open(&datadir).unwrap();
@@ -144,7 +147,7 @@ fn saving_a_retired_generation_applies_only_committed_unwinds() {
         let retired = store.retire_chain("test").unwrap();
 
         let save = ["db", "retired", "save", "chain-1", backup.to_str().unwrap()];
-        assert_eq!(run(&datadir, &save).unwrap()["block"], expected_block);
+        assert_eq!(run_on_datadir(&datadir, &save).unwrap()["block"], expected_block);
         assert_eq!(Store::open(&retired).unwrap().head_number(), expected_block);
     }
 }

@@ -2,8 +2,8 @@
 //! warning, or refused with a remedy.
 
 use super::{
-    address::{exchange, post},
-    harness::{blockraft, call, client, eventually, free_ports},
+    address::{raw_post_request, send_raw_http},
+    harness::{blockraft_command, eventually, http_client, reserve_ports, rpc_call},
 };
 use blockraft_rpc::JwtSecret;
 use blockraft_test_support::{NodeProcess, has_loopback_aliases};
@@ -21,26 +21,26 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-const PHRASE: &str =
+const MNEMONIC: &str =
     "abandon abandon abandon abandon abandon abandon abandon abandon abandon abandon abandon about";
 /// An account that a fork must fetch.
-const STRANGER: &str = "0x7777777777777777777777777777777777777777";
+const UPSTREAM_ACCOUNT: &str = "0x7777777777777777777777777777777777777777";
 const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 
 /// A started `dev` or `devnet` command, which is stopped on drop.
-struct Run {
+struct DevCommandRun {
     process: NodeProcess,
     /// The JSON startup banner, or null if the start was refused.
     banner: Value,
-    messages: String,
+    startup_stderr: String,
 }
 
-impl Run {
+impl DevCommandRun {
     /// Runs a command line in `folder`, which is also its temporary folder, on free ports.
     fn start(folder: &Path, line: &str) -> Self {
         let words =
-            line.split_whitespace().map(|word| if word == "PHRASE" { PHRASE } else { word });
-        let mut command = blockraft(&words.collect::<Vec<_>>());
+            line.split_whitespace().map(|word| if word == "PHRASE" { MNEMONIC } else { word });
+        let mut command = blockraft_command(&words.collect::<Vec<_>>());
         command
             .args(["-o", "json"])
             .current_dir(folder)
@@ -48,34 +48,34 @@ impl Run {
             .env("BLOCKRAFT_PORT", "0");
         let mut process = NodeProcess::spawn_graceful(&mut command);
         let banner = process.wait_for_banner().unwrap_or_default();
-        Self { messages: process.stderr(), process, banner }
+        Self { startup_stderr: process.stderr(), process, banner }
     }
 
     fn url(&self) -> &str {
-        self.banner["nodes"][0]["rpc"].as_str().unwrap_or_else(|| panic!("{}", self.messages))
+        self.banner["nodes"][0]["rpc"].as_str().unwrap_or_else(|| panic!("{}", self.startup_stderr))
     }
 
     /// Returns the text of a call's result or error.
-    async fn ask(&self, method: &str, params: Vec<Value>) -> String {
-        let result = call(&client(self.url()), method, params).await;
+    async fn response_text(&self, method: &str, params: Vec<Value>) -> String {
+        let result = rpc_call(&http_client(self.url()), method, params).await;
         result.map_or_else(|error| error.to_string(), |result| result.to_string())
     }
 }
 
 /// The evidence that a flag was not silently ignored.
-enum Effect {
+enum FlagEffect {
     /// The banner contains this text.
-    Banner(&'static str),
+    BannerText(&'static str),
     /// The banner contains the flag's value.
-    Value,
+    BannerValue,
     /// The response to this method contains this text.
-    Call(&'static str, &'static str),
+    ResponseText(&'static str, &'static str),
     /// After some more blocks, the response to this call contains this text.
-    Later(&'static str, Vec<Value>, &'static str),
+    EventualResponseText(&'static str, Vec<Value>, &'static str),
     /// A read of an unknown account sends this text to the upstream.
-    Sent(&'static str),
+    UpstreamRequestText(&'static str),
     /// With the flag's value as the access key, this method runs and reports this error.
-    KeyedError(&'static str, &'static str),
+    AuthenticatedCallError(&'static str, &'static str),
     /// The Engine API accepts the value as a host name, and refuses another name.
     EngineHost,
     /// The RPC port accepts the value as a host name, and refuses another name.
@@ -91,16 +91,16 @@ enum Effect {
 const EXEMPT_FLAGS: &str = "--datadir --output --silent --help --version";
 
 /// Returns whether the Engine API on 127.0.0.3 accepts a host name.
-async fn engine_accepts(port: u16, secret: &Path, host: &str) -> bool {
+async fn engine_accepts_host(port: u16, secret: &Path, host: &str) -> bool {
     let secret = JwtSecret::from_hex(&fs::read_to_string(secret).unwrap()).unwrap();
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
     let headers = format!("host: {host}\r\nauthorization: Bearer {}\r\n", secret.token(now));
-    let request = post("", &headers, "eth_chainId", 0);
-    exchange(&format!("127.0.0.3:{port}"), &request).await.unwrap().0 == 200
+    let request = raw_post_request("", &headers, "eth_chainId", 0);
+    send_raw_http(&format!("127.0.0.3:{port}"), &request).await.unwrap().0 == 200
 }
 
 /// Relays connections to a node. Returns the relay's URL, and the text that its clients send.
-async fn record_requests(url: &str) -> (String, Arc<Mutex<String>>) {
+async fn start_recording_relay(url: &str) -> (String, Arc<Mutex<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let node = url.replace("http://", "");
     let sent = Arc::<Mutex<String>>::default();
@@ -127,21 +127,23 @@ async fn record_requests(url: &str) -> (String, Arc<Mutex<String>>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_flag_is_silently_ignored_on_restart() {
-    use Effect::*;
+    use FlagEffect::*;
     if !has_loopback_aliases() {
         return;
     }
     let outer = tempfile::tempdir().unwrap();
-    let upstream = Run::start(outer.path(), "dev");
-    let (relay, sent) = record_requests(upstream.url()).await;
+    let upstream = DevCommandRun::start(outer.path(), "dev");
+    let (relay, sent) = start_recording_relay(upstream.url()).await;
     let fork = format!("--fork-url {relay}");
-    let balance_at = |block: &str| vec![json!(STRANGER), json!(block)];
+    let balance_at = |block: &str| vec![json!(UPSTREAM_ACCOUNT), json!(block)];
     for (command, first) in [("dev", ""), ("devnet", "--nodes 1")] {
         let folder = tempfile::tempdir().unwrap();
-        let port = free_ports(4);
-        let start = |flags: &str| Run::start(folder.path(), &format!("{command} {flags}"));
+        let port = reserve_ports(4);
+        let start =
+            |flags: &str| DevCommandRun::start(folder.path(), &format!("{command} {flags}"));
         let help =
-            String::from_utf8(blockraft(&[command, "--help"]).output().unwrap().stdout).unwrap();
+            String::from_utf8(blockraft_command(&[command, "--help"]).output().unwrap().stdout)
+                .unwrap();
         let lines = help.lines().filter(|line| line.trim_start().starts_with('-'));
         let flags = lines.filter_map(|line| line.split(' ').find(|word| word.starts_with("--")));
         let offered: Vec<_> = flags.collect();
@@ -168,11 +170,19 @@ async fn no_flag_is_silently_ignored_on_restart() {
                 vec![
                     row(
                         "--history 2",
-                        Later("eth_getBalance", balance_at("0x0"), "historical state"),
+                        EventualResponseText(
+                            "eth_getBalance",
+                            balance_at("0x0"),
+                            "historical state",
+                        ),
                     ),
                     row(
                         "--load 5",
-                        Later("eth_getLogs", vec![json!({ "fromBlock": "0x0" })], "topics"),
+                        EventualResponseText(
+                            "eth_getLogs",
+                            vec![json!({ "fromBlock": "0x0" })],
+                            "topics",
+                        ),
                     ),
                 ],
             ),
@@ -180,7 +190,7 @@ async fn no_flag_is_silently_ignored_on_restart() {
                 "plain",
                 vec![row(
                     "--blocks 4",
-                    Later("eth_getBlockReceipts", vec![json!("0x1")], "pruned"),
+                    EventualResponseText("eth_getBlockReceipts", vec![json!("0x1")], "pruned"),
                 )],
             ),
             (
@@ -199,14 +209,14 @@ async fn no_flag_is_silently_ignored_on_restart() {
                 &forked,
                 vec![row(
                     "--fork-offline",
-                    Later("eth_getBalance", balance_at("latest"), "offline"),
+                    EventualResponseText("eth_getBalance", balance_at("latest"), "offline"),
                 )],
             ),
             (
                 &forked,
                 vec![
-                    row("--fork-header x-run:2", Sent("x-run: 2")),
-                    row("--fork-state-by-number", Sent(r#"7777","0x0"]"#)),
+                    row("--fork-header x-run:2", UpstreamRequestText("x-run: 2")),
+                    row("--fork-state-by-number", UpstreamRequestText(r#"7777","0x0"]"#)),
                 ],
             ),
             (
@@ -217,15 +227,18 @@ async fn no_flag_is_silently_ignored_on_restart() {
                     row("--gas-limit 7000000", Warning),
                     row("--balance 3", Warning),
                     row("--accounts 21", Warning),
-                    row("--host 127.0.0.2", Value),
+                    row("--host 127.0.0.2", BannerValue),
                     row("--http-vhosts rpc.example.org", RpcHost),
-                    row(&format!("--port {port}"), Value),
-                    row(&format!("--raft-port {}", port + 1), Value),
-                    row(&format!("--cluster-port {}", port + 2), Value),
-                    row("--distribution off", Banner(r#""distribution":"off""#)),
-                    row("--block-time 2", Call("blockraft_clusterReport", r#""blockTimeMs":2000"#)),
-                    row("--client-name other", Call("web3_clientVersion", "other")),
-                    row("--test-key the-test-key", Call("evm_mine", "test key")),
+                    row(&format!("--port {port}"), BannerValue),
+                    row(&format!("--raft-port {}", port + 1), BannerValue),
+                    row(&format!("--cluster-port {}", port + 2), BannerValue),
+                    row("--distribution off", BannerText(r#""distribution":"off""#)),
+                    row(
+                        "--block-time 2",
+                        ResponseText("blockraft_clusterReport", r#""blockTimeMs":2000"#),
+                    ),
+                    row("--client-name other", ResponseText("web3_clientVersion", "other")),
+                    row("--test-key the-test-key", ResponseText("evm_mine", "test key")),
                 ],
             ),
             (
@@ -233,11 +246,11 @@ async fn no_flag_is_silently_ignored_on_restart() {
                 vec![
                     row(
                         "--admin-key the-admin-key-of-this-test",
-                        KeyedError("perm_getAccountsAllowlist", "enabled"),
+                        AuthenticatedCallError("perm_getAccountsAllowlist", "enabled"),
                     ),
-                    row("--authrpc.addr 127.0.0.3", Value),
-                    row(&format!("--authrpc.port {}", port + 3), Value),
-                    row("--authrpc.jwtsecret shared-secret", Value),
+                    row("--authrpc.addr 127.0.0.3", BannerValue),
+                    row(&format!("--authrpc.port {}", port + 3), BannerValue),
+                    row("--authrpc.jwtsecret shared-secret", BannerValue),
                     row("--authrpc.vhosts engine.example.org", EngineHost),
                 ],
             ),
@@ -262,57 +275,69 @@ async fn no_flag_is_silently_ignored_on_restart() {
             for (flag, effect) in &rows {
                 let (name, value) = flag.split_once(' ').unwrap_or((flag.as_str(), ""));
                 let holds = match effect {
-                    Banner(text) => run.banner.to_string().contains(text),
-                    Value => run.banner.to_string().contains(value),
-                    Call(method, text) => run.ask(method, vec![]).await.contains(text),
-                    Later(method, params, text) => {
+                    BannerText(text) => run.banner.to_string().contains(text),
+                    BannerValue => run.banner.to_string().contains(value),
+                    ResponseText(method, text) => {
+                        run.response_text(method, vec![]).await.contains(text)
+                    }
+                    EventualResponseText(method, params, text) => {
                         eventually(flag, Duration::from_secs(60), async || {
-                            let holds = run.ask(method, params.clone()).await.contains(text);
+                            let holds =
+                                run.response_text(method, params.clone()).await.contains(text);
                             if !holds {
-                                run.ask("evm_mine", vec![]).await;
+                                run.response_text("evm_mine", vec![]).await;
                             }
                             holds.then_some(true)
                         })
                         .await
                     }
-                    Sent(text) => {
-                        run.ask("eth_getBalance", balance_at("latest")).await;
+                    UpstreamRequestText(text) => {
+                        run.response_text("eth_getBalance", balance_at("latest")).await;
                         sent.lock().contains(text)
                     }
                     EngineHost => {
                         let secret = folder.path().join("shared-secret");
-                        engine_accepts(port + 3, &secret, value).await
-                            && !engine_accepts(port + 3, &secret, "other.example.org").await
+                        engine_accepts_host(port + 3, &secret, value).await
+                            && !engine_accepts_host(port + 3, &secret, "other.example.org").await
                     }
                     RpcHost => {
                         let accepts = async |host: &str| {
-                            let request = post("", &format!("host: {host}\r\n"), "eth_chainId", 0);
+                            let request = raw_post_request(
+                                "",
+                                &format!("host: {host}\r\n"),
+                                "eth_chainId",
+                                0,
+                            );
                             let address = run.url().trim_start_matches("http://");
-                            exchange(address, &request).await.unwrap().0 == 200
+                            send_raw_http(address, &request).await.unwrap().0 == 200
                         };
                         accepts(value).await && !accepts("other.example.org").await
                     }
-                    KeyedError(method, text) => {
-                        call(&client(&format!("{}/{value}", run.url())), method, vec![])
+                    AuthenticatedCallError(method, text) => {
+                        rpc_call(&http_client(&format!("{}/{value}", run.url())), method, vec![])
                             .await
                             .is_err_and(|error| error.to_string().contains(text))
                     }
                     Warning => {
-                        !run.banner.is_null() && run.messages.contains(&format!("warning: {name}"))
+                        !run.banner.is_null()
+                            && run.startup_stderr.contains(&format!("warning: {name}"))
                     }
                     Refusal(remedy) => {
                         run.banner.is_null()
-                            && [name, *remedy].iter().all(|it| run.messages.contains(it))
+                            && [name, *remedy].iter().all(|it| run.startup_stderr.contains(it))
                     }
                 };
-                assert!(holds, "{command} {flag}: {}", run.messages);
+                assert!(holds, "{command} {flag}: {}", run.startup_stderr);
                 tested.push(name.to_owned());
             }
         }
         let untested: Vec<_> =
             offered.iter().filter(|flag| !tested.iter().any(|it| it == *flag)).collect();
         assert!(untested.is_empty() && offered.len() > 30, "{command}: {untested:?}");
-        assert_eq!(start("--datadir plain").ask("eth_chainId", vec![]).await, r#""0x4d""#);
+        assert_eq!(
+            start("--datadir plain").response_text("eth_chainId", vec![]).await,
+            r#""0x4d""#
+        );
     }
 }
 
@@ -320,11 +345,14 @@ async fn no_flag_is_silently_ignored_on_restart() {
 async fn data_directory_alone_restores_chain_accounts_and_listen_address() {
     for (command, more) in [("dev", ""), ("devnet", "--nodes 2")] {
         let folder = tempfile::tempdir().unwrap();
-        let port = free_ports(4);
+        let port = reserve_ports(4);
         let raft =
             if command == "dev" { String::new() } else { format!("--raft-port {}", port + 2) };
         let start = |flags: &str| {
-            Run::start(folder.path(), &format!("{command} --datadir d -p {port} {raft} {flags}"))
+            DevCommandRun::start(
+                folder.path(),
+                &format!("{command} --datadir d -p {port} {raft} {flags}"),
+            )
         };
         let flags = format!(
             "--mnemonic PHRASE --accounts 3 --balance 5 --chain-id 9 --hardfork cancun --gas-limit 9000000 {more}"
@@ -332,15 +360,17 @@ async fn data_directory_alone_restores_chain_accounts_and_listen_address() {
         let first = start(&flags).banner.clone();
         if command == "devnet" {
             let minority = start("--nodes 1");
-            assert!(minority.banner.is_null() && minority.messages.contains("remove --nodes"));
+            assert!(
+                minority.banner.is_null() && minority.startup_stderr.contains("remove --nodes")
+            );
         }
         for flags in ["", &flags] {
             let run = start(flags);
             assert_eq!(
-                run.ask("eth_getBalance", vec![json!(ALICE), json!("latest")]).await,
+                run.response_text("eth_getBalance", vec![json!(ALICE), json!("latest")]).await,
                 r#""0x0""#
             );
-            assert!(!run.messages.contains("warning"), "{}", run.messages);
+            assert!(!run.startup_stderr.contains("warning"), "{}", run.startup_stderr);
             for key in ["accounts", "chainId", "hardfork", "rpc"] {
                 assert_eq!(run.banner[key], first[key], "{command}: {key}");
             }
@@ -357,9 +387,9 @@ fn temporary_data_directory_is_removed_or_its_path_is_printed() {
         let folder = tempfile::tempdir().unwrap();
         let left =
             || fs::read_dir(&folder).unwrap().map(|it| it.unwrap().path()).find(|it| it.is_dir());
-        drop(Run::start(folder.path(), &format!("{command} --genesis missing.json")));
+        drop(DevCommandRun::start(folder.path(), &format!("{command} --genesis missing.json")));
         assert_eq!(left(), None);
-        let mut run = Run::start(folder.path(), command);
+        let mut run = DevCommandRun::start(folder.path(), command);
         run.process.stop("TERM");
         let log = run.process.stderr();
         assert!(log.trim_end().ends_with(left().unwrap().to_str().unwrap()), "{log}");
@@ -369,13 +399,18 @@ fn temporary_data_directory_is_removed_or_its_path_is_printed() {
 #[test]
 fn dev_node_prints_where_it_stores_keys_and_does_not_overwrite_a_corrupt_key_file() {
     let folder = tempfile::tempdir().unwrap();
-    let start = |flags: &str| Run::start(folder.path(), &format!("dev --datadir d {flags}"));
-    assert!(start("-m PHRASE -a 2").messages.contains("are stored in d/last-run.json"));
+    let start =
+        |flags: &str| DevCommandRun::start(folder.path(), &format!("dev --datadir d {flags}"));
+    assert!(start("-m PHRASE -a 2").startup_stderr.contains("are stored in d/last-run.json"));
     let path = folder.path().join("d/last-run.json");
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     let damaged = fs::read_to_string(&path).unwrap().replace('}', ",}");
     fs::write(&path, &damaged).unwrap();
     let run = start("");
-    assert!(!run.banner.is_null() && run.messages.contains("trailing comma"), "{}", run.messages);
+    assert!(
+        !run.banner.is_null() && run.startup_stderr.contains("trailing comma"),
+        "{}",
+        run.startup_stderr
+    );
     assert_eq!(fs::read_to_string(&path).unwrap(), damaged);
 }

@@ -1,13 +1,13 @@
 //! Tests of `blockraft_txTimeline`, with which each node reports the stages of a transaction that
 //! it observed.
 
-use crate::cluster::harness::{Devnet, call, eventually, receipt, transfer};
+use crate::cluster::harness::{Devnet, eventually, rpc_call, signed_transfer, wait_for_receipt};
 use alloy_primitives::Address;
 use serde_json::Value;
 use std::time::Duration;
 
 /// Stages by name, in the order in which a transaction passes them.
-const STAGES: [&str; 9] = [
+const TIMELINE_STAGES: [&str; 9] = [
     "received",
     "admitted",
     "begun",
@@ -19,8 +19,8 @@ const STAGES: [&str; 9] = [
     "applied",
 ];
 
-fn seen(timeline: &Value) -> Vec<&'static str> {
-    STAGES.into_iter().filter(|stage| !timeline["stages"][*stage].is_null()).collect()
+fn observed_stages(timeline: &Value) -> Vec<&'static str> {
+    TIMELINE_STAGES.into_iter().filter(|stage| !timeline["stages"][*stage].is_null()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,14 +28,15 @@ async fn each_member_reports_the_processing_stages_it_observed_for_a_transaction
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let gateway = net.nodes.iter().find(|node| node.id != net.leader).unwrap();
-    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
-    call(&gateway.client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    let (hash, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    rpc_call(&gateway.client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
     let mut builders = 0;
     for node in &net.nodes {
         let client = node.client();
-        let block = receipt(&client, hash).await["blockHash"].clone();
+        let block = wait_for_receipt(&client, hash).await["blockHash"].clone();
         let timeline = eventually("a timeline", Duration::from_secs(20), async || {
-            let known = call(&client, "blockraft_txTimeline", vec![hash.to_string().into()]).await;
+            let known =
+                rpc_call(&client, "blockraft_txTimeline", vec![hash.to_string().into()]).await;
             known.ok().filter(|timeline| !timeline.is_null())
         })
         .await;
@@ -51,13 +52,14 @@ async fn each_member_reports_the_processing_stages_it_observed_for_a_transaction
             let at = expected.len() - 2;
             expected.splice(at..at, build_stages);
         }
-        assert_eq!(seen(&timeline), expected, "{timeline}");
+        assert_eq!(observed_stages(&timeline), expected, "{timeline}");
         // A build may start while the transaction is being admitted, so these two stages are
         // unordered.
         let at = |stage: &str| timeline["stages"][stage].as_u64();
         let times_of = |stages: &[&str]| stages.iter().filter_map(|s| at(s)).collect::<Vec<_>>();
         assert!(
-            times_of(&STAGES[..2]).is_sorted() && times_of(&STAGES[2..]).is_sorted(),
+            times_of(&TIMELINE_STAGES[..2]).is_sorted()
+                && times_of(&TIMELINE_STAGES[2..]).is_sorted(),
             "{timeline}"
         );
     }
@@ -72,12 +74,12 @@ async fn automined_transaction_and_its_block_share_one_log_entry() {
     // The cluster version may not be raised yet, and on a busy machine a build may be overdue.
     let mut nonces = 0..;
     eventually("one entry for both", Duration::from_secs(60), async || {
-        let (hash, raw) = transfer(&net.keys[0], nonces.next()?, Address::repeat_byte(1));
+        let (hash, raw) = signed_transfer(&net.keys[0], nonces.next()?, Address::repeat_byte(1));
         let sent =
-            call(&client, "eth_sendRawTransactionSync", vec![raw.into(), 20_000.into()]).await;
-        assert_eq!(sent.unwrap(), receipt(&client, hash).await);
+            rpc_call(&client, "eth_sendRawTransactionSync", vec![raw.into(), 20_000.into()]).await;
+        assert_eq!(sent.unwrap(), wait_for_receipt(&client, hash).await);
         let timeline =
-            call(&client, "blockraft_txTimeline", vec![hash.to_string().into()]).await.ok()?;
+            rpc_call(&client, "blockraft_txTimeline", vec![hash.to_string().into()]).await.ok()?;
         (timeline["admitLogIndex"].as_u64()? == timeline["blockLogIndex"].as_u64()?).then_some(())
     })
     .await;

@@ -1,7 +1,8 @@
 //! Tests that send transactions to three members in the patterns of wallets and load generators.
 
 use crate::cluster::harness::{
-    CHAIN_ID, Devnet, call, eventually, quantity, receipt, signed, transfer,
+    CHAIN_ID, Devnet, eventually, parse_quantity, rpc_call, sign_transaction, signed_transfer,
+    wait_for_receipt,
 };
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, TxKind, bytes};
@@ -18,34 +19,76 @@ use std::time::Duration;
 const RECEIVER: Address = Address::repeat_byte(1);
 
 /// The sending pattern of a load generator. No generator retries a refused transaction.
-struct Pattern {
+struct SubmissionPattern {
     name: &'static str,
-    senders: usize,
+    sender_count: usize,
     /// The number of transactions that each sender sends.
-    count: u64,
-    batch: usize,
-    in_flight: usize,
+    transactions_per_sender: u64,
+    batch_size: usize,
+    concurrent_requests: usize,
 }
 
-const PATTERNS: [Pattern; 7] = [
-    Pattern { name: "contender's funding", senders: 1, count: 100, batch: 1, in_flight: 25 },
-    Pattern { name: "spamoor's funding", senders: 1, count: 200, batch: 1, in_flight: 200 },
-    Pattern { name: "polycli", senders: 1, count: 500, batch: 1, in_flight: 100 },
-    Pattern { name: "contender, ten senders", senders: 10, count: 20, batch: 1, in_flight: 200 },
-    Pattern { name: "contender, batches", senders: 1, count: 1000, batch: 100, in_flight: 10 },
-    Pattern { name: "pandoras-box", senders: 10, count: 100, batch: 20, in_flight: 50 },
-    Pattern { name: "batches in order", senders: 1, count: 600, batch: 100, in_flight: 3 },
+const SUBMISSION_PATTERNS: [SubmissionPattern; 7] = [
+    SubmissionPattern {
+        name: "contender's funding",
+        sender_count: 1,
+        transactions_per_sender: 100,
+        batch_size: 1,
+        concurrent_requests: 25,
+    },
+    SubmissionPattern {
+        name: "spamoor's funding",
+        sender_count: 1,
+        transactions_per_sender: 200,
+        batch_size: 1,
+        concurrent_requests: 200,
+    },
+    SubmissionPattern {
+        name: "polycli",
+        sender_count: 1,
+        transactions_per_sender: 500,
+        batch_size: 1,
+        concurrent_requests: 100,
+    },
+    SubmissionPattern {
+        name: "contender, ten senders",
+        sender_count: 10,
+        transactions_per_sender: 20,
+        batch_size: 1,
+        concurrent_requests: 200,
+    },
+    SubmissionPattern {
+        name: "contender, batches",
+        sender_count: 1,
+        transactions_per_sender: 1000,
+        batch_size: 100,
+        concurrent_requests: 10,
+    },
+    SubmissionPattern {
+        name: "pandoras-box",
+        sender_count: 10,
+        transactions_per_sender: 100,
+        batch_size: 20,
+        concurrent_requests: 50,
+    },
+    SubmissionPattern {
+        name: "batches in order",
+        sender_count: 1,
+        transactions_per_sender: 600,
+        batch_size: 100,
+        concurrent_requests: 3,
+    },
 ];
 
-async fn nonce(client: &HttpClient, key: &PrivateKeySigner, tag: &str) -> u64 {
+async fn account_nonce(client: &HttpClient, key: &PrivateKeySigner, tag: &str) -> u64 {
     let params = vec![json!(key.address()), json!(tag)];
-    quantity(&call(client, "eth_getTransactionCount", params).await.unwrap())
+    parse_quantity(&rpc_call(client, "eth_getTransactionCount", params).await.unwrap())
 }
 
 /// Sends transactions in one request, and fails if one is refused.
-async fn send(client: &HttpClient, raw: &[String]) {
+async fn send_raw_transactions(client: &HttpClient, raw: &[String]) {
     if let [raw] = raw {
-        call(client, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
+        rpc_call(client, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
         return;
     }
     let mut batch = BatchRequestBuilder::new();
@@ -60,18 +103,33 @@ async fn all_load_generator_transactions_sent_to_three_members_are_mined() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0.25"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
-    for Pattern { name, senders, count, batch, in_flight } in PATTERNS {
+    for SubmissionPattern {
+        name,
+        sender_count,
+        transactions_per_sender,
+        batch_size,
+        concurrent_requests,
+    } in SUBMISSION_PATTERNS
+    {
         let mut raw = Vec::new();
         let mut ends = Vec::new();
-        for key in &net.keys[..senders] {
-            let first = nonce(&clients[0], key, "latest").await;
-            raw.extend((first..first + count).map(|nonce| transfer(key, nonce, RECEIVER).1));
-            ends.push((key, first + count));
+        for key in &net.keys[..sender_count] {
+            let first = account_nonce(&clients[0], key, "latest").await;
+            raw.extend(
+                (first..first + transactions_per_sender)
+                    .map(|nonce| signed_transfer(key, nonce, RECEIVER).1),
+            );
+            ends.push((key, first + transactions_per_sender));
         }
-        let requests = stream::iter(raw.chunks(batch).zip(clients.iter().cycle()));
-        requests.for_each_concurrent(in_flight, |(raw, client)| send(client, raw)).await;
+        let requests = stream::iter(raw.chunks(batch_size).zip(clients.iter().cycle()));
+        requests
+            .for_each_concurrent(concurrent_requests, |(raw, client)| {
+                send_raw_transactions(client, raw)
+            })
+            .await;
         for (key, end) in ends {
-            let is_mined = async || (nonce(&clients[0], key, "latest").await == end).then_some(());
+            let is_mined =
+                async || (account_nonce(&clients[0], key, "latest").await == end).then_some(());
             eventually(name, Duration::from_secs(60), is_mined).await;
         }
     }
@@ -84,12 +142,13 @@ async fn transaction_is_visible_on_the_member_that_acknowledged_it() {
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
     let key = &net.keys[0];
     for (sent, client) in (0..300).zip(clients.iter().cycle()) {
-        let (hash, raw) = transfer(key, sent, RECEIVER);
-        send(client, &[raw]).await;
+        let (hash, raw) = signed_transfer(key, sent, RECEIVER);
+        send_raw_transactions(client, &[raw]).await;
         if sent % 2 == 0 {
-            assert_eq!(nonce(client, key, "pending").await, sent + 1);
+            assert_eq!(account_nonce(client, key, "pending").await, sent + 1);
         } else {
-            let found = call(client, "eth_getTransactionByHash", vec![json!(hash)]).await.unwrap();
+            let found =
+                rpc_call(client, "eth_getTransactionByHash", vec![json!(hash)]).await.unwrap();
             assert_eq!(found["hash"], json!(hash));
         }
     }
@@ -111,24 +170,28 @@ async fn blocks_fill_by_gas_used_and_mining_continues_until_the_base_fee_drops()
             input,
             ..Default::default()
         };
-        signed(key, tx)
+        sign_transaction(key, tx)
     };
     let generous =
         |nonce| sign_with_key(nonce, 1_000_000, 10_u128.pow(11), TxKind::Call(RECEIVER), bytes!());
     let (hashes, raw): (Vec<_>, Vec<_>) = (0..40).map(generous).unzip();
-    send(&client, &raw).await;
-    let first = receipt(&client, hashes[0]).await;
-    let last = receipt(&client, hashes[39]).await;
+    send_raw_transactions(&client, &raw).await;
+    let first = wait_for_receipt(&client, hashes[0]).await;
+    let last = wait_for_receipt(&client, hashes[39]).await;
     assert_eq!(first["blockHash"], last["blockHash"]);
 
     // Each fills its block with an invalid instruction, which lifts the base fee above what the
     // next one pays.
-    let price = quantity(&call(&client, "eth_baseFee", vec![]).await.unwrap()).into();
+    let price = parse_quantity(&rpc_call(&client, "eth_baseFee", vec![]).await.unwrap()).into();
     let burner = |nonce| sign_with_key(nonce, 2_000_000, price, TxKind::Create, bytes!("fe"));
     let (hashes, raw): (Vec<_>, Vec<_>) = (40..44).map(burner).unzip();
-    send(&client, &raw).await;
-    let mined = quantity(&receipt(&client, hashes[3]).await["blockNumber"]);
-    assert_eq!(mined, quantity(&last["blockNumber"]) + 7, "one empty block between two full ones");
+    send_raw_transactions(&client, &raw).await;
+    let mined = parse_quantity(&wait_for_receipt(&client, hashes[3]).await["blockNumber"]);
+    assert_eq!(
+        mined,
+        parse_quantity(&last["blockNumber"]) + 7,
+        "one empty block between two full ones"
+    );
 }
 
 /// With one member stopped, the remaining follower has logged each transaction before the leader
@@ -137,24 +200,25 @@ async fn blocks_fill_by_gas_used_and_mining_continues_until_the_base_fee_drops()
 async fn transaction_is_visible_on_a_follower_right_after_the_leader_acknowledges_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "100"]);
-    let status = call(&net.node(1).client(), "blockraft_status", vec![]).await.unwrap();
+    let status = rpc_call(&net.node(1).client(), "blockraft_status", vec![]).await.unwrap();
     let leader = status["leader"].as_u64().unwrap();
     net.node((leader + 1) % 3 + 1).kill();
     let follower = net.node(leader % 3 + 1).client();
     let leader = net.node(leader).client();
     let key = &net.keys[0];
     for sent in 0..30 {
-        let (hash, raw) = transfer(key, sent, RECEIVER);
-        call(&leader, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
+        let (hash, raw) = signed_transfer(key, sent, RECEIVER);
+        rpc_call(&leader, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
         match sent % 3 {
-            0 => assert_eq!(nonce(&follower, key, "pending").await, sent + 1),
+            0 => assert_eq!(account_nonce(&follower, key, "pending").await, sent + 1),
             1 => {
-                let found = call(&follower, "eth_getTransactionByHash", vec![json!(hash)]).await;
+                let found =
+                    rpc_call(&follower, "eth_getTransactionByHash", vec![json!(hash)]).await;
                 assert_eq!(found.unwrap()["hash"], json!(hash));
             }
             _ => {
-                let pool = call(&follower, "txpool_status", vec![]).await.unwrap();
-                assert_eq!(quantity(&pool["pending"]), sent + 1);
+                let pool = rpc_call(&follower, "txpool_status", vec![]).await.unwrap();
+                assert_eq!(parse_quantity(&pool["pending"]), sent + 1);
             }
         }
     }

@@ -1,31 +1,35 @@
 //! Tests a persistent fork as a shared test network: resets, Tenderly's methods, and the methods of
 //! block explorers.
 
-use super::harness::{ALICE, BOB, Node, STORE, Upstream, hex, unknown_method};
+use super::harness::{
+    ALICE, BOB, DevNode, ProxiedUpstream, STORE_CODE, hex_quantity, replace_with_method_not_found,
+};
 use alloy_primitives::B256;
 use serde_json::{Value, json};
 use std::fs;
 
 /// Bytecode of a token whose `balanceOf` returns the low 128 bits of the slot given by its
 /// argument.
-const TOKEN: &str = "600435 54 60801b 60801c 600052 60206000f3";
+const TOKEN_CODE: &str = "600435 54 60801b 60801c 600052 60206000f3";
 
 #[test]
 fn persistent_fork_keeps_its_new_fork_block_after_a_reset() {
-    let upstream = Upstream::start("anvil");
-    let store = upstream.node.deploy(STORE);
-    [1, 2, 3].into_iter().for_each(|value| drop(upstream.node.store(&store, 1, value)));
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
+    [1, 2, 3].into_iter().for_each(|value| drop(upstream.node.write_slot(&store, 1, value)));
     let command_line =
         format!("dev --datadir data --chain-id 77 --retries 0 -f {}@3", upstream.url);
-    let fork = Node::start(&upstream.folder, &command_line);
-    let state = |fork: &Node| (fork.head(), fork.slot(&store, 1), fork.slot(&store, 2));
-    let reset =
-        |fork: &Node, forking: Value| fork.try_call("anvil_reset", json!([{ "forking": forking }]));
-    fork.store(&store, 2, 9);
+    let fork = DevNode::start(&upstream.folder, &command_line);
+    let state =
+        |fork: &DevNode| (fork.head_number(), fork.read_slot(&store, 1), fork.read_slot(&store, 2));
+    let reset = |fork: &DevNode, forking: Value| {
+        fork.try_call("anvil_reset", json!([{ "forking": forking }]))
+    };
+    fork.write_slot(&store, 2, 9);
     reset(&fork, json!({ "blockNumber": null })).unwrap();
     assert_eq!(state(&fork), (3, 2, 0), "viem's plain reset");
 
-    fork.store(&store, 2, 9);
+    fork.write_slot(&store, 2, 9);
     assert!(reset(&fork, json!({ "blockNumber": 9 })).unwrap_err().contains("beyond the head"));
     assert!(
         reset(&fork, json!({ "jsonRpcUrl": "http://127.0.0.1:1" }))
@@ -38,7 +42,7 @@ fn persistent_fork_keeps_its_new_fork_block_after_a_reset() {
     for (number, value) in [(2, 1), (4, 3)] {
         reset(&fork, json!({ "blockNumber": number })).unwrap();
         assert_eq!(state(&fork), (number, value, 0));
-        fork.store(&store, 2, 8);
+        fork.write_slot(&store, 2, 8);
     }
     drop(fork);
 
@@ -46,28 +50,28 @@ fn persistent_fork_keeps_its_new_fork_block_after_a_reset() {
     // the genesis file.
     fs::rename(&genesis, upstream.folder.path().join("data/generation-4/genesis.json")).unwrap();
     fs::write(&genesis, original_genesis).unwrap();
-    upstream.proxy.lock().refuse = Some(|_| Some(503));
+    upstream.proxy.lock().refusal_status = Some(|_| Some(503));
     for command_line in [command_line.as_str(), "dev --datadir data"] {
-        let fork = Node::start(&upstream.folder, command_line);
+        let fork = DevNode::start(&upstream.folder, command_line);
         assert_eq!((state(&fork), fork.call("eth_chainId", json!([]))), ((5, 3, 8), json!("0x4d")));
     }
 }
 
 #[test]
 fn reset_with_an_empty_object_forks_the_latest_block() {
-    let upstream = Upstream::start("anvil");
-    let fork = upstream.fork("");
+    let upstream = ProxiedUpstream::start("anvil");
+    let fork = upstream.start_fork("");
     upstream.node.call("anvil_mine", json!([3]));
     fork.call("anvil_reset", json!([{}]));
-    assert_eq!(fork.head(), 3);
+    assert_eq!(fork.head_number(), 3);
 }
 
 #[test]
 fn tenderly_methods_return_compatible_results() {
-    let upstream = Upstream::start("anvil");
-    let token = upstream.node.deploy(TOKEN);
-    let store = upstream.node.deploy(STORE);
-    let fork = Node::start(&upstream.folder, &format!("dev -f {}", upstream.url));
+    let upstream = ProxiedUpstream::start("anvil");
+    let token = upstream.node.deploy(TOKEN_CODE);
+    let store = upstream.node.deploy(STORE_CODE);
+    let fork = DevNode::start(&upstream.folder, &format!("dev -f {}", upstream.url));
     let change = |method: &str, params: Value| {
         let hash = fork.call(&format!("tenderly_{method}"), params);
         assert_eq!(fork.call("eth_getTransactionReceipt", json!([hash]))["status"], "0x1");
@@ -87,7 +91,7 @@ fn tenderly_methods_return_compatible_results() {
     change("setStorageAt", json!([store, B256::with_last_byte(1), B256::with_last_byte(4)]));
     let account =
         ["eth_getBalance", "eth_getCode"].map(|method| fork.call(method, json!([BOB, "latest"])));
-    assert_eq!((json!(account), fork.slot(&store, 1)), (json!(["0x7", "0x00"]), 4));
+    assert_eq!((json!(account), fork.read_slot(&store, 1)), (json!(["0x7", "0x00"]), 4));
     change("setErc20Balance", json!([token, BOB, "0x5"]));
     change("addErc20Balance", json!([token, [BOB], "0x2"]));
     assert_eq!(balance(), format!("0x{:064x}", 7));
@@ -96,34 +100,34 @@ fn tenderly_methods_return_compatible_results() {
 
     let time = 4_000_000_000_u64;
     assert_eq!(fork.call("tenderly_setNextBlockTimestamp", json!([time.to_string()])), time);
-    let head = fork.head();
+    let head = fork.head_number();
     let hash = fork.call("evm_increaseBlocks", json!(["0x3"]));
     assert_eq!(
-        fork.call("eth_getBlockByNumber", json!([hex(head + 1), false]))["timestamp"],
-        hex(time)
+        fork.call("eth_getBlockByNumber", json!([hex_quantity(head + 1), false]))["timestamp"],
+        hex_quantity(time)
     );
     assert_eq!(
         fork.call("evm_getLatest", json!([])),
-        json!({ "blockNumber": hex(head + 3), "blockHash": hash, "transactionHash": null })
+        json!({ "blockNumber": hex_quantity(head + 3), "blockHash": hash, "transactionHash": null })
     );
 
     let tx = json!({ "from": ALICE, "to": store, "data": format!("0x{:064x}{:064x}", 1, 6) });
     let simulated = fork.call("tenderly_simulateTransaction", json!([tx, "latest"]));
-    assert_eq!((&simulated["status"], fork.slot(&store, 1)), (&json!(true), 4));
+    assert_eq!((&simulated["status"], fork.read_slot(&store, 1)), (&json!(true), 4));
     assert_eq!(
         [&simulated["logs"][0]["raw"]["address"], &simulated["trace"][0]["to"]],
         [&store; 2]
     );
-    assert_eq!(simulated["gasUsed"], fork.send(tx)["gasUsed"]);
+    assert_eq!(simulated["gasUsed"], fork.transact(tx)["gasUsed"]);
 }
 
 #[test]
 fn explorer_methods_serve_blocks_before_the_fork_block() {
-    let upstream = Upstream::start("anvil");
+    let upstream = ProxiedUpstream::start("anvil");
     let upstream_node = &upstream.node;
-    let store = upstream_node.deploy(STORE);
-    let receipts = [1, 2].map(|value| upstream_node.store(&store, 1, value));
-    let fork = upstream.fork("");
+    let store = upstream_node.deploy(STORE_CODE);
+    let receipts = [1, 2].map(|value| upstream_node.write_slot(&store, 1, value));
+    let fork = upstream.start_fork("");
     for (number, receipt) in [2, 3].into_iter().zip(receipts) {
         let hash = json!([receipt["transactionHash"]]);
         for (method, params, pointers) in [
@@ -146,7 +150,7 @@ fn explorer_methods_serve_blocks_before_the_fork_block() {
                 ],
             ),
             ("ots_getBlockTransactions", json!([number, 1, 25]), &["/receipts"]),
-            ("ots_hasCode", json!([store, hex(number)]), &[""]),
+            ("ots_hasCode", json!([store, hex_quantity(number)]), &[""]),
             ("ots_traceTransaction", hash.clone(), &[""]),
             ("ots_getInternalOperations", hash.clone(), &[""]),
             ("ots_getTransactionError", hash, &[""]),
@@ -167,10 +171,10 @@ fn explorer_methods_serve_blocks_before_the_fork_block() {
 
 #[test]
 fn address_search_continues_before_the_fork_block() {
-    let upstream = Upstream::start("anvil");
-    let send = |node: &Node| node.send(json!({ "to": BOB }));
+    let upstream = ProxiedUpstream::start("anvil");
+    let send = |node: &DevNode| node.transact(json!({ "to": BOB }));
     (0..3).for_each(|_| drop(send(&upstream.node)));
-    let fork = upstream.fork("");
+    let fork = upstream.start_fork("");
     // The upstream's later blocks are not part of the fork.
     (0..3).for_each(|_| drop(send(&upstream.node)));
     (0..2).for_each(|_| drop(send(&fork)));
@@ -189,7 +193,11 @@ fn address_search_continues_before_the_fork_block() {
         (blocks, page["firstPage"] == true, page["lastPage"] == true)
     };
     let page = |blocks: &[u64], is_first, is_last| {
-        (blocks.iter().map(|block| json!(hex(*block))).collect::<Vec<_>>(), is_first, is_last)
+        (
+            blocks.iter().map(|block| json!(hex_quantity(*block))).collect::<Vec<_>>(),
+            is_first,
+            is_last,
+        )
     };
     for (direction, block, size, expected) in [
         ("Before", 0, 25, page(&[5, 4, 3, 2, 1], true, true)),
@@ -204,37 +212,44 @@ fn address_search_continues_before_the_fork_block() {
     ] {
         assert_eq!(search(direction, block, size), expected, "{direction} {block} {size}");
     }
-    upstream.proxy.lock().rewrite = Some(Box::new(|_, response| unknown_method(response)));
+    upstream.proxy.lock().response_rewriter =
+        Some(Box::new(|_, response| replace_with_method_not_found(response)));
     assert_eq!(search("Before", 0, 9), page(&[5, 4], true, true));
 }
 
 #[test]
 fn an_account_keeps_its_upstream_storage_when_its_code_is_removed() {
-    let upstream = Upstream::start("anvil");
-    let store = upstream.node.deploy(STORE);
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
     upstream.node.call("anvil_setNonce", json!([store, 0]));
-    upstream.node.store(&store, 1, 7);
-    let fork = upstream.fork("");
+    upstream.node.write_slot(&store, 1, 7);
+    let fork = upstream.start_fork("");
     fork.call("anvil_setCode", json!([store, "0x"]));
     fork.call("evm_mine", json!([]));
-    assert_eq!((fork.call("eth_getCode", json!([store])), fork.slot(&store, 1)), (json!("0x"), 7));
+    assert_eq!(
+        (fork.call("eth_getCode", json!([store])), fork.read_slot(&store, 1)),
+        (json!("0x"), 7)
+    );
 }
 
 #[test]
 fn loading_anvil_state_into_a_persistent_fork_imports_its_receipts() {
-    let upstream = Upstream::start("anvil");
-    let store = upstream.node.deploy(STORE);
-    let anvil_fork = upstream.fork("");
-    let receipt = anvil_fork.store(&store, 1, 7);
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
+    let anvil_fork = upstream.start_fork("");
+    let receipt = anvil_fork.write_slot(&store, 1, 7);
     let command_line = format!("dev --datadir data -f {}", upstream.url);
-    let mut fork = Node::start(&upstream.folder, &command_line);
+    let mut fork = DevNode::start(&upstream.folder, &command_line);
     fork.call("anvil_loadState", json!([anvil_fork.call("anvil_dumpState", json!([]))]));
-    fork.store(&store, 2, 8);
+    fork.write_slot(&store, 2, 8);
     drop(fork);
-    fork = Node::start(&upstream.folder, &command_line);
+    fork = DevNode::start(&upstream.folder, &command_line);
     let loaded = fork.call("eth_getTransactionReceipt", json!([receipt["transactionHash"]]));
     for key in ["blockNumber", "gasUsed", "logsBloom"] {
         assert_eq!(loaded[key], receipt[key], "{key}");
     }
-    assert_eq!((fork.head(), fork.slot(&store, 1), fork.slot(&store, 2)), (3, 7, 8));
+    assert_eq!(
+        (fork.head_number(), fork.read_slot(&store, 1), fork.read_slot(&store, 2)),
+        (3, 7, 8)
+    );
 }

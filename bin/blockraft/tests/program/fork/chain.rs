@@ -1,29 +1,29 @@
 //! Tests a fork's state and blocks, and the data that it serves from the upstream.
 
-use super::harness::{ALICE, BOB, Node, STORE, Upstream, hex};
+use super::harness::{ALICE, BOB, DevNode, ProxiedUpstream, STORE_CODE, hex_quantity};
 use serde_json::{Value, json};
 
 /// Bytecode that writes 7 into slot 1 if it is called with input, and self-destructs otherwise.
-const DOOMED: &str = "3615600b57 6007600155 00 5b33ff";
+const SELF_DESTRUCT_CODE: &str = "3615600b57 6007600155 00 5b33ff";
 
 #[test]
 fn fork_and_upstream_execute_the_same_transactions_identically() {
-    let upstream = Upstream::start("anvil --hardfork shanghai");
+    let upstream = ProxiedUpstream::start("anvil --hardfork shanghai");
     let upstream_node = &upstream.node;
-    let store = upstream_node.deploy(STORE);
-    let destructible = upstream_node.deploy(DOOMED);
-    upstream_node.send(json!({ "to": destructible, "data": "0x01", "value": "0x5" }));
-    (1..=3).for_each(|slot| drop(upstream_node.store(&store, slot, 10 * slot)));
-    let fork = upstream.fork("--hardfork shanghai");
+    let store = upstream_node.deploy(STORE_CODE);
+    let destructible = upstream_node.deploy(SELF_DESTRUCT_CODE);
+    upstream_node.transact(json!({ "to": destructible, "data": "0x01", "value": "0x5" }));
+    (1..=3).for_each(|slot| drop(upstream_node.write_slot(&store, slot, 10 * slot)));
+    let fork = upstream.start_fork("--hardfork shanghai");
     let snapshot = fork.call("evm_snapshot", json!([]));
 
-    let run = |node: &Node| {
+    let run = |node: &DevNode| {
         let receipts = [
-            node.store(&store, 1, 0),
-            node.store(&store, 2, 21),
-            node.store(&store, 4, 40),
-            node.send(json!({ "to": destructible })),
-            node.store(&store, 1, 0),
+            node.write_slot(&store, 1, 0),
+            node.write_slot(&store, 2, 21),
+            node.write_slot(&store, 4, 40),
+            node.transact(json!({ "to": destructible })),
+            node.write_slot(&store, 1, 0),
         ];
         let receipts = receipts.map(|receipt| {
             ["status", "gasUsed", "logsBloom", "blockNumber"].map(|key| receipt[key].clone())
@@ -32,9 +32,9 @@ fn fork_and_upstream_execute_the_same_transactions_identically() {
             .map(|method| node.call(method, json!([destructible, "latest"])));
         (
             receipts,
-            [1, 2, 3, 4].map(|slot| node.slot(&store, slot)),
+            [1, 2, 3, 4].map(|slot| node.read_slot(&store, slot)),
             destroyed_account,
-            node.slot(&destructible, 1),
+            node.read_slot(&destructible, 1),
         )
     };
     let expected = run(upstream_node);
@@ -45,15 +45,15 @@ fn fork_and_upstream_execute_the_same_transactions_identically() {
     // Neither the upstream's later blocks nor a revert changes a base value.
     fork.call("evm_revert", json!([snapshot]));
     assert_eq!(
-        ([1, 2, 3, 4].map(|slot| fork.slot(&store, slot)), fork.slot(&destructible, 1)),
+        ([1, 2, 3, 4].map(|slot| fork.read_slot(&store, slot)), fork.read_slot(&destructible, 1)),
         ([10, 20, 30, 0], 7)
     );
     fork.call("anvil_setBalance", json!([store, "0x9"]));
     fork.call("anvil_setStorageAt", json!([store, "0x3", format!("0x{:064x}", 0)]));
     fork.call("evm_mine", json!([]));
-    assert_eq!([2, 3].map(|slot| fork.slot(&store, slot)), [20, 0]);
+    assert_eq!([2, 3].map(|slot| fork.read_slot(&store, slot)), [20, 0]);
     assert_eq!(
-        fork.store(&store, 5, 50)["logs"].as_array().unwrap().len(),
+        fork.write_slot(&store, 5, 50)["logs"].as_array().unwrap().len(),
         1,
         "the code has stayed"
     );
@@ -62,31 +62,31 @@ fn fork_and_upstream_execute_the_same_transactions_identically() {
 
 #[test]
 fn fork_serves_upstream_blocks_only_up_to_the_fork_block() {
-    let upstream = Upstream::start("anvil");
+    let upstream = ProxiedUpstream::start("anvil");
     let upstream_node = &upstream.node;
-    let store = upstream_node.deploy(STORE);
-    let old_receipts = [1, 2, 3].map(|value| upstream_node.store(&store, 1, value));
-    let fork = upstream.fork("");
-    let fork_block_number = upstream_node.head();
-    let later = upstream_node.store(&store, 1, 99);
-    let local = fork.store(&store, 1, 4);
+    let store = upstream_node.deploy(STORE_CODE);
+    let old_receipts = [1, 2, 3].map(|value| upstream_node.write_slot(&store, 1, value));
+    let fork = upstream.start_fork("");
+    let fork_block_number = upstream_node.head_number();
+    let later = upstream_node.write_slot(&store, 1, 99);
+    let local = fork.write_slot(&store, 1, 4);
     upstream_node.call("evm_mine", json!([]));
 
     for number in [fork_block_number - 1, fork_block_number] {
-        let block = upstream_node.call("eth_getBlockByNumber", json!([hex(number), true]));
+        let block = upstream_node.call("eth_getBlockByNumber", json!([hex_quantity(number), true]));
         let by_hash = json!({ "blockHash": block["hash"] });
         let tx = &block["transactions"][0]["hash"];
         for (method, params) in [
-            ("eth_getBlockByNumber", json!([hex(number), true])),
+            ("eth_getBlockByNumber", json!([hex_quantity(number), true])),
             ("eth_getBlockByHash", json!([block["hash"], false])),
-            ("eth_getBlockReceipts", json!([hex(number)])),
+            ("eth_getBlockReceipts", json!([hex_quantity(number)])),
             ("eth_getTransactionByHash", json!([tx])),
             ("eth_getTransactionReceipt", json!([tx])),
             ("debug_traceTransaction", json!([tx, { "tracer": "callTracer" }])),
-            ("eth_getStorageAt", json!([store, "0x1", hex(number)])),
+            ("eth_getStorageAt", json!([store, "0x1", hex_quantity(number)])),
             ("eth_getStorageAt", json!([store, "0x1", by_hash])),
-            ("eth_getTransactionCount", json!([ALICE, hex(number)])),
-            ("eth_getProof", json!([store, ["0x1"], hex(number)])),
+            ("eth_getTransactionCount", json!([ALICE, hex_quantity(number)])),
+            ("eth_getProof", json!([store, ["0x1"], hex_quantity(number)])),
             ("eth_getLogs", json!([by_hash])),
         ] {
             assert_eq!(
@@ -106,7 +106,7 @@ fn fork_serves_upstream_blocks_only_up_to_the_fork_block() {
         upstream_node.call("eth_getBlockByHash", json!([later["blockHash"], false]))["baseFeePerGas"]
     );
     for (method, params) in [
-        ("eth_getBlockByNumber", json!([hex(fork_block_number + 2), false])),
+        ("eth_getBlockByNumber", json!([hex_quantity(fork_block_number + 2), false])),
         ("eth_getBlockByHash", json!([later["blockHash"], false])),
         ("eth_getTransactionByHash", json!([later["transactionHash"]])),
         ("eth_getTransactionReceipt", json!([later["transactionHash"]])),
@@ -134,7 +134,7 @@ fn fork_serves_upstream_blocks_only_up_to_the_fork_block() {
     assert_eq!(fork.call("eth_getFilterLogs", filter.clone()), json!(logs));
     let poll = || fork.call("eth_getFilterChanges", filter.clone());
     assert_eq!([poll(), poll()], [json!(logs), json!([])]);
-    let fees = json!(["0x3", hex(fork_block_number + 1), [50]]);
+    let fees = json!(["0x3", hex_quantity(fork_block_number + 1), [50]]);
     let fork_history = fork.call("eth_feeHistory", fees.clone());
     let upstream_history = upstream_node.call("eth_feeHistory", fees);
     for key in ["oldestBlock", "baseFeePerGas", "gasUsedRatio"] {
@@ -144,15 +144,16 @@ fn fork_serves_upstream_blocks_only_up_to_the_fork_block() {
     let hash = fork.call("eth_call", json!([{ "data": "0x600343034060005260206000f3" }, "latest"]));
     assert_eq!(
         hash,
-        upstream_node.call("eth_getBlockByNumber", json!([hex(fork_block_number - 2), false]))["hash"]
+        upstream_node
+            .call("eth_getBlockByNumber", json!([hex_quantity(fork_block_number - 2), false]))["hash"]
     );
 }
 
 #[test]
 fn fork_at_a_transaction_includes_its_block_up_to_that_transaction() {
-    let upstream = Upstream::start("anvil");
+    let upstream = ProxiedUpstream::start("anvil");
     let upstream_node = &upstream.node;
-    let store = upstream_node.deploy(STORE);
+    let store = upstream_node.deploy(STORE_CODE);
     upstream_node.call("evm_setAutomine", json!([false]));
     let hashes = [1, 2, 3].map(|value: u64| {
         let data = format!("0x{:064x}{value:064x}", 1);
@@ -162,10 +163,11 @@ fn fork_at_a_transaction_includes_its_block_up_to_that_transaction() {
         )
     });
     upstream_node.call("evm_mine", json!([]));
-    let fork = upstream.fork(&format!("--fork-transaction-hash {}", hashes[1].as_str().unwrap()));
+    let fork =
+        upstream.start_fork(&format!("--fork-transaction-hash {}", hashes[1].as_str().unwrap()));
     let [fork_block, upstream_block] = [&fork, upstream_node]
         .map(|node| node.call("eth_getBlockByNumber", json!(["latest", false])));
-    assert_eq!((fork.slot(&store, 1), &fork_block["transactions"]), (2, &json!(hashes[..2])));
+    assert_eq!((fork.read_slot(&store, 1), &fork_block["transactions"]), (2, &json!(hashes[..2])));
     for key in ["number", "parentHash", "timestamp", "baseFeePerGas", "miner"] {
         assert_eq!(fork_block[key], upstream_block[key], "{key}");
     }
@@ -173,17 +175,18 @@ fn fork_at_a_transaction_includes_its_block_up_to_that_transaction() {
 
 #[test]
 fn reset_changes_the_fork_target_or_disables_forking() {
-    let upstream = Upstream::start("anvil --chain-id 77");
-    let store = upstream.node.deploy(STORE);
-    [1, 2].into_iter().for_each(|value| drop(upstream.node.store(&store, 1, value)));
-    let node = Node::start(&upstream.folder, "anvil");
-    let state = || (node.head(), node.call("eth_chainId", json!([])), node.slot(&store, 1));
+    let upstream = ProxiedUpstream::start("anvil --chain-id 77");
+    let store = upstream.node.deploy(STORE_CODE);
+    [1, 2].into_iter().for_each(|value| drop(upstream.node.write_slot(&store, 1, value)));
+    let node = DevNode::start(&upstream.folder, "anvil");
+    let state =
+        || (node.head_number(), node.call("eth_chainId", json!([])), node.read_slot(&store, 1));
     node.call(
         "anvil_reset",
         json!([{ "forking": { "jsonRpcUrl": upstream.url, "blockNumber": 2 } }]),
     );
     assert_eq!(state(), (2, json!("0x4d"), 1));
-    node.store(&store, 1, 5);
+    node.write_slot(&store, 1, 5);
     upstream.take_requests();
     node.call("hardhat_reset", json!([{ "forking": { "blockNumber": "0x2" } }]));
     assert_eq!((state(), upstream.take_requests().len()), ((2, json!("0x4d"), 1), 0));
@@ -192,48 +195,49 @@ fn reset_changes_the_fork_target_or_disables_forking() {
     assert_eq!(node.call("anvil_metadata", json!([]))["forkedNetwork"]["forkBlockNumber"], 3);
 
     let beyond = node.try_call("anvil_reset", json!([{ "forking": { "blockNumber": 9 } }]));
-    assert!(beyond.unwrap_err().contains("beyond the head") && node.head() == 3);
-    let other = Upstream::start("anvil --chain-id 78");
+    assert!(beyond.unwrap_err().contains("beyond the head") && node.head_number() == 3);
+    let other = ProxiedUpstream::start("anvil --chain-id 78");
     assert!(
         node.try_call("anvil_setRpcUrl", json!([other.url])).unwrap_err().contains("chain id 78")
     );
     node.call("anvil_setRpcUrl", json!([format!("http://127.0.0.1:{}", upstream.node.port)]));
     node.call("anvil_reset", json!([]));
     assert_eq!(state(), (0, json!("0x7a69"), 0));
-    assert_eq!(node.send(json!({ "to": BOB }))["blockNumber"], "0x1");
+    assert_eq!(node.transact(json!({ "to": BOB }))["blockNumber"], "0x1");
 }
 
 #[test]
 fn persistent_fork_keeps_working_while_its_upstream_is_down() {
-    let upstream = Upstream::start("anvil");
-    let store = upstream.node.deploy(STORE);
-    [1, 2].into_iter().for_each(|slot| drop(upstream.node.store(&store, slot, 7)));
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
+    [1, 2].into_iter().for_each(|slot| drop(upstream.node.write_slot(&store, slot, 7)));
     let command_line = format!("dev --datadir data --retries 0 --fork-url {}", upstream.url);
-    let fork = Node::start(&upstream.folder, &command_line);
+    let fork = DevNode::start(&upstream.folder, &command_line);
     // A read does not wait until its base value is in the Raft log, but the next block does.
-    assert_eq!(fork.slot(&store, 2), 7);
-    let receipt = fork.store(&store, 1, 0);
+    assert_eq!(fork.read_slot(&store, 2), 7);
+    let receipt = fork.write_slot(&store, 1, 0);
     drop(fork);
 
     upstream.node.call("evm_mine", json!([]));
-    upstream.proxy.lock().refuse = Some(|_| Some(503));
-    let other = Node::try_start(&upstream.folder, &format!("{command_line} --fork-block-number 1"));
+    upstream.proxy.lock().refusal_status = Some(|_| Some(503));
+    let other =
+        DevNode::try_start(&upstream.folder, &format!("{command_line} --fork-block-number 1"));
     assert!(other.err().unwrap().contains("at block 3, not 1"));
-    let fork = Node::start(&upstream.folder, &command_line);
+    let fork = DevNode::start(&upstream.folder, &command_line);
     assert_eq!(
         fork.call("eth_getTransactionReceipt", json!([receipt["transactionHash"]])),
         receipt
     );
-    assert_eq!([1, 2].map(|slot| fork.slot(&store, slot)), [0, 7]);
-    assert_eq!(fork.store(&store, 2, 8)["status"], "0x1");
+    assert_eq!([1, 2].map(|slot| fork.read_slot(&store, slot)), [0, 7]);
+    assert_eq!(fork.write_slot(&store, 2, 8)["status"], "0x1");
 }
 
 #[test]
 fn chains_with_nonstandard_headers_can_be_forked_and_their_blocks_proxied() {
     for (chain_id, note) in [(8453, "no L1 fee"), (42_161, "arbBlockNumber"), (56, "Listening")] {
-        let upstream = Upstream::start(&format!("anvil --chain-id {chain_id}"));
-        upstream.node.send(json!({ "to": BOB }));
-        upstream.proxy.lock().rewrite = Some(Box::new(|call, response| {
+        let upstream = ProxiedUpstream::start(&format!("anvil --chain-id {chain_id}"));
+        upstream.node.transact(json!({ "to": BOB }));
+        upstream.proxy.lock().response_rewriter = Some(Box::new(|call, response| {
             if let Some(block) = response["result"]
                 .as_object_mut()
                 .filter(|_| call["method"] == "eth_getBlockByNumber")
@@ -249,14 +253,14 @@ fn chains_with_nonstandard_headers_can_be_forked_and_their_blocks_proxied() {
                 ]);
             }
         }));
-        let fork = upstream.fork("");
+        let fork = upstream.start_fork("");
         assert!(fork.output().contains(note), "{}", fork.output());
         let block = fork.call("eth_getBlockByNumber", json!(["latest", true]));
         assert_eq!(
             (&block["l1BlockNumber"], &block["transactions"][0]["type"]),
             (&json!("0x5"), &json!("0x7e"))
         );
-        assert_eq!(fork.send(json!({ "to": BOB }))["blockNumber"], "0x2");
+        assert_eq!(fork.transact(json!({ "to": BOB }))["blockNumber"], "0x2");
         let call = match chain_id {
             42_161 => json!({ "to": format!("0x{:040x}", 0x64), "data": "0xa3b1b31d" }),
             56 => json!({ "data": "0x4460005260206000f3" }),
@@ -268,23 +272,23 @@ fn chains_with_nonstandard_headers_can_be_forked_and_their_blocks_proxied() {
 
 #[test]
 fn saved_state_pins_its_fork_block_and_is_rejected_by_a_different_fork() {
-    let upstream = Upstream::start("anvil");
-    let store = upstream.node.deploy(STORE);
-    upstream.node.store(&store, 1, 7);
-    let fork = upstream.fork("");
-    fork.store(&store, 2, 8);
-    assert_eq!(fork.slot(&store, 1), 7);
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
+    upstream.node.write_slot(&store, 1, 7);
+    let fork = upstream.start_fork("");
+    fork.write_slot(&store, 2, 8);
+    assert_eq!(fork.read_slot(&store, 1), 7);
     let state = fork.call("anvil_dumpState", json!([]));
     let bytes = alloy_primitives::hex::decode(state.as_str().unwrap()).unwrap();
     std::fs::write(upstream.folder.path().join("state"), bytes).unwrap();
-    upstream.node.store(&store, 1, 9);
+    upstream.node.write_slot(&store, 1, 9);
 
-    let restored = upstream.fork("--load-state state --no-storage-caching");
+    let restored = upstream.start_fork("--load-state state --no-storage-caching");
     upstream.take_requests();
-    assert_eq!([1, 2].map(|slot| restored.slot(&store, slot)), [7, 8]);
+    assert_eq!([1, 2].map(|slot| restored.read_slot(&store, slot)), [7, 8]);
     assert_eq!(upstream.take_requests(), [[""; 0]; 0], "the state has what its fork had read");
-    let refusal = upstream.fork("").try_call("anvil_loadState", json!([state])).unwrap_err();
+    let refusal = upstream.start_fork("").try_call("anvil_loadState", json!([state])).unwrap_err();
     assert!(refusal.contains("at block 2 (") && refusal.contains("at block 3 ("), "{refusal}");
-    let without_url = Node::try_start(&upstream.folder, "anvil --load-state state");
+    let without_url = DevNode::try_start(&upstream.folder, "anvil --load-state state");
     assert!(without_url.err().unwrap().contains("give --fork-url"));
 }

@@ -1,7 +1,7 @@
 //! Starts development nodes, and an HTTP proxy that records and refuses requests to such a node and
 //! rewrites its responses.
 
-use crate::cluster::harness::{blockraft, free_ports};
+use crate::cluster::harness::{blockraft_command, reserve_ports};
 use alloy_primitives::{B256, U256};
 use blockraft_test_support::{NodeProcess, RpcClient};
 use parking_lot::Mutex;
@@ -15,32 +15,32 @@ use std::{
 };
 use tempfile::TempDir;
 
-pub(super) use blockraft_test_support::until;
+pub(super) use blockraft_test_support::wait_until;
 
 pub(super) const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 pub(super) const BOB: &str = "0x70997970c51812dc3a010c7d01b50e0d17dc79c8";
 /// The path segment of the proxy's URL that imitates a provider's API key.
-pub(super) const KEY: &str = "s3cr3t-0f-the-provider";
+pub(super) const PROVIDER_KEY: &str = "s3cr3t-0f-the-provider";
 
 /// Bytecode that stores the second input word in the slot given by the first, and emits a log.
-pub(super) const STORE: &str = "60203560003555 60006000a0";
+pub(super) const STORE_CODE: &str = "60203560003555 60006000a0";
 /// Constructor of the sum contract. It writes 1 into slots 1 to 200.
-const SUM_INIT: &str = "60c85b6001815560019003806002575060198060196000396000f3";
+const SUM_INIT_CODE: &str = "60c85b6001815560019003806002575060198060196000396000f3";
 /// Runtime code of the sum contract. It returns the sum of slots 1 to 200.
-const SUM: &str = "600060c85b80548201915060019003806004575060005260206000f3";
+const SUM_RUNTIME_CODE: &str = "600060c85b80548201915060019003806004575060005260206000f3";
 
 /// A development node's process with its RPC client. The process is killed on drop.
-pub(super) struct Node {
-    client: Client,
+pub(super) struct DevNode {
+    client: NodeClient,
     process: NodeProcess,
 }
 
-impl Node {
-    /// Starts `blockraft` with the arguments in `command_line`, using `folder` as working and home
-    /// directory. Returns the process's full output as the error if it fails to start.
+impl DevNode {
+    /// Starts `blockraft` with the arguments in `member_command_line`, using `folder` as working
+    /// and home directory. Returns the process's full output as the error if it fails to start.
     pub(super) fn try_start(folder: &TempDir, command_line: &str) -> Result<Self, String> {
-        let port = free_ports(1);
-        let mut command = blockraft(&command_line.split_whitespace().collect::<Vec<_>>());
+        let port = reserve_ports(1);
+        let mut command = blockraft_command(&command_line.split_whitespace().collect::<Vec<_>>());
         command
             .args(["--port", &port.to_string()])
             .current_dir(folder)
@@ -50,7 +50,7 @@ impl Node {
         process.wait_until(|node| {
             ["Listening on", "Watch it"].iter().find_map(|words| node.stdout().find(words))
         })?;
-        Ok(Self { client: Client::new(port), process })
+        Ok(Self { client: NodeClient::new(port), process })
     }
 
     pub(super) fn start(folder: &TempDir, command_line: &str) -> Self {
@@ -63,22 +63,22 @@ impl Node {
     }
 }
 
-impl Deref for Node {
-    type Target = Client;
+impl Deref for DevNode {
+    type Target = NodeClient;
 
-    fn deref(&self) -> &Client {
+    fn deref(&self) -> &NodeClient {
         &self.client
     }
 }
 
 /// An RPC client of a local node, with helpers for transactions and storage slots.
 #[derive(Clone)]
-pub(super) struct Client {
+pub(super) struct NodeClient {
     pub(super) port: u16,
     pub(super) rpc: RpcClient,
 }
 
-impl Deref for Client {
+impl Deref for NodeClient {
     type Target = RpcClient;
 
     fn deref(&self) -> &RpcClient {
@@ -86,21 +86,21 @@ impl Deref for Client {
     }
 }
 
-impl Client {
+impl NodeClient {
     pub(super) fn new(port: u16) -> Self {
-        Self { port, rpc: RpcClient::local(port) }
+        Self { port, rpc: RpcClient::localhost(port) }
     }
 
-    pub(super) fn head(&self) -> u64 {
-        crate::cluster::harness::quantity(&self.call("eth_blockNumber", json!([])))
+    pub(super) fn head_number(&self) -> u64 {
+        crate::cluster::harness::parse_quantity(&self.call("eth_blockNumber", json!([])))
     }
 
     /// Sends a transaction from Alice, and waits for its receipt.
-    pub(super) fn send(&self, mut tx: Value) -> Value {
+    pub(super) fn transact(&self, mut tx: Value) -> Value {
         tx["from"] = json!(ALICE);
         tx["gas"] = json!("0x989680");
         let hash = self.call("eth_sendTransaction", json!([tx]));
-        until("a receipt", || {
+        wait_until("a receipt", || {
             Some(self.call("eth_getTransactionReceipt", json!([hash]))).filter(Value::is_object)
         })
     }
@@ -109,78 +109,78 @@ impl Client {
     pub(super) fn deploy(&self, code: &str) -> Value {
         let code = code.replace(' ', "");
         let data = format!("0x60{:02x}80600b6000396000f3{code}", code.len() / 2);
-        self.send(json!({ "data": data }))["contractAddress"].take()
+        self.transact(json!({ "data": data }))["contractAddress"].take()
     }
 
     /// Deploys a contract whose calls read 200 slots and return 200.
-    pub(super) fn deploy_sum(&self) -> Value {
-        let init = SUM_INIT.replace(
+    pub(super) fn deploy_sum_contract(&self) -> Value {
+        let init = SUM_INIT_CODE.replace(
             "60198060196000",
-            &format!("60{:02x}8060{:02x}6000", SUM.len() / 2, SUM_INIT.len() / 2),
+            &format!("60{:02x}8060{:02x}6000", SUM_RUNTIME_CODE.len() / 2, SUM_INIT_CODE.len() / 2),
         );
-        let mut receipt = self.send(json!({ "data": format!("0x{init}{SUM}") }));
+        let mut receipt = self.transact(json!({ "data": format!("0x{init}{SUM_RUNTIME_CODE}") }));
         assert_eq!(receipt["status"], "0x1");
         receipt["contractAddress"].take()
     }
 
-    /// Calls a [`STORE`] contract to write a slot, and returns the receipt.
-    pub(super) fn store(&self, contract: &Value, slot: u64, value: u64) -> Value {
-        self.send(json!({ "to": contract, "data": format!("0x{slot:064x}{value:064x}") }))
+    /// Calls a [`STORE_CODE`] contract to write a slot, and returns the receipt.
+    pub(super) fn write_slot(&self, contract: &Value, slot: u64, value: u64) -> Value {
+        self.transact(json!({ "to": contract, "data": format!("0x{slot:064x}{value:064x}") }))
     }
 
-    pub(super) fn slot(&self, contract: &Value, slot: u64) -> u64 {
-        let word = self.call("eth_getStorageAt", json!([contract, hex(slot), "latest"]));
+    pub(super) fn read_slot(&self, contract: &Value, slot: u64) -> u64 {
+        let word = self.call("eth_getStorageAt", json!([contract, hex_quantity(slot), "latest"]));
         U256::from_be_bytes(word.as_str().unwrap().parse::<B256>().unwrap().0).to()
     }
 }
 
-pub(super) fn hex(number: u64) -> String {
+pub(super) fn hex_quantity(number: u64) -> String {
     format!("{number:#x}")
 }
 
 /// A hook with which the proxy rewrites the upstream's response to a call.
-type Rewrite = Box<dyn Fn(&Value, &mut Value) + Send>;
+type ResponseRewriter = Box<dyn Fn(&Value, &mut Value) + Send>;
 
 /// The requests that the proxy has recorded, and the faults that it injects.
 #[derive(Default)]
-pub(super) struct Behaviour {
+pub(super) struct ProxyState {
     /// The JSON-RPC method names in each HTTP request received so far.
-    pub(super) requests: Vec<Vec<String>>,
+    pub(super) request_methods: Vec<Vec<String>>,
     /// Maps a request's index to the HTTP status that refuses it, or to `None` to forward it.
-    pub(super) refuse: Option<fn(usize) -> Option<u16>>,
-    pub(super) rewrite: Option<Rewrite>,
+    pub(super) refusal_status: Option<fn(usize) -> Option<u16>>,
+    pub(super) response_rewriter: Option<ResponseRewriter>,
     pub(super) refuses_batches: bool,
 }
 
 /// A development node behind a fault-injecting proxy, for use as the upstream of a fork.
-pub(super) struct Upstream {
-    pub(super) node: Node,
-    pub(super) proxy: Arc<Mutex<Behaviour>>,
+pub(super) struct ProxiedUpstream {
+    pub(super) node: DevNode,
+    pub(super) proxy: Arc<Mutex<ProxyState>>,
     pub(super) url: String,
     pub(super) folder: TempDir,
 }
 
-impl Upstream {
+impl ProxiedUpstream {
     pub(super) fn start(command_line: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let node = Node::start(&folder, command_line);
+        let node = DevNode::start(&folder, command_line);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}/{KEY}", listener.local_addr().unwrap());
-        let proxy = Arc::<Mutex<Behaviour>>::default();
+        let url = format!("http://{}/{PROVIDER_KEY}", listener.local_addr().unwrap());
+        let proxy = Arc::<Mutex<ProxyState>>::default();
         let proxy_state = Arc::downgrade(&proxy);
         let port = node.port;
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let Some(proxy_state) = proxy_state.upgrade() else { return };
-                thread::spawn(move || serve(&stream, port, &proxy_state));
+                thread::spawn(move || proxy_request(&stream, port, &proxy_state));
             }
         });
         Self { node, proxy, url, folder }
     }
 
     /// Starts `blockraft anvil` as a fork of this upstream, with additional flags.
-    pub(super) fn fork(&self, flags: &str) -> Node {
-        Node::start(
+    pub(super) fn start_fork(&self, flags: &str) -> DevNode {
+        DevNode::start(
             &self.folder,
             &format!(
                 "anvil --fork-url {} --fork-retry-backoff 1 --no-rate-limit {flags}",
@@ -191,12 +191,12 @@ impl Upstream {
 
     /// Returns the method names of each request since the last call, and clears the record.
     pub(super) fn take_requests(&self) -> Vec<Vec<String>> {
-        std::mem::take(&mut self.proxy.lock().requests)
+        std::mem::take(&mut self.proxy.lock().request_methods)
     }
 }
 
 /// Reads one HTTP request from `stream`, and refuses it or forwards it to the node at `port`.
-fn serve(mut stream: &TcpStream, port: u16, proxy_state: &Mutex<Behaviour>) -> Option<()> {
+fn proxy_request(mut stream: &TcpStream, port: u16, proxy_state: &Mutex<ProxyState>) -> Option<()> {
     let mut reader = BufReader::new(stream);
     let head: Vec<String> =
         reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
@@ -206,15 +206,16 @@ fn serve(mut stream: &TcpStream, port: u16, proxy_state: &Mutex<Behaviour>) -> O
     let refusal = {
         let mut proxy_state = proxy_state.lock();
         proxy_state
-            .requests
+            .request_methods
             .push(calls.iter().map(|call| call["method"].as_str().unwrap().to_owned()).collect());
-        let refusal = proxy_state.refuse.and_then(|refuse| refuse(proxy_state.requests.len()));
+        let refusal =
+            proxy_state.refusal_status.and_then(|refuse| refuse(proxy_state.request_methods.len()));
         refusal.or_else(|| (proxy_state.refuses_batches && request.is_array()).then_some(405))
     };
     let mut responses = Value::Null;
     if refusal.is_none() {
-        responses = Client::new(port).post(&json!(calls).to_string()).ok()?;
-        if let Some(rewrite) = &proxy_state.lock().rewrite {
+        responses = NodeClient::new(port).post(&json!(calls).to_string()).ok()?;
+        if let Some(rewrite) = &proxy_state.lock().response_rewriter {
             calls
                 .iter()
                 .zip(responses.as_array_mut()?)
@@ -231,6 +232,6 @@ fn serve(mut stream: &TcpStream, port: u16, proxy_state: &Mutex<Behaviour>) -> O
 }
 
 /// Replaces a response with a "method not found" error whose message contains the provider's key.
-pub(super) fn unknown_method(response: &mut Value) {
-    *response = json!({ "jsonrpc": "2.0", "id": response["id"], "error": { "code": -32601, "message": format!("no such method for {KEY}") } });
+pub(super) fn replace_with_method_not_found(response: &mut Value) {
+    *response = json!({ "jsonrpc": "2.0", "id": response["id"], "error": { "code": -32601, "message": format!("no such method for {PROVIDER_KEY}") } });
 }

@@ -2,27 +2,29 @@
 
 mod guard;
 
-use super::harness::{ALICE, BOB, Client, Node, Upstream};
-use crate::cluster::harness::transfer;
+use super::harness::{ALICE, BOB, DevNode, NodeClient, ProxiedUpstream};
+use crate::cluster::harness::signed_transfer;
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::Encodable2718;
 use alloy_primitives::{Address, Bytes};
-use blockraft_primitives::{impersonated_signature, limits::FORK_GUEST_CALL_COUNT_MAX};
+use blockraft_primitives::{impersonated_signature, limits::FORK_UNAUTHENTICATED_CALL_BURST_MAX};
 use jsonrpsee::{core::client::ClientT, rpc_params, ws_client::WsClientBuilder};
 use serde_json::{Value, json};
 
 const TEST_KEY: &str = "key-of-the-team";
-const ALICES_KEY: &str = "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80";
+const ALICE_PRIVATE_KEY: &str =
+    "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthenticated_client_can_read_and_send_signed_transactions() {
     let folder = tempfile::tempdir().unwrap();
-    let unauthenticated = Node::start(&folder, &format!("dev --test-key {TEST_KEY}"));
-    let by_path = Client { rpc: unauthenticated.with_path(TEST_KEY), port: unauthenticated.port };
+    let unauthenticated = DevNode::start(&folder, &format!("dev --test-key {TEST_KEY}"));
+    let by_path =
+        NodeClient { rpc: unauthenticated.with_path(TEST_KEY), port: unauthenticated.port };
     let by_header =
-        Client { rpc: unauthenticated.with_token(TEST_KEY), port: unauthenticated.port };
+        NodeClient { rpc: unauthenticated.with_token(TEST_KEY), port: unauthenticated.port };
     let with_wrong_key =
-        Client { rpc: unauthenticated.with_path("key-of-the-tea"), port: unauthenticated.port };
+        NodeClient { rpc: unauthenticated.with_path("key-of-the-tea"), port: unauthenticated.port };
     let calls = [
         ("anvil_impersonateAccount", json!([BOB])),
         ("eth_sendTransaction", json!([{ "from": BOB, "to": ALICE }])),
@@ -39,10 +41,10 @@ async fn unauthenticated_client_can_read_and_send_signed_transactions() {
         by_path.call(method, params.clone());
         by_header.call(method, params);
     }
-    let head = unauthenticated.head();
+    let head = unauthenticated.head_number();
     let batch = json!([{ "jsonrpc": "2.0", "method": "evm_mine" }, { "jsonrpc": "2.0", "id": 1, "method": "evm_mine" }]);
     unauthenticated.post(&batch.to_string()).unwrap();
-    assert_eq!(unauthenticated.head(), head, "neither in a batch nor as a notification");
+    assert_eq!(unauthenticated.head_number(), head, "neither in a batch nor as a notification");
     for (path, is_served) in [("", false), (TEST_KEY, true)] {
         let socket = WsClientBuilder::default()
             .build(format!("ws://127.0.0.1:{}/{path}", unauthenticated.port))
@@ -72,7 +74,7 @@ async fn unauthenticated_client_can_read_and_send_signed_transactions() {
     by_path.call("eth_sendRawTransaction", params);
     unauthenticated.call(
         "eth_sendRawTransaction",
-        json!([transfer(&ALICES_KEY.parse().unwrap(), 0, Address::ZERO).1]),
+        json!([signed_transfer(&ALICE_PRIVATE_KEY.parse().unwrap(), 0, Address::ZERO).1]),
     );
     unauthenticated.call("anvil_metadata", json!([]));
     assert!(!unauthenticated.output().contains(TEST_KEY));
@@ -80,24 +82,24 @@ async fn unauthenticated_client_can_read_and_send_signed_transactions() {
 
 #[test]
 fn unauthenticated_clients_share_an_upstream_request_budget() {
-    let upstream = Upstream::start("anvil");
+    let upstream = ProxiedUpstream::start("anvil");
     // The contract reads as many slots as its first input word specifies.
     let reader = upstream.node.deploy("6000355b8054506001900380600357");
-    let unauthenticated = Node::start(
+    let unauthenticated = DevNode::start(
         &upstream.folder,
         &format!("dev --test-key {TEST_KEY} --fork-url {}", upstream.url),
     );
-    let read = |client: &Client, count: u32| {
+    let read = |client: &NodeClient, count: u32| {
         client.try_call("eth_call", json!([{ "to": reader, "data": format!("0x{count:064x}") }]))
     };
     read(&unauthenticated, 10).unwrap();
-    let over_budget_count = 2 * FORK_GUEST_CALL_COUNT_MAX;
+    let over_budget_count = 2 * FORK_UNAUTHENTICATED_CALL_BURST_MAX;
     assert!(
         read(&unauthenticated, over_budget_count).unwrap_err().contains("used up their requests")
     );
     read(&unauthenticated, 10).unwrap();
     read(
-        &Client { rpc: unauthenticated.with_path(TEST_KEY), port: unauthenticated.port },
+        &NodeClient { rpc: unauthenticated.with_path(TEST_KEY), port: unauthenticated.port },
         over_budget_count,
     )
     .unwrap();

@@ -1,8 +1,8 @@
 //! Tests forks with redirects, proxies, fallback URLs and endpoints of a different chain.
 //! `tests/clients/providers` tests providers with random limits and errors.
 
-use super::harness::{ALICE, BOB, KEY, Node, STORE, Upstream, until};
-use crate::cluster::harness::blockraft;
+use super::harness::{ALICE, BOB, DevNode, PROVIDER_KEY, ProxiedUpstream, STORE_CODE, wait_until};
+use crate::cluster::harness::blockraft_command;
 use serde_json::{Value, json};
 use std::{
     ffi::OsStr,
@@ -14,12 +14,16 @@ use std::{
 
 /// Starts an HTTP server that responds to every request with the status line and headers in
 /// `response`. Returns its address, and a channel with the head of each request.
-pub(crate) fn serve(response: String) -> (String, mpsc::Receiver<String>) {
-    serve_after(|_| (), response)
+pub(crate) fn serve_fixed_response(response: String) -> (String, mpsc::Receiver<String>) {
+    serve_fixed_response_after_handshake(|_| (), response)
 }
 
-/// Starts a server like [`serve`], which runs `handshake` at the start of each connection.
-fn serve_after(handshake: fn(&TcpStream), response: String) -> (String, mpsc::Receiver<String>) {
+/// Starts a server like [`serve_fixed_response`], which runs `handshake` at the start of each
+/// connection.
+fn serve_fixed_response_after_handshake(
+    handshake: fn(&TcpStream),
+    response: String,
+) -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let (heads, received) = mpsc::channel();
@@ -46,15 +50,16 @@ fn serve_after(handshake: fn(&TcpStream), response: String) -> (String, mpsc::Re
 
 #[test]
 fn provider_keys_are_neither_logged_nor_sent_on_cross_host_redirects() {
-    let (other, other_requests) = serve("402 X".to_owned());
-    let (first, first_requests) = serve(format!("308 X\r\nLocation: http://{other}/moved"));
-    let (proxy, proxy_requests) = serve("402 X".to_owned());
+    let (other, other_requests) = serve_fixed_response("402 X".to_owned());
+    let (first, first_requests) =
+        serve_fixed_response(format!("308 X\r\nLocation: http://{other}/moved"));
+    let (proxy, proxy_requests) = serve_fixed_response("402 X".to_owned());
     let folder = tempfile::tempdir().unwrap();
     let start = |scheme: &str, variables: &[(&str, String)]| {
-        let url = format!("{scheme}://{first}/{KEY}");
-        let header = format!("x-key: {KEY}");
-        let port = crate::cluster::harness::free_ports(1).to_string();
-        let mut command = blockraft(&[
+        let url = format!("{scheme}://{first}/{PROVIDER_KEY}");
+        let header = format!("x-key: {PROVIDER_KEY}");
+        let port = crate::cluster::harness::reserve_ports(1).to_string();
+        let mut command = blockraft_command(&[
             "anvil",
             "--port",
             &port,
@@ -67,7 +72,7 @@ fn provider_keys_are_neither_logged_nor_sent_on_cross_host_redirects() {
         ]);
         command.env("HOME", folder.path()).env("RUST_LOG", "trace").envs(variables.iter().cloned());
         let output = String::from_utf8(command.output().unwrap().stderr).unwrap();
-        assert!(!output.contains(KEY), "{output}");
+        assert!(!output.contains(PROVIDER_KEY), "{output}");
         output
     };
     assert!(start("http", &[]).contains("HTTP 402"));
@@ -75,7 +80,7 @@ fn provider_keys_are_neither_logged_nor_sent_on_cross_host_redirects() {
     assert!(head.contains("x-key") && head.contains("user-agent: blockraft/"), "{head}");
     assert!(start("ws", &[]).contains("no connection"));
     let heads: Vec<_> = other_requests.try_iter().collect();
-    assert!(heads.len() == 1 && !heads[0].contains(KEY), "{heads:?}");
+    assert!(heads.len() == 1 && !heads[0].contains(PROVIDER_KEY), "{heads:?}");
 
     start("http", &[("http_proxy", format!("http://{proxy}"))]);
     assert!(proxy_requests.try_recv().unwrap().starts_with(&format!("POST http://{first}/")));
@@ -83,10 +88,12 @@ fn provider_keys_are_neither_logged_nor_sent_on_cross_host_redirects() {
 
 #[test]
 fn requests_go_through_the_socks_proxy_of_the_environment() {
-    let (upstream, upstream_requests) = serve("401 X".to_owned());
-    let (proxy, proxy_requests) = serve_after(accept_socks, "402 X".to_owned());
+    let (upstream, upstream_requests) = serve_fixed_response("401 X".to_owned());
+    let (proxy, proxy_requests) =
+        serve_fixed_response_after_handshake(accept_socks_handshake, "402 X".to_owned());
     for scheme in ["socks5", "socks5h"] {
-        let output = failed_fork(&upstream, "all_proxy", format!("{scheme}://{proxy}").as_ref());
+        let output =
+            failed_fork_stderr(&upstream, "all_proxy", format!("{scheme}://{proxy}").as_ref());
         assert!(output.contains("HTTP 402"), "{output}");
         assert!(proxy_requests.try_recv().unwrap().starts_with("POST / "));
     }
@@ -94,7 +101,7 @@ fn requests_go_through_the_socks_proxy_of_the_environment() {
 }
 
 /// Accepts a SOCKS5 handshake without authentication.
-fn accept_socks(stream: &TcpStream) {
+fn accept_socks_handshake(stream: &TcpStream) {
     let read = |len: u8| {
         let mut stream = stream;
         let mut bytes = vec![0; len.into()];
@@ -111,12 +118,12 @@ fn accept_socks(stream: &TcpStream) {
 
 /// Tries to fork a nonexistent block with one environment variable set, and returns the standard
 /// error output.
-pub(crate) fn failed_fork(address: &str, env_name: &str, env_value: &OsStr) -> String {
+pub(crate) fn failed_fork_stderr(address: &str, env_name: &str, env_value: &OsStr) -> String {
     let folder = tempfile::tempdir().unwrap();
-    let port = crate::cluster::harness::free_ports(1);
+    let port = crate::cluster::harness::reserve_ports(1);
     let line =
         format!("anvil --port {port} --retries 0 --fork-block-number 987654 -f http://{address}");
-    let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
+    let mut command = blockraft_command(&line.split(' ').collect::<Vec<_>>());
     for variable in ["http_proxy", "https_proxy", "all_proxy", "no_proxy"] {
         command.env_remove(variable).env_remove(variable.to_uppercase());
     }
@@ -126,39 +133,39 @@ pub(crate) fn failed_fork(address: &str, env_name: &str, env_value: &OsStr) -> S
 
 #[test]
 fn fallback_url_serves_requests_after_any_primary_failure() {
-    let upstream = Upstream::start("anvil --ipc node.ipc");
-    let sum = upstream.node.deploy_sum();
-    let total = |fork: Node| fork.call("eth_call", json!([{ "to": sum }, "latest"]));
-    upstream.proxy.lock().rewrite = Some(Box::new(|call, response| {
+    let upstream = ProxiedUpstream::start("anvil --ipc node.ipc");
+    let sum = upstream.node.deploy_sum_contract();
+    let total = |fork: DevNode| fork.call("eth_call", json!([{ "to": sum }, "latest"]));
+    upstream.proxy.lock().response_rewriter = Some(Box::new(|call, response| {
         if call["method"] == "eth_getStorageAt" {
             response["error"] = json!({ "code": -32000, "message": "missing trie node 00ff" });
         }
     }));
     let flags = "--no-storage-caching --retries 0 --fork-url node.ipc";
-    assert_eq!(total(upstream.fork(flags)), format!("0x{:064x}", 200));
-    upstream.proxy.lock().refuse = Some(|_| Some(401));
-    assert_eq!(total(upstream.fork(flags)), format!("0x{:064x}", 200));
+    assert_eq!(total(upstream.start_fork(flags)), format!("0x{:064x}", 200));
+    upstream.proxy.lock().refusal_status = Some(|_| Some(401));
+    assert_eq!(total(upstream.start_fork(flags)), format!("0x{:064x}", 200));
 }
 
 #[test]
 fn endpoint_of_a_different_chain_is_never_used() {
     let [original, other] =
-        ["anvil --timestamp 1000", "anvil --timestamp 2000"].map(Upstream::start);
+        ["anvil --timestamp 1000", "anvil --timestamp 2000"].map(ProxiedUpstream::start);
     let stores = [(&original, 11), (&other, 666)].map(|(upstream, value)| {
-        let store = upstream.node.deploy(STORE);
-        upstream.node.store(&store, 1, value);
+        let store = upstream.node.deploy(STORE_CODE);
+        upstream.node.write_slot(&store, 1, value);
         store
     });
     let line =
         |url: &str| format!("dev --datadir data --retries 0 --fork-state-by-number -f {url}");
-    drop(Node::start(&original.folder, &line(&original.url)));
-    let refusal = Node::try_start(&original.folder, &line(&other.url)).err().unwrap();
+    drop(DevNode::start(&original.folder, &line(&original.url)));
+    let refusal = DevNode::try_start(&original.folder, &line(&other.url)).err().unwrap();
     assert!(refusal.contains("has another block 2"), "{refusal}");
 
     // The endpoint is down when the fork starts, so it is checked before its first use.
-    other.proxy.lock().refuse = Some(|_| Some(503));
-    let fork = Node::start(&original.folder, &line(&other.url));
-    other.proxy.lock().refuse = None;
+    other.proxy.lock().refusal_status = Some(|_| Some(503));
+    let fork = DevNode::start(&original.folder, &line(&other.url));
+    other.proxy.lock().refusal_status = None;
     for (method, params) in [
         ("eth_getStorageAt", json!([stores[0], "0x1", "latest"])),
         ("eth_getBlockByNumber", json!(["0x1", false])),
@@ -166,20 +173,21 @@ fn endpoint_of_a_different_chain_is_never_used() {
         assert!(fork.try_call(method, params).unwrap_err().contains("has another block 2"));
     }
     drop(fork);
-    assert_eq!(Node::start(&original.folder, &line(&original.url)).slot(&stores[0], 1), 11);
+    assert_eq!(DevNode::start(&original.folder, &line(&original.url)).read_slot(&stores[0], 1), 11);
 }
 
 #[test]
 fn forked_chain_serves_local_accounts_and_fee_history_without_upstream_requests() {
-    let upstream = Upstream::start("anvil");
+    let upstream = ProxiedUpstream::start("anvil");
     upstream.node.call("anvil_mine", json!([3]));
-    let first = Node::start(&upstream.folder, &format!("dev --datadir data -f {}", upstream.url));
+    let first =
+        DevNode::start(&upstream.folder, &format!("dev --datadir data -f {}", upstream.url));
     first.call("evm_mine", json!([]));
     drop(first);
-    let fork = Node::start(&upstream.folder, "dev --datadir data");
+    let fork = DevNode::start(&upstream.folder, "dev --datadir data");
     assert_eq!(fork.call("eth_feeHistory", json!(["0xa", "latest", [20]]))["oldestBlock"], "0x3");
     let snapshot = fork.call("evm_snapshot", json!([]));
-    let receipt = fork.send(json!({ "to": BOB, "value": "0x1" }));
+    let receipt = fork.transact(json!({ "to": BOB, "value": "0x1" }));
     fork.call("evm_revert", json!([snapshot]));
     assert_eq!(
         fork.call("eth_getTransactionReceipt", json!([receipt["transactionHash"]])),
@@ -191,32 +199,36 @@ fn forked_chain_serves_local_accounts_and_fee_history_without_upstream_requests(
 
 #[test]
 fn mining_fails_instead_of_omitting_a_transaction_waiting_on_the_upstream() {
-    let upstream = Upstream::start("anvil");
-    let store = upstream.node.deploy(STORE);
-    let fork = upstream.fork("--no-mining --retries 0");
-    upstream.proxy.lock().refuse = Some(|_| Some(429));
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
+    let fork = upstream.start_fork("--no-mining --retries 0");
+    upstream.proxy.lock().refusal_status = Some(|_| Some(429));
     let tx =
         json!([{ "from": ALICE, "to": store, "data": format!("0x{:0128x}", 8), "gas": "0x186a0" }]);
     let hash = fork.call("eth_sendTransaction", tx);
     assert!(fork.try_call("evm_mine", json!([])).unwrap_err().contains("HTTP 429"));
-    assert_eq!(fork.head(), 1);
-    upstream.proxy.lock().refuse = None;
+    assert_eq!(fork.head_number(), 1);
+    upstream.proxy.lock().refusal_status = None;
     // A fetch that was in flight may still be refused.
-    until("a block", || fork.try_call("evm_mine", json!([])).ok());
+    wait_until("a block", || fork.try_call("evm_mine", json!([])).ok());
     assert_eq!(fork.call("eth_getTransactionReceipt", json!([hash]))["blockNumber"], "0x2");
 }
 
 #[test]
 fn fork_at_an_old_transaction_executes_it_under_its_original_hardfork() {
-    let upstream = Upstream::start("anvil --chain-id 1 --hardfork istanbul --timestamp 1600000000");
-    let store = upstream.node.deploy(STORE);
+    let upstream =
+        ProxiedUpstream::start("anvil --chain-id 1 --hardfork istanbul --timestamp 1600000000");
+    let store = upstream.node.deploy(STORE_CODE);
     let data = format!("0x{:064x}{:064x}", 1, 7);
     let upstream_receipt =
-        upstream.node.send(json!({ "to": store, "data": data, "gasPrice": "0x3b9aca00" }));
+        upstream.node.transact(json!({ "to": store, "data": data, "gasPrice": "0x3b9aca00" }));
     let hash = &upstream_receipt["transactionHash"];
-    let fork = upstream.fork(&format!("--fork-transaction-hash {}", hash.as_str().unwrap()));
+    let fork = upstream.start_fork(&format!("--fork-transaction-hash {}", hash.as_str().unwrap()));
     let fork_receipt = fork.call("eth_getTransactionReceipt", json!([hash]));
-    assert_eq!((&fork_receipt["gasUsed"], fork.slot(&store, 1)), (&upstream_receipt["gasUsed"], 7));
+    assert_eq!(
+        (&fork_receipt["gasUsed"], fork.read_slot(&store, 1)),
+        (&upstream_receipt["gasUsed"], 7)
+    );
     let miner = fork.call("eth_getBlockByNumber", json!(["latest", false]))["miner"].take();
     let balance = |block: &str| {
         serde_json::from_value::<alloy_primitives::U256>(
@@ -224,30 +236,30 @@ fn fork_at_an_old_transaction_executes_it_under_its_original_hardfork() {
         )
         .unwrap()
     };
-    let fee = crate::cluster::harness::quantity(&fork_receipt["gasUsed"]) * 1_000_000_000;
+    let fee = crate::cluster::harness::parse_quantity(&fork_receipt["gasUsed"]) * 1_000_000_000;
     assert_eq!((balance("0x2") - balance("0x1")).to::<u64>(), fee, "no block reward");
 }
 
 #[test]
 fn forked_chain_resolves_its_base_block_again_on_reset_or_restart_after_a_reorg() {
-    let upstream = Upstream::start("anvil");
-    let store = upstream.node.deploy(STORE);
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
     let reorganise = |value: u64| {
         upstream.node.call("anvil_rollback", json!([1]));
-        upstream.node.store(&store, 1, value);
+        upstream.node.write_slot(&store, 1, value);
     };
-    let is_orphaned = |fork: &Node| {
+    let is_orphaned = |fork: &DevNode| {
         let read = fork.try_call("eth_getStorageAt", json!([store, "0x2", "latest"]));
         read.is_err_and(|error| error.contains("reorganised"))
     };
-    upstream.node.store(&store, 1, 1);
-    let fork = upstream.fork("--fork-block-number 2");
-    assert_eq!(fork.slot(&store, 1), 1);
+    upstream.node.write_slot(&store, 1, 1);
+    let fork = upstream.start_fork("--fork-block-number 2");
+    assert_eq!(fork.read_slot(&store, 1), 1);
     reorganise(2);
     assert!(is_orphaned(&fork));
     fork.call("anvil_reset", json!([{ "forking": { "blockNumber": 2 } }]));
-    assert_eq!(fork.slot(&store, 1), 2);
+    assert_eq!(fork.read_slot(&store, 1), 2);
     reorganise(3);
     assert!(is_orphaned(&fork));
-    assert_eq!(upstream.fork("--fork-block-number 2").slot(&store, 1), 3);
+    assert_eq!(upstream.start_fork("--fork-block-number 2").read_slot(&store, 1), 3);
 }

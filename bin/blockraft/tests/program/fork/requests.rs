@@ -1,15 +1,15 @@
 //! Tests that batching, prefetching and caching minimise a fork's upstream requests.
 
-use super::harness::{BOB, Node, STORE, Upstream, unknown_method};
+use super::harness::{BOB, DevNode, ProxiedUpstream, STORE_CODE, replace_with_method_not_found};
 use serde_json::json;
 use std::{fs, thread};
 
 #[test]
 fn uncached_storage_slots_are_fetched_once_in_batches() {
-    let upstream = Upstream::start("anvil");
-    let sum = upstream.node.deploy_sum();
-    let store = upstream.node.deploy(STORE);
-    let fork = upstream.fork("");
+    let upstream = ProxiedUpstream::start("anvil");
+    let sum = upstream.node.deploy_sum_contract();
+    let store = upstream.node.deploy(STORE_CODE);
+    let fork = upstream.start_fork("");
     upstream.take_requests();
     assert_eq!(fork.call("eth_call", json!([{ "to": sum }, "latest"])), format!("0x{:064x}", 200));
     let requests = upstream.take_requests();
@@ -17,15 +17,15 @@ fn uncached_storage_slots_are_fetched_once_in_batches() {
 
     fork.call("eth_getBalance", json!([store, "latest"]));
     upstream.take_requests();
-    thread::scope(|scope| (0..100).for_each(|_| drop(scope.spawn(|| fork.slot(&store, 1)))));
+    thread::scope(|scope| (0..100).for_each(|_| drop(scope.spawn(|| fork.read_slot(&store, 1)))));
     assert_eq!(upstream.take_requests(), [["eth_getStorageAt"]]);
 }
 
 #[test]
 fn fork_startup_prefetches_system_state_and_accounts_in_one_request() {
     for hardfork in ["cancun", "prague", "amsterdam"] {
-        let upstream = Upstream::start(&format!("anvil --hardfork {hardfork}"));
-        upstream.fork("").call("anvil_mine", json!([2]));
+        let upstream = ProxiedUpstream::start(&format!("anvil --hardfork {hardfork}"));
+        upstream.start_fork("").call("anvil_mine", json!([2]));
         let is_state_request =
             |method: &String| ["eth_getAccountInfo", "eth_getStorageAt"].contains(&&**method);
         let mut requests = upstream.take_requests();
@@ -36,20 +36,20 @@ fn fork_startup_prefetches_system_state_and_accounts_in_one_request() {
 
 #[test]
 fn cached_restart_and_idle_fork_make_no_upstream_requests() {
-    let upstream = Upstream::start("anvil");
-    let sum = upstream.node.deploy_sum();
-    let run = |fork: Node| {
+    let upstream = ProxiedUpstream::start("anvil");
+    let sum = upstream.node.deploy_sum_contract();
+    let run = |fork: DevNode| {
         fork.call("anvil_mine", json!([3]));
         let block = fork.call("eth_getBlockByNumber", json!(["0x0", true]));
-        (fork.send(json!({ "to": sum }))["gasUsed"].take(), block, fork)
+        (fork.transact(json!({ "to": sum }))["gasUsed"].take(), block, fork)
     };
-    let (gas, block, first) = run(upstream.fork("--fork-block-number 1"));
+    let (gas, block, first) = run(upstream.start_fork("--fork-block-number 1"));
     upstream.take_requests();
     first.call("anvil_mine", json!([200, 12]));
     drop(first);
-    let second = run(upstream.fork("--fork-block-number 1"));
+    let second = run(upstream.start_fork("--fork-block-number 1"));
     let offline =
-        run(Node::start(&upstream.folder, "anvil -f http://127.0.0.1:1@1 --fork-offline"));
+        run(DevNode::start(&upstream.folder, "anvil -f http://127.0.0.1:1@1 --fork-offline"));
     assert_eq!(
         [(second.0, second.1), (offline.0, offline.1)],
         [(gas.clone(), block.clone()), (gas, block)]
@@ -66,7 +66,7 @@ fn cached_restart_and_idle_fork_make_no_upstream_requests() {
         fs::read_to_string(&file).unwrap().replacen(r#""0x7","0x1"]"#, r#""0x7","0x3"]"#, 1),
     )
     .unwrap();
-    let third = upstream.fork("--fork-block-number 1");
+    let third = upstream.start_fork("--fork-block-number 1");
     assert_eq!(third.call("eth_call", json!([{ "to": sum }, "latest"])), format!("0x{:064x}", 200));
     let expected_requests = [["eth_chainId"], ["eth_getBlockByNumber"], ["eth_getStorageAt"]];
     assert_eq!(upstream.take_requests(), expected_requests);
@@ -75,26 +75,26 @@ fn cached_restart_and_idle_fork_make_no_upstream_requests() {
 
 #[test]
 fn forking_works_with_basic_http_and_websocket_endpoints() {
-    let upstream = Upstream::start("anvil");
-    let store = upstream.node.deploy(STORE);
-    upstream.node.store(&store, 1, 7);
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
+    upstream.node.write_slot(&store, 1, 7);
     upstream.proxy.lock().refuses_batches = true;
-    upstream.proxy.lock().rewrite = Some(Box::new(|call, response| {
+    upstream.proxy.lock().response_rewriter = Some(Box::new(|call, response| {
         let uses_block_hash = call["params"].to_string().contains("blockHash");
         if uses_block_hash
             || call["method"] == "eth_getAccountInfo"
             || call["method"] == "eth_config"
         {
-            unknown_method(response);
+            replace_with_method_not_found(response);
         }
     }));
-    let http_fork = upstream.fork("");
+    let http_fork = upstream.start_fork("");
     upstream.take_requests();
-    let websocket_fork = Node::start(
+    let websocket_fork = DevNode::start(
         &upstream.folder,
         &format!("anvil --no-storage-caching -f ws://127.0.0.1:{}", upstream.node.port),
     );
-    assert_eq!([http_fork.slot(&store, 1), websocket_fork.slot(&store, 1)], [7, 7]);
+    assert_eq!([http_fork.read_slot(&store, 1), websocket_fork.read_slot(&store, 1)], [7, 7]);
     let mut methods = upstream.take_requests().concat();
     methods.sort();
     let basic_methods =

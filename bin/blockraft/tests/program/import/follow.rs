@@ -1,10 +1,10 @@
 //! Follows a chain file through `tests/clients/follow/`, which serves it as raw blocks and as JSON.
 
-use crate::import::files::every_fork;
+use crate::import::files::all_hardforks_chain;
 use std::{path::Path, process::Command};
 
 /// Asserts that a node follows the chain of a folder's `genesis.json` and `chain.rlp`.
-pub(crate) fn assert_is_followed(folder: &Path) {
+pub(crate) fn assert_node_follows_chain(folder: &Path) {
     let status = Command::new("bash")
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/clients/run.sh"))
         .args([env!("CARGO_BIN_EXE_blockraft"), "follow"])
@@ -18,6 +18,6 @@ pub(crate) fn assert_is_followed(folder: &Path) {
 #[test]
 fn node_syncs_from_a_mock_upstream_rpc_across_all_hardforks() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(chain) = every_fork(dir.path()) else { return };
-    assert_is_followed(&chain.folder);
+    let Some(chain) = all_hardforks_chain(dir.path()) else { return };
+    assert_node_follows_chain(&chain.folder);
 }

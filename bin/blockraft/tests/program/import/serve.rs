@@ -2,8 +2,11 @@
 //! produced is continued.
 
 use crate::import::{
-    files::{blocks_of, errors, every_fork, exported, import_command, last_line},
-    server::Server,
+    files::{
+        all_hardforks_chain, exported_blocks, import_command, last_stdout_line, split_rlp_items,
+        stderr_text,
+    },
+    server::ServingNode,
 };
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
@@ -16,55 +19,59 @@ use std::fs;
 #[test]
 fn imported_external_chain_is_served_read_only_and_accepts_later_imports() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(chain) = every_fork(dir.path()) else { return };
+    let Some(chain) = all_hardforks_chain(dir.path()) else { return };
     let datadir = dir.path().join("data");
     let file = dir.path().join("part.rlp");
-    fs::write(&file, blocks_of(&chain.bytes())[..36].concat()).unwrap();
+    fs::write(&file, split_rlp_items(&chain.read_rlp())[..36].concat()).unwrap();
     assert!(chain.import(&file, &datadir, &[]).status.success());
 
     let raw =
         "0xf86d8085e8d4a51000825208947dcd17433742f4c0ca53122ab541d0ba67fc27df8609184e72a000801ca0";
-    let check = |server: &Server, head: u64| {
+    let check = |server: &ServingNode, head: u64| {
         let head = format!("0x{head:x}");
-        assert_eq!(server.result("eth_blockNumber", json!([])), head);
+        assert_eq!(server.call("eth_blockNumber", json!([])), head);
         for tag in ["latest", "safe", "finalized"] {
-            let block = server.result("eth_getBlockByNumber", json!([tag, false]));
+            let block = server.call("eth_getBlockByNumber", json!([tag, false]));
             assert_eq!(block["number"], head, "{tag}");
         }
-        let chain_id = server.result("eth_chainId", json!([]));
+        let chain_id = server.call("eth_chainId", json!([]));
         assert_eq!(chain_id, format!("{:#x}", 3503995874084926u64));
-        let refused = server.call("eth_sendRawTransaction", json!([raw]));
+        let refused = server.call_raw("eth_sendRawTransaction", json!([raw]));
         assert_eq!(refused["error"]["code"], -32000, "{refused}");
         let text = refused["error"]["message"].as_str().unwrap();
         assert!(text.contains("served for reading alone"), "{text}");
         // A block omits the fields of later hardforks. Receipts before Byzantium have a state root
         // instead of a status.
-        let old = server.result("eth_getBlockByNumber", json!(["0x4", true]));
+        let old = server.call("eth_getBlockByNumber", json!(["0x4", true]));
         for field in
             ["baseFeePerGas", "withdrawals", "withdrawalsRoot", "blobGasUsed", "requestsHash"]
         {
             assert_eq!(old.get(field), None, "{field}");
         }
         assert_ne!(old["difficulty"], "0x0");
-        let receipts = server.result("eth_getBlockReceipts", json!(["0x2"]));
+        let receipts = server.call("eth_getBlockReceipts", json!(["0x2"]));
         for receipt in receipts.as_array().unwrap() {
             assert!(receipt["root"].is_string() && receipt.get("status").is_none(), "{receipt}");
         }
         // The state of an early block is served, as well as the latest state.
-        let balance = |tag: &str| server.result("eth_getBalance", json!([old["miner"], tag]));
+        let balance = |tag: &str| server.call("eth_getBalance", json!([old["miner"], tag]));
         assert_ne!(balance("0x1"), balance("latest"));
     };
-    let server = Server::dev(&datadir, &[]);
+    let server = ServingNode::start_dev(&datadir, &[]);
     assert_eq!(server.banner["readOnly"], true);
     assert_eq!(server.banner["accounts"], json!([]));
     check(&server, 36);
     drop(server);
 
-    let output = chain.import(&chain.file(), &datadir, &[]);
-    assert!(last_line(&output).starts_with("imported 18 blocks"), "{}", errors(&output));
-    check(&Server::dev(&datadir, &[]), 54);
-    check(&Server::node(&datadir, &[]), 54);
-    assert!(exported(&datadir) == chain.bytes(), "serving changed nothing");
+    let output = chain.import(&chain.rlp_path(), &datadir, &[]);
+    assert!(
+        last_stdout_line(&output).starts_with("imported 18 blocks"),
+        "{}",
+        stderr_text(&output)
+    );
+    check(&ServingNode::start_dev(&datadir, &[]), 54);
+    check(&ServingNode::start_node(&datadir, &[]), 54);
+    assert!(exported_blocks(&datadir) == chain.read_rlp(), "serving changed nothing");
 }
 
 /// Returns a cluster's genesis file with one funded account.
@@ -88,7 +95,7 @@ fn imported_cluster_chain_resumes_block_production() {
     let genesis = dir.path().join("genesis.json");
     fs::write(&genesis, cluster_genesis(key.address()).to_string()).unwrap();
     let genesis_flag = ["--genesis", genesis.to_str().unwrap()];
-    let send = |server: &Server, nonce: u64| {
+    let send = |server: &ServingNode, nonce: u64| {
         let tx = TxEip1559 {
             chain_id: 1337,
             nonce,
@@ -100,29 +107,32 @@ fn imported_cluster_chain_resumes_block_production() {
         };
         let signature = key.sign_hash_sync(&tx.signature_hash()).unwrap();
         let raw = TxEnvelope::from(tx.into_signed(signature)).encoded_2718();
-        let receipt =
-            server.result("eth_sendRawTransactionSync", json!([hex::encode_prefixed(raw)]));
+        let receipt = server.call("eth_sendRawTransactionSync", json!([hex::encode_prefixed(raw)]));
         assert_eq!(receipt["status"], "0x1");
     };
     let first = dir.path().join("first");
-    let server = Server::dev(&first, &genesis_flag);
+    let server = ServingNode::start_dev(&first, &genesis_flag);
     (0..3).for_each(|nonce| send(&server, nonce));
     drop(server);
     let file = dir.path().join("chain.rlp");
-    fs::write(&file, exported(&first)).unwrap();
+    fs::write(&file, exported_blocks(&first)).unwrap();
 
     let second = dir.path().join("second");
     let output = import_command(&genesis, &file, &second).output().unwrap();
-    assert!(last_line(&output).starts_with("imported 3 blocks"), "{}", errors(&output));
-    let server = Server::dev(&second, &[]);
+    assert!(last_stdout_line(&output).starts_with("imported 3 blocks"), "{}", stderr_text(&output));
+    let server = ServingNode::start_dev(&second, &[]);
     assert_eq!(server.banner["readOnly"], false);
     send(&server, 3);
-    assert_eq!(server.result("eth_blockNumber", json!([])), "0x4");
-    let balance = server.result("eth_getBalance", json!([Address::repeat_byte(9), "latest"]));
+    assert_eq!(server.call("eth_blockNumber", json!([])), "0x4");
+    let balance = server.call("eth_getBalance", json!([Address::repeat_byte(9), "latest"]));
     assert_eq!(balance, "0x4");
     drop(server);
     // The directory now belongs to a member, which takes blocks only from its Raft log.
     let output = import_command(&genesis, &file, &second).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
-    assert!(errors(&output).contains("belongs to a cluster member"), "{}", errors(&output));
+    assert!(
+        stderr_text(&output).contains("belongs to a cluster member"),
+        "{}",
+        stderr_text(&output)
+    );
 }

@@ -1,17 +1,17 @@
 //! Tests every method that has a block parameter with numbers, hashes and tags, on every kind of
 //! node.
 
-use super::harness::{ALICE, COUNTER, Node, assert_no_failures, hex};
-use crate::cluster::harness::{quantity, run};
+use super::harness::{ALICE, COUNTER_CODE, RunningNode, assert_no_failures, hex_quantity};
+use crate::cluster::harness::{parse_quantity, run_on_datadir};
 use alloy_primitives::B256;
-use blockraft_rpc::{BlockParam, DeclaredMethod, ForkRoute, declared_methods};
-use blockraft_test_support::until;
+use blockraft_rpc::{BlockParamLocation, DeclaredMethod, ForkRoute, declared_methods};
+use blockraft_test_support::wait_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const TAGS: [&str; 4] = ["earliest", "latest", "safe", "finalized"];
+const BLOCK_TAGS: [&str; 4] = ["earliest", "latest", "safe", "finalized"];
 /// The methods that only `blockraft anvil` serves.
-const ANVIL_ONLY: [&str; 7] = [
+const ANVIL_ONLY_METHODS: [&str; 7] = [
     "debug_accountInfoAt",
     "debug_getRawTransactions",
     "eth_callBundle",
@@ -21,7 +21,7 @@ const ANVIL_ONLY: [&str; 7] = [
     "trace_blockOpcodeGas",
 ];
 /// The methods for which `pending` is `latest`, as `docs/use/blocks.md` says.
-const PENDING_IS_LATEST: [&str; 5] =
+const PENDING_AS_LATEST_METHODS: [&str; 5] =
     ["eth_callBundle", "eth_feeHistory", "eth_getAccount", "eth_getProof", "eth_simulateV1"];
 /// The fields that a block gets only when it is sealed, and those that only anvil adds.
 const SEALED_FIELDS: &str = "hash blockHash blockNumber blockTimestamp transactionIndex \
@@ -29,53 +29,53 @@ const SEALED_FIELDS: &str = "hash blockHash blockNumber blockTimestamp transacti
     totalDifficulty blobGasPrice";
 
 /// The result of an RPC call, or its error message.
-type Outcome = Result<Value, String>;
+type RpcOutcome = Result<Value, String>;
 
 /// The outcomes of all methods that take a tag, while `parent` is the head.
 struct PendingOutcomes {
     parent: Value,
-    pending: Vec<Outcome>,
-    latest: Vec<Outcome>,
+    pending: Vec<RpcOutcome>,
+    latest: Vec<RpcOutcome>,
     /// The outcomes for the block that `pending` should describe.
-    next: Vec<Outcome>,
+    next: Vec<RpcOutcome>,
 }
 
 /// A chain whose block 1 deploys a counter. Each later block calls it, so no two are alike.
-struct Chain {
-    node: Node,
+struct CounterChain {
+    node: RunningNode,
     home: TempDir,
     counter: Value,
     /// A signed transaction that calls the counter, from an account that sends nothing else.
-    signed: Value,
+    signed_call: Value,
     is_anvil: bool,
 }
 
-impl Chain {
+impl CounterChain {
     fn start(command: &str) -> Self {
         let home = tempfile::tempdir().unwrap();
-        let node = Node::start(home.path(), &format!("{command} --hardfork amsterdam"));
-        let counter = node.deploy(COUNTER);
-        let request = json!({ "from": node.call("eth_accounts", json!([]))[2], "to": counter, "gas": "0x80000", "gasPrice": hex(1 << 34) });
-        let signed = node.call("eth_signTransaction", json!([request]));
-        let signed = signed.get("raw").unwrap_or(&signed).clone();
-        let chain = Self { node, home, counter, signed, is_anvil: command == "anvil" };
-        (0..3).for_each(|_| chain.count(&chain.node));
+        let node = RunningNode::start(home.path(), &format!("{command} --hardfork amsterdam"));
+        let counter = node.deploy(COUNTER_CODE);
+        let request = json!({ "from": node.call("eth_accounts", json!([]))[2], "to": counter, "gas": "0x80000", "gasPrice": hex_quantity(1 << 34) });
+        let signed_call = node.call("eth_signTransaction", json!([request]));
+        let signed_call = signed_call.get("raw").unwrap_or(&signed_call).clone();
+        let chain = Self { node, home, counter, signed_call, is_anvil: command == "anvil" };
+        (0..3).for_each(|_| chain.increment_counter(&chain.node));
         chain
     }
 
-    fn count(&self, node: &Node) {
+    fn increment_counter(&self, node: &RunningNode) {
         node.transact(&json!({ "to": self.counter, "value": "0x1" }));
     }
 
-    fn methods(&self) -> impl Iterator<Item = DeclaredMethod> {
+    fn methods_with_block_param(&self) -> impl Iterator<Item = DeclaredMethod> {
         declared_methods().filter(|method| {
-            method.declaration.block != BlockParam::None
-                && (self.is_anvil || !ANVIL_ONLY.contains(&method.name))
+            method.declaration.block_param != BlockParamLocation::None
+                && (self.is_anvil || !ANVIL_ONLY_METHODS.contains(&method.name))
         })
     }
 
     /// Returns the parameters of a method, with `block` at the position given by its declaration.
-    fn params(&self, method: &DeclaredMethod, block: Value) -> Value {
+    fn params_at_block(&self, method: &DeclaredMethod, block: Value) -> Value {
         let counter = &self.counter;
         let call = json!({ "to": self.counter, "gas": "0x80000" });
         let tracer = json!({ "tracer": "callTracer" });
@@ -98,10 +98,10 @@ impl Chain {
             "debug_traceCall" => json!([call, null, tracer]),
             "trace_call" => json!([call, ["trace"], null]),
             "trace_callMany" => json!([[[call, ["trace"]]], null]),
-            "trace_rawTransaction" => json!([self.signed, ["trace"], null]),
+            "trace_rawTransaction" => json!([self.signed_call, ["trace"], null]),
             "eth_callMany" => json!([bundles, {}]),
             "debug_traceCallMany" => json!([bundles, {}, tracer]),
-            "eth_callBundle" => json!([{ "txs": [self.signed], "blockNumber": "0x99" }]),
+            "eth_callBundle" => json!([{ "txs": [self.signed_call], "blockNumber": "0x99" }]),
             "eth_simulateV1" => json!([{ "blockStateCalls": [{ "calls": [call] }] }, null]),
             "eth_feeHistory" => json!(["0x1", null, [50]]),
             "eth_getLogs" | "eth_newFilter" | "trace_filter" => json!([{}]),
@@ -115,7 +115,7 @@ impl Chain {
             "ots_getBlockTransactions" => json!([null, 0, 9]),
             "testing_buildBlockV1" => {
                 let attributes = json!({
-                    "timestamp": hex(1 << 33), "prevRandao": B256::ZERO, "suggestedFeeRecipient": ALICE,
+                    "timestamp": hex_quantity(1 << 33), "prevRandao": B256::ZERO, "suggestedFeeRecipient": ALICE,
                     "withdrawals": [], "parentBeaconBlockRoot": B256::ZERO, "slotNumber": "0x999",
                 });
                 json!([null, attributes, []])
@@ -123,11 +123,11 @@ impl Chain {
             name if name.ends_with("AndIndex") => json!([null, "0x0"]),
             _ => json!([null]),
         };
-        match method.declaration.block {
-            BlockParam::None => unreachable!("{} names a block", method.name),
-            BlockParam::At(index) => params[index] = block,
-            BlockParam::Field(index, key) => params[index][key] = block,
-            BlockParam::Range(index) => {
+        match method.declaration.block_param {
+            BlockParamLocation::None => unreachable!("{} names a block", method.name),
+            BlockParamLocation::Index(index) => params[index] = block,
+            BlockParamLocation::Field(index, key) => params[index][key] = block,
+            BlockParamLocation::Range(index) => {
                 params[index] = json!({ "fromBlock": block, "toBlock": block })
             }
         }
@@ -135,8 +135,8 @@ impl Chain {
     }
 
     /// Calls a method at `block`. For `eth_newFilter`, returns the logs of the new filter.
-    fn ask(&self, node: &Node, method: &DeclaredMethod, block: Value) -> Outcome {
-        let result = node.try_call(method.name, self.params(method, block))?;
+    fn query(&self, node: &RunningNode, method: &DeclaredMethod, block: Value) -> RpcOutcome {
+        let result = node.try_call(method.name, self.params_at_block(method, block))?;
         if method.name == "eth_newFilter" {
             return node.try_call("eth_getFilterLogs", json!([result]));
         }
@@ -144,43 +144,46 @@ impl Chain {
     }
 
     /// Returns the outcome of each method that takes a tag.
-    fn ask_all(&self, node: &Node, tag: &str) -> Vec<Outcome> {
-        let methods = self.methods().filter(takes_number);
-        methods.map(|method| self.ask(node, &method, tag.into())).collect()
+    fn query_all(&self, node: &RunningNode, tag: &str) -> Vec<RpcOutcome> {
+        let methods = self.methods_with_block_param().filter(takes_block_number);
+        methods.map(|method| self.query(node, &method, tag.into())).collect()
     }
 
     /// Adds a transaction to the pool, and compares `pending` with the block that then includes it.
     /// Returns the mismatches.
     fn check_pending(
         &self,
-        node: &Node,
-        is_exempt: impl Fn(&DeclaredMethod, &Outcome) -> bool,
+        node: &RunningNode,
+        is_exempt: impl Fn(&DeclaredMethod, &RpcOutcome) -> bool,
     ) -> Vec<String> {
-        let number = node.head() + 1;
+        let number = node.head_number() + 1;
         let parent = node.block("latest");
         node.call("evm_setAutomine", json!([false]));
         node.call("evm_setNextBlockTimestamp", json!([(1 << 32) + number]));
         let request = json!({ "from": ALICE, "to": self.counter, "value": "0x1" });
         node.call("eth_sendTransaction", json!([request]));
-        let pending = self.ask_all(node, "pending");
-        let latest = self.ask_all(node, "latest");
+        let pending = self.query_all(node, "pending");
+        let latest = self.query_all(node, "latest");
         node.call("evm_mine", json!([]));
-        let next = self.ask_all(node, &hex(number));
+        let next = self.query_all(node, &hex_quantity(number));
         self.compare_pending(&PendingOutcomes { parent, pending, latest, next }, is_exempt)
     }
 
     fn compare_pending(
         &self,
         outcomes: &PendingOutcomes,
-        is_exempt: impl Fn(&DeclaredMethod, &Outcome) -> bool,
+        is_exempt: impl Fn(&DeclaredMethod, &RpcOutcome) -> bool,
     ) -> Vec<String> {
         let PendingOutcomes { parent, pending, latest, next } = outcomes;
         let mut failures = Vec::new();
-        for (index, method) in self.methods().filter(takes_number).enumerate() {
+        for (index, method) in
+            self.methods_with_block_param().filter(takes_block_number).enumerate()
+        {
             let got = &pending[index];
             let name = method.name;
             let is_log_range = name == "eth_getLogs" || name == "eth_newFilter";
-            let is_latest = PENDING_IS_LATEST.contains(&name) || (self.is_anvil && is_log_range);
+            let is_latest =
+                PENDING_AS_LATEST_METHODS.contains(&name) || (self.is_anvil && is_log_range);
             let expected = if is_latest { &latest[index] } else { &next[index] };
             let is_correct = if is_latest {
                 got.is_ok() && got == expected
@@ -191,66 +194,68 @@ impl Chain {
                 let parent = &parent["hash"].as_str().unwrap()[2..];
                 got.as_ref().is_ok_and(|rlp| rlp.to_string().contains(parent))
             } else {
-                is_similar(got, expected) || fails_with(got, &["pending block has no state root"])
+                is_equal_except_sealed_fields(got, expected)
+                    || fails_with(got, &["pending block has no state root"])
             };
             if !is_correct && !is_exempt(&method, got) {
                 let [got, expected] =
                     [got, expected].map(|it| it.clone().map(|it| without_sealed_fields(&it)));
                 let place = format!("after {} (anvil: {})", parent["number"], self.is_anvil);
-                failures.push(format!("{name} {place}: {}", difference(&got, &expected)));
+                failures.push(format!("{name} {place}: {}", describe_difference(&got, &expected)));
             }
         }
         failures
     }
 
     /// Compares `pending` on a follower, whose pool is empty, with `pending` on its idle upstream.
-    fn check_follower_pending(&self, follower: &Node) -> Vec<String> {
+    fn check_follower_pending(&self, follower: &RunningNode) -> Vec<String> {
         // Each node takes the time from its own clock.
-        let without_times = |outcomes: Vec<Outcome>| -> Vec<Outcome> {
+        let without_times = |outcomes: Vec<RpcOutcome>| -> Vec<RpcOutcome> {
             let strip = |value| without_fields(&value, "timestamp");
             outcomes.into_iter().map(|outcome| outcome.map(strip)).collect()
         };
         let outcomes = PendingOutcomes {
             parent: self.node.block("latest"),
-            pending: without_times(self.ask_all(follower, "pending")),
-            latest: without_times(self.ask_all(&self.node, "latest")),
-            next: without_times(self.ask_all(&self.node, "pending")),
+            pending: without_times(self.query_all(follower, "pending")),
+            latest: without_times(self.query_all(&self.node, "latest")),
+            next: without_times(self.query_all(&self.node, "pending")),
         };
-        self.compare_pending(&outcomes, |_, got| is_test_method(got))
+        self.compare_pending(&outcomes, |_, got| is_missing_test_method(got))
     }
 
     /// Queries block `number` on `node` by every identifier (number, tags, hash), and compares each
     /// outcome with that of the first identifier on `source`. Returns the mismatches.
-    fn compare(
+    fn compare_block_ids(
         &self,
-        node: &Node,
-        source: &Node,
+        node: &RunningNode,
+        source: &RunningNode,
         number: u64,
-        is_acceptable: impl Fn(&DeclaredMethod, &Outcome, &Outcome) -> bool,
+        is_acceptable: impl Fn(&DeclaredMethod, &RpcOutcome, &RpcOutcome) -> bool,
     ) -> Vec<String> {
-        let tags = TAGS.into_iter().filter(|tag| node.block(tag)["number"] == hex(number));
+        let tags =
+            BLOCK_TAGS.into_iter().filter(|tag| node.block(tag)["number"] == hex_quantity(number));
         let tags: Vec<Value> = tags.map(Value::from).collect();
-        let hash = source.block(&hex(number))["hash"].take();
+        let hash = source.block(&hex_quantity(number))["hash"].take();
         let mut failures = Vec::new();
-        for method in self.methods() {
+        for method in self.methods_with_block_param() {
             let mut block_ids = Vec::new();
-            if method.declaration.fork == ForkRoute::EncodedBlock {
+            if method.declaration.fork_route == ForkRoute::EncodedBlock {
                 block_ids.push(source.call("debug_getRawBlock", json!([hash])));
             } else {
-                if takes_number(&method) {
-                    block_ids.push(hex(number).into());
+                if takes_block_number(&method) {
+                    block_ids.push(hex_quantity(number).into());
                     block_ids.extend(tags.clone());
                 }
-                block_ids.extend(takes_hash(&method).then(|| hash.clone()));
+                block_ids.extend(takes_block_hash(&method).then(|| hash.clone()));
             }
-            let expected = self.ask(source, &method, block_ids[0].clone());
+            let expected = self.query(source, &method, block_ids[0].clone());
             for block_id in block_ids {
-                let outcome = self.ask(node, &method, block_id.clone());
+                let outcome = self.query(node, &method, block_id.clone());
                 if !is_acceptable(&method, &outcome, &expected) {
                     failures.push(format!(
                         "{} at {number} as {block_id:.12}: {}",
                         method.name,
-                        difference(&outcome, &expected)
+                        describe_difference(&outcome, &expected)
                     ));
                 }
             }
@@ -259,22 +264,22 @@ impl Chain {
     }
 }
 
-fn takes_number(method: &DeclaredMethod) -> bool {
+fn takes_block_number(method: &DeclaredMethod) -> bool {
     let by_hash = ["debug_intermediateRoots", "debug_storageRangeAt", "testing_buildBlockV1"];
     !method.name.contains("Hash")
         && !by_hash.contains(&method.name)
-        && method.declaration.fork != ForkRoute::EncodedBlock
+        && method.declaration.fork_route != ForkRoute::EncodedBlock
 }
 
-fn takes_hash(method: &DeclaredMethod) -> bool {
+fn takes_block_hash(method: &DeclaredMethod) -> bool {
     let by_number = ["eth_feeHistory", "ots_getBlockDetails", "ots_getBlockTransactions"];
     !method.name.contains("Number")
         && !by_number.contains(&method.name)
-        && !matches!(method.declaration.block, BlockParam::Range(_))
+        && !matches!(method.declaration.block_param, BlockParamLocation::Range(_))
 }
 
 /// Returns the texts of two outcomes around their first difference.
-fn difference(got: &Outcome, expected: &Outcome) -> String {
+fn describe_difference(got: &RpcOutcome, expected: &RpcOutcome) -> String {
     let texts = [got, expected].map(|it| it.as_ref().map_or_else(Clone::clone, Value::to_string));
     let common = texts[0].bytes().zip(texts[1].bytes()).take_while(|(a, b)| a == b).count();
     let [got, expected] = texts
@@ -298,33 +303,33 @@ fn without_fields(value: &Value, names: &str) -> Value {
     }
 }
 
-fn is_test_method(outcome: &Outcome) -> bool {
+fn is_missing_test_method(outcome: &RpcOutcome) -> bool {
     fails_with(outcome, &["tenderly_simulateTransaction does not exist"])
 }
 
-fn is_similar(first: &Outcome, second: &Outcome) -> bool {
+fn is_equal_except_sealed_fields(first: &RpcOutcome, second: &RpcOutcome) -> bool {
     matches!((first, second), (Ok(a), Ok(b)) if without_sealed_fields(a) == without_sealed_fields(b))
 }
 
-fn fails_with(outcome: &Outcome, texts: &[&str]) -> bool {
+fn fails_with(outcome: &RpcOutcome, texts: &[&str]) -> bool {
     outcome.as_ref().is_err_and(|error| texts.iter().any(|text| error.contains(text)))
 }
 
-fn is_same_result(_: &DeclaredMethod, got: &Outcome, expected: &Outcome) -> bool {
+fn is_same_result(_: &DeclaredMethod, got: &RpcOutcome, expected: &RpcOutcome) -> bool {
     got.is_ok() && got == expected
 }
 
 #[test]
 fn number_hash_and_tags_name_the_same_block_in_every_method() {
     for command in ["dev --datadir data", "anvil"] {
-        let chain = Chain::start(command);
+        let chain = CounterChain::start(command);
         let node = &chain.node;
-        let mut failures = chain.compare(node, node, 0, |_, got, expected| {
+        let mut failures = chain.compare_block_ids(node, node, 0, |_, got, expected| {
             // The genesis has no transactions to run, so some methods fail there.
             got == expected
         });
         for number in [3, 4] {
-            failures.extend(chain.compare(node, node, number, is_same_result));
+            failures.extend(chain.compare_block_ids(node, node, number, is_same_result));
         }
         assert_no_failures(&failures);
     }
@@ -333,7 +338,7 @@ fn number_hash_and_tags_name_the_same_block_in_every_method() {
 #[test]
 fn pending_names_the_next_block_in_every_method() {
     for command in ["dev --datadir data", "anvil"] {
-        let chain = Chain::start(command);
+        let chain = CounterChain::start(command);
         assert_no_failures(&chain.check_pending(&chain.node, |_, _| false));
     }
 }
@@ -341,18 +346,19 @@ fn pending_names_the_next_block_in_every_method() {
 #[test]
 fn pending_names_the_next_block_on_a_fork() {
     for (upstream, command) in [("dev --datadir data", "dev --datadir fork"), ("anvil", "anvil")] {
-        let chain = Chain::start(upstream);
+        let chain = CounterChain::start(upstream);
         let command_line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
-        let fork = Node::start(chain.home.path(), &command_line);
-        let is_documented = |method: &DeclaredMethod, got: &Outcome| match method.declaration.fork {
-            ForkRoute::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
-            ForkRoute::Listing => fails_with(got, &["a fork cannot list"]),
-            _ => false,
-        };
+        let fork = RunningNode::start(chain.home.path(), &command_line);
+        let is_documented =
+            |method: &DeclaredMethod, got: &RpcOutcome| match method.declaration.fork_route {
+                ForkRoute::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
+                ForkRoute::StateEnumeration => fails_with(got, &["a fork cannot list"]),
+                _ => false,
+            };
         // The head is first the forked block, and then a block above it.
         for head in [3, 4] {
-            assert_eq!(fork.head(), head);
-            for from in (2..=head).map(hex) {
+            assert_eq!(fork.head_number(), head);
+            for from in (2..=head).map(hex_quantity) {
                 for method in ["eth_getLogs", "trace_filter"] {
                     let range =
                         |to| fork.call(method, json!([{ "fromBlock": from, "toBlock": to }]));
@@ -366,37 +372,38 @@ fn pending_names_the_next_block_on_a_fork() {
 
 #[test]
 fn pending_names_the_next_block_on_a_pruned_node() {
-    let mut chain = Chain::start("dev --datadir data");
+    let mut chain = CounterChain::start("dev --datadir data");
     // Only blocks in a segment are pruned.
     chain.node.process.stop("TERM");
-    run(&chain.home.path().join("data"), &["db", "compact"]).unwrap();
-    chain.node = Node::start(chain.home.path(), "dev --datadir data --blocks 2");
-    until("the first blocks are pruned", || {
+    run_on_datadir(&chain.home.path().join("data"), &["db", "compact"]).unwrap();
+    chain.node = RunningNode::start(chain.home.path(), "dev --datadir data --blocks 2");
+    wait_until("the first blocks are pruned", || {
         chain.node.call("anvil_mine", json!([20]));
-        (quantity(&chain.node.block("earliest")["number"]) > 3).then_some(())
+        (parse_quantity(&chain.node.block("earliest")["number"]) > 3).then_some(())
     });
-    chain.count(&chain.node);
+    chain.increment_counter(&chain.node);
     assert_no_failures(&chain.check_pending(&chain.node, |_, _| false));
 }
 
 #[test]
 fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() {
     for (upstream, command) in [("dev --datadir data", "dev --datadir fork"), ("anvil", "anvil")] {
-        let chain = Chain::start(upstream);
+        let chain = CounterChain::start(upstream);
         let command_line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
-        let fork = Node::start(chain.home.path(), &command_line);
+        let fork = RunningNode::start(chain.home.path(), &command_line);
         // Otterscan's results are composed from other methods, and agree in the common fields.
-        let agrees = |method: &DeclaredMethod, got: &Outcome, expected: &Outcome| {
-            let is_composed = matches!(method.declaration.fork, ForkRoute::ExplorerBlock(_));
-            is_same_result(method, got, expected) || (is_composed && is_similar(got, expected))
+        let agrees = |method: &DeclaredMethod, got: &RpcOutcome, expected: &RpcOutcome| {
+            let is_composed = matches!(method.declaration.fork_route, ForkRoute::OtterscanBlock(_));
+            is_same_result(method, got, expected)
+                || (is_composed && is_equal_except_sealed_fields(got, expected))
         };
-        let mut failures = chain.compare(&fork, &chain.node, 2, agrees);
-        failures.extend(chain.compare(&fork, &chain.node, 3, |method, got, expected| {
+        let mut failures = chain.compare_block_ids(&fork, &chain.node, 2, agrees);
+        failures.extend(chain.compare_block_ids(&fork, &chain.node, 3, |method, got, expected| {
             match method.name {
                 // The result has a state root, which is not Ethereum's on a fork.
-                "eth_simulateV1" => is_similar(got, expected),
+                "eth_simulateV1" => is_equal_except_sealed_fields(got, expected),
                 "testing_buildBlockV1" => got.is_ok(),
-                _ if method.declaration.fork == ForkRoute::Listing => {
+                _ if method.declaration.fork_route == ForkRoute::StateEnumeration => {
                     fails_with(got, &["a fork cannot list"])
                 }
                 _ => agrees(method, got, expected),
@@ -409,11 +416,11 @@ fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() 
         let pending = json!([{ "fromBlock": "pending", "toBlock": "pending" }]);
         assert_eq!(fork.call("trace_filter", pending), json!([]), "the pool is empty");
 
-        chain.count(&fork);
-        failures.extend(chain.compare(&fork, &fork, 4, |method, got, expected| {
-            match method.declaration.fork {
+        chain.increment_counter(&fork);
+        failures.extend(chain.compare_block_ids(&fork, &fork, 4, |method, got, expected| {
+            match method.declaration.fork_route {
                 ForkRoute::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
-                ForkRoute::Listing => fails_with(got, &["a fork cannot list"]),
+                ForkRoute::StateEnumeration => fails_with(got, &["a fork cannot list"]),
                 _ => is_same_result(method, got, expected),
             }
         }));
@@ -423,7 +430,7 @@ fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() 
 
 #[test]
 fn follower_responds_as_its_upstream_or_reports_what_it_has_pruned() {
-    let chain = Chain::start("dev --datadir data");
+    let chain = CounterChain::start("dev --datadir data");
     let upstream = &chain.node;
     let home = chain.home.path();
     let follow = |flags: &str| {
@@ -431,32 +438,34 @@ fn follower_responds_as_its_upstream_or_reports_what_it_has_pruned() {
             "node --datadir copy --genesis data/genesis.json --follow {} {flags}",
             upstream.url
         );
-        let follower = Node::start(home, &command_line);
-        until("the follower has the head", || (follower.head() == upstream.head()).then_some(()));
+        let follower = RunningNode::start(home, &command_line);
+        wait_until("the follower has the head", || {
+            (follower.head_number() == upstream.head_number()).then_some(())
+        });
         follower
     };
-    let agrees = |method: &DeclaredMethod, got: &Outcome, expected: &Outcome| {
-        is_same_result(method, got, expected) || is_test_method(got)
+    let agrees = |method: &DeclaredMethod, got: &RpcOutcome, expected: &RpcOutcome| {
+        is_same_result(method, got, expected) || is_missing_test_method(got)
     };
     let mut follower = follow("");
-    let mut failures = chain.compare(&follower, upstream, 3, agrees);
-    failures.extend(chain.compare(&follower, upstream, 4, agrees));
+    let mut failures = chain.compare_block_ids(&follower, upstream, 3, agrees);
+    failures.extend(chain.compare_block_ids(&follower, upstream, 4, agrees));
     failures.extend(chain.check_follower_pending(&follower));
 
     // Only blocks in a segment are pruned.
     follower.process.stop("TERM");
-    run(&home.join("copy"), &["db", "compact"]).unwrap();
+    run_on_datadir(&home.join("copy"), &["db", "compact"]).unwrap();
     let pruned = follow("--blocks 2");
-    until("the first blocks are pruned", || {
+    wait_until("the first blocks are pruned", || {
         upstream.call("anvil_mine", json!([20]));
-        (quantity(&pruned.block("earliest")["number"]) > 3).then_some(())
+        (parse_quantity(&pruned.block("earliest")["number"]) > 3).then_some(())
     });
-    chain.count(upstream);
-    let head = upstream.head();
-    until("the follower has the head", || (pruned.head() == head).then_some(()));
-    failures.extend(chain.compare(&pruned, upstream, head, agrees));
+    chain.increment_counter(upstream);
+    let head = upstream.head_number();
+    wait_until("the follower has the head", || (pruned.head_number() == head).then_some(()));
+    failures.extend(chain.compare_block_ids(&pruned, upstream, head, agrees));
     failures.extend(chain.check_follower_pending(&pruned));
-    failures.extend(chain.compare(&pruned, upstream, 3, |_, got, expected| {
+    failures.extend(chain.compare_block_ids(&pruned, upstream, 3, |_, got, expected| {
         // Recent headers outlast their blocks, and the hashes of older ones are not retained.
         let errors = ["pruned history unavailable", "is not available", "not found"];
         got == expected || *got == Ok(Value::Null) || fails_with(got, &errors)
@@ -464,7 +473,7 @@ fn follower_responds_as_its_upstream_or_reports_what_it_has_pruned() {
     // Only the nonce reflects the upstream's pool.
     upstream.call("evm_setAutomine", json!([false]));
     upstream.call("eth_sendTransaction", json!([{ "from": ALICE, "to": ALICE }]));
-    let nonce = |tag| quantity(&pruned.call("eth_getTransactionCount", json!([ALICE, tag])));
+    let nonce = |tag| parse_quantity(&pruned.call("eth_getTransactionCount", json!([ALICE, tag])));
     assert_eq!(nonce("pending"), nonce("latest") + 1);
     assert_no_failures(&failures);
 }

@@ -1,42 +1,53 @@
 //! Tests that all methods that execute a call agree with each other, and with mining the call.
 
-use super::harness::{ALICE, BOB, COUNTER, Node, assert_no_failures, hex, init_code, merged};
-use crate::cluster::harness::{blockraft, quantity};
+use super::harness::{
+    ALICE, BOB, COUNTER_CODE, RunningNode, assert_no_failures, hex_quantity, init_code,
+    merge_objects,
+};
+use crate::cluster::harness::{blockraft_command, parse_quantity};
 use alloy_eips::eip7702::Authorization;
 use alloy_primitives::{B256, U256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_rpc::{BlockParam, declared_methods};
+use blockraft_rpc::{BlockParamLocation, declared_methods};
 use serde_json::{Value, json};
 use std::fs;
 
 /// An account whose code is overridden in calls, and set before mining.
-const OVERRIDDEN: &str = "0x00000000000000000000000000000000000c0de1";
+const OVERRIDDEN_ACCOUNT: &str = "0x00000000000000000000000000000000000c0de1";
 /// Bytecode that returns `BLOBHASH(0) + GASPRICE + TIMESTAMP + NUMBER + BASEFEE`.
-const ENVIRONMENT: &str = "0x6000493a0142014301480160005260206000f3";
+const ENVIRONMENT_SUM_CODE: &str = "0x6000493a0142014301480160005260206000f3";
 const BLOB_HASH: &str = "0x01000000000000000000000000000000000000000000000000000000000000aa";
 
 /// The parts of a call's outcome that a method reports.
 #[derive(Debug)]
-struct Outcome {
+struct CallOutcome {
     is_success: bool,
     output: Option<Value>,
     gas_used: Option<u64>,
     gas_estimate: Option<u64>,
     /// The response, with any error message.
-    text: String,
+    response_text: String,
 }
 
 /// Returns the methods that run a transaction request at a block.
 fn call_methods() -> Vec<&'static str> {
-    let takes_request =
-        |types: &str| types.contains("TransactionArgs") || types.contains("simulate::Payload");
-    let methods = declared_methods().filter(|it| it.declaration.block != BlockParam::None);
+    let takes_request = |types: &str| {
+        types.contains("TransactionArgs") || types.contains("simulate::SimulatePayload")
+    };
+    let methods =
+        declared_methods().filter(|it| it.declaration.block_param != BlockParamLocation::None);
     methods.filter(|it| takes_request(it.params_type)).map(|it| it.name).collect()
 }
 
 /// Runs a call on the pending block. Returns `None` if the method cannot take the overrides.
-fn run(node: &Node, method: &str, call: &Value, state: &Value, block: &Value) -> Option<Outcome> {
+fn run_call(
+    node: &RunningNode,
+    method: &str,
+    call: &Value,
+    state: &Value,
+    block: &Value,
+) -> Option<CallOutcome> {
     let tracing =
         json!({ "tracer": "callTracer", "stateOverrides": state, "blockOverrides": block });
     let bundles = json!([{ "transactions": [call], "blockOverride": block }]);
@@ -64,13 +75,13 @@ fn run(node: &Node, method: &str, call: &Value, state: &Value, block: &Value) ->
     };
     let result = match node.try_call(method, params) {
         Ok(result) => result.pointer(pointer).unwrap().clone(),
-        Err(text) => {
-            return Some(Outcome {
+        Err(response_text) => {
+            return Some(CallOutcome {
                 is_success: false,
                 output: None,
                 gas_used: None,
                 gas_estimate: None,
-                text,
+                response_text,
             });
         }
     };
@@ -81,16 +92,23 @@ fn run(node: &Node, method: &str, call: &Value, state: &Value, block: &Value) ->
         _ => result.get("returnData").or_else(|| result.get("output")),
     };
     // An access list changes the gas.
-    let gas_used = result.get("gasUsed").filter(|_| method != "eth_createAccessList").map(quantity);
+    let gas_used =
+        result.get("gasUsed").filter(|_| method != "eth_createAccessList").map(parse_quantity);
     let output = output.filter(|_| is_success).cloned();
-    let gas_estimate = (method == "eth_estimateGas").then(|| quantity(&result));
-    Some(Outcome { is_success, output, gas_used, gas_estimate, text: result.to_string() })
+    let gas_estimate = (method == "eth_estimateGas").then(|| parse_quantity(&result));
+    Some(CallOutcome {
+        is_success,
+        output,
+        gas_used,
+        gas_estimate,
+        response_text: result.to_string(),
+    })
 }
 
-/// Returns the request fields of each test call, with the code that it needs at [`OVERRIDDEN`], if
-/// any.
-fn scenarios(node: &Node) -> Vec<(Value, Option<&'static str>)> {
-    let counter = node.deploy(COUNTER);
+/// Returns the request fields of each test call, with the code that it needs at
+/// [`OVERRIDDEN_ACCOUNT`], if any.
+fn call_scenarios(node: &RunningNode) -> Vec<(Value, Option<&'static str>)> {
+    let counter = node.deploy(COUNTER_CODE);
     let authority = PrivateKeySigner::from_bytes(&B256::repeat_byte(7)).unwrap();
     let authorization = Authorization {
         chain_id: U256::ZERO,
@@ -105,20 +123,20 @@ fn scenarios(node: &Node) -> Vec<(Value, Option<&'static str>)> {
         (json!({ "to": counter }), None),
         (json!({ "to": counter, "accessList": access_list }), None),
         (
-            json!({ "to": counter, "gasPrice": hex(1 << 34), "maxFeePerGas": null, "maxPriorityFeePerGas": null }),
+            json!({ "to": counter, "gasPrice": hex_quantity(1 << 34), "maxFeePerGas": null, "maxPriorityFeePerGas": null }),
             None,
         ),
-        (json!({ "data": init_code(COUNTER) }), None),
+        (json!({ "data": init_code(COUNTER_CODE) }), None),
         (json!({ "data": "0x60006000fd" }), None),
         (json!({ "data": "0x0c" }), None),
         (
             json!({ "to": authority.address(), "authorizationList": [authorization.into_signed(signature)] }),
             None,
         ),
-        (json!({ "to": OVERRIDDEN }), Some(ENVIRONMENT)),
+        (json!({ "to": OVERRIDDEN_ACCOUNT }), Some(ENVIRONMENT_SUM_CODE)),
         (
-            json!({ "to": OVERRIDDEN, "blobVersionedHashes": [BLOB_HASH], "maxFeePerBlobGas": "0x9" }),
-            Some(ENVIRONMENT),
+            json!({ "to": OVERRIDDEN_ACCOUNT, "blobVersionedHashes": [BLOB_HASH], "maxFeePerBlobGas": "0x9" }),
+            Some(ENVIRONMENT_SUM_CODE),
         ),
     ]
 }
@@ -129,29 +147,29 @@ fn every_way_to_run_a_call_agrees_with_mining_it() {
     for command in ["dev --datadir data", "anvil"] {
         for hardfork in ["osaka", "amsterdam"] {
             let home = tempfile::tempdir().unwrap();
-            let node = Node::start(home.path(), &format!("{command} --hardfork {hardfork}"));
-            let common = json!({ "from": ALICE, "gas": hex(900_000), "maxFeePerGas": hex(1 << 34), "maxPriorityFeePerGas": "0x7" });
-            for (time, (fields, code)) in (1u64 << 32..).step_by(99).zip(scenarios(&node)) {
+            let node = RunningNode::start(home.path(), &format!("{command} --hardfork {hardfork}"));
+            let common = json!({ "from": ALICE, "gas": hex_quantity(900_000), "maxFeePerGas": hex_quantity(1 << 34), "maxPriorityFeePerGas": "0x7" });
+            for (time, (fields, code)) in (1u64 << 32..).step_by(99).zip(call_scenarios(&node)) {
                 // Only anvil mines a blob transaction without its blobs.
                 if command != "anvil" && fields.get("blobVersionedHashes").is_some() {
                     continue;
                 }
                 node.call("evm_setNextBlockTimestamp", json!([time]));
-                let call = merged(&common, &fields);
-                let state = json!(code.map(|code| json!({ OVERRIDDEN: { "code": code } })));
+                let call = merge_objects(&common, &fields);
+                let state = json!(code.map(|code| json!({ OVERRIDDEN_ACCOUNT: { "code": code } })));
                 let outcomes: Vec<_> = call_methods()
                     .into_iter()
                     .filter_map(|method| {
-                        Some((method, run(&node, method, &call, &state, &Value::Null)?))
+                        Some((method, run_call(&node, method, &call, &state, &Value::Null)?))
                     })
                     .collect();
                 if let Some(code) = code {
-                    node.call("anvil_setCode", json!([OVERRIDDEN, code]));
+                    node.call("anvil_setCode", json!([OVERRIDDEN_ACCOUNT, code]));
                 }
                 let hash = node.call("eth_sendUnsignedTransaction", json!([call]));
-                let receipt = node.receipt(&hash);
+                let receipt = node.wait_for_receipt(&hash);
                 let trace = node.call("trace_replayTransaction", json!([hash, ["trace"]]));
-                let gas_used = quantity(&receipt["gasUsed"]);
+                let gas_used = parse_quantity(&receipt["gasUsed"]);
                 for (method, outcome) in outcomes {
                     if outcome.is_success != (receipt["status"] == "0x1")
                         || outcome.output.as_ref().is_some_and(|output| *output != trace["output"])
@@ -173,7 +191,7 @@ fn every_way_to_run_a_call_agrees_with_mining_it() {
 #[test]
 fn every_way_to_run_a_call_refuses_fields_that_it_cannot_obey() {
     let home = tempfile::tempdir().unwrap();
-    let node = Node::start(home.path(), "dev --datadir data");
+    let node = RunningNode::start(home.path(), "dev --datadir data");
     let common = json!({ "from": ALICE, "to": BOB, "unknownKey": [{}] });
     let authorization = json!({ "chainId": "0x0", "address": BOB, "nonce": "0x0", "yParity": "0x0", "r": "0x1", "s": "0x1" });
     let mut failures = Vec::new();
@@ -184,8 +202,14 @@ fn every_way_to_run_a_call_refuses_fields_that_it_cannot_obey() {
         (json!({ "chainId": "0x7777" }), false),
         (json!({ "gas": "0x1" }), false),
         (json!({ "value": U256::MAX }), false),
-        (json!({ "gasPrice": hex(1 << 34), "maxFeePerGas": hex(1 << 34) }), false),
-        (json!({ "maxFeePerGas": hex(1 << 34), "maxPriorityFeePerGas": hex(1 << 35) }), false),
+        (
+            json!({ "gasPrice": hex_quantity(1 << 34), "maxFeePerGas": hex_quantity(1 << 34) }),
+            false,
+        ),
+        (
+            json!({ "maxFeePerGas": hex_quantity(1 << 34), "maxPriorityFeePerGas": hex_quantity(1 << 35) }),
+            false,
+        ),
         (json!({ "authorizationList": [] }), false),
         (json!({ "authorizationList": [authorization] }), true),
         (json!({ "authorizationList": [authorization], "to": null }), false),
@@ -197,10 +221,10 @@ fn every_way_to_run_a_call_refuses_fields_that_it_cannot_obey() {
             if method == "eth_estimateGas" && fields.get("gas").is_some() {
                 continue;
             }
-            let call = merged(&common, &fields);
-            let outcome = run(&node, method, &call, &Value::Null, &Value::Null).unwrap();
+            let call = merge_objects(&common, &fields);
+            let outcome = run_call(&node, method, &call, &Value::Null, &Value::Null).unwrap();
             if outcome.is_success != is_valid {
-                failures.push(format!("{method} {fields}: {:.100}", outcome.text));
+                failures.push(format!("{method} {fields}: {:.100}", outcome.response_text));
             }
         }
     }
@@ -212,31 +236,32 @@ fn every_way_to_run_a_call_follows_the_rules_at_its_time_and_names_a_missing_opc
     const OSAKA_TIME: u64 = 1 << 33;
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("genesis.json");
-    let mut command = blockraft(&["genesis", "--chain-id", "4711", "--hardfork", "osaka", "--out"]);
+    let mut command =
+        blockraft_command(&["genesis", "--chain-id", "4711", "--hardfork", "osaka", "--out"]);
     command.arg(&file).args(["--fund", &format!("{ALICE}=1000")]);
     assert!(command.output().unwrap().status.success());
     let mut genesis: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     genesis["config"]["osakaTime"] = json!(OSAKA_TIME);
     genesis["config"]["blockraft"]["development"] = json!(true);
     fs::write(&file, genesis.to_string()).unwrap();
-    let node = Node::start(home.path(), "dev --datadir data --genesis genesis.json");
+    let node = RunningNode::start(home.path(), "dev --datadir data --genesis genesis.json");
 
     // Runs CLZ, which Osaka introduces.
     let call = json!({ "data": "0x60011e" });
-    let later = json!({ "time": hex(OSAKA_TIME) });
+    let later = json!({ "time": hex_quantity(OSAKA_TIME) });
     // A call without prices pays nothing for its blobs either.
     let unpriced = json!({ "to": BOB, "blobVersionedHashes": [BLOB_HASH] });
     let none = Value::Null;
     for method in call_methods() {
-        let before = run(&node, method, &call, &none, &none).unwrap();
+        let before = run_call(&node, method, &call, &none, &none).unwrap();
         assert!(!before.is_success, "{method}: {before:?}");
         assert!(
-            !method.starts_with("eth_") || before.text.contains("invalid opcode: CLZ"),
+            !method.starts_with("eth_") || before.response_text.contains("invalid opcode: CLZ"),
             "{method}: {before:?}"
         );
-        let after = run(&node, method, &call, &none, &later);
+        let after = run_call(&node, method, &call, &none, &later);
         assert!(after.as_ref().is_none_or(|it| it.is_success), "{method}: {after:?}");
-        let with_blobs = run(&node, method, &unpriced, &none, &none).unwrap();
+        let with_blobs = run_call(&node, method, &unpriced, &none, &none).unwrap();
         assert!(with_blobs.is_success, "{method}: {with_blobs:?}");
     }
 }
@@ -246,13 +271,13 @@ fn deployment_with_much_state_gas_runs_everywhere_or_names_the_gas_limit() {
     let home = tempfile::tempdir().unwrap();
     // Deploys 40,000 bytes.
     let call = json!({ "from": ALICE, "data": "0x62009c406000f3" });
-    let dev = Node::start(home.path(), "dev --datadir data --hardfork amsterdam");
+    let dev = RunningNode::start(home.path(), "dev --datadir data --hardfork amsterdam");
     for method in call_methods() {
-        let outcome = run(&dev, method, &call, &Value::Null, &Value::Null).unwrap();
-        assert!(outcome.is_success, "{method}: {:.200}", outcome.text);
+        let outcome = run_call(&dev, method, &call, &Value::Null, &Value::Null).unwrap();
+        assert!(outcome.is_success, "{method}: {:.200}", outcome.response_text);
     }
-    let anvil = Node::start(home.path(), "anvil --hardfork amsterdam");
-    let with_gas = merged(&call, &json!({ "gas": hex(70_000_000) }));
+    let anvil = RunningNode::start(home.path(), "anvil --hardfork amsterdam");
+    let with_gas = merge_objects(&call, &json!({ "gas": hex_quantity(70_000_000) }));
     for (method, request) in [
         ("eth_estimateGas", &call),
         ("eth_sendTransaction", &call),
@@ -269,7 +294,7 @@ fn deployment_with_much_state_gas_runs_everywhere_or_names_the_gas_limit() {
 #[test]
 fn fee_history_weighs_tips_by_the_gas_of_receipts() {
     let home = tempfile::tempdir().unwrap();
-    let node = Node::start(home.path(), "dev --datadir data --hardfork amsterdam");
+    let node = RunningNode::start(home.path(), "dev --datadir data --hardfork amsterdam");
     node.call("evm_setAutomine", json!([false]));
     // The payments to new accounts have state gas, and the lowest tips.
     for (tip, to) in (1..).zip([
@@ -278,8 +303,7 @@ fn fee_history_weighs_tips_by_the_gas_of_receipts() {
         BOB.into(),
         BOB.into(),
     ]) {
-        let request =
-            json!({ "from": ALICE, "to": to, "value": "0x1", "maxPriorityFeePerGas": hex(tip) });
+        let request = json!({ "from": ALICE, "to": to, "value": "0x1", "maxPriorityFeePerGas": hex_quantity(tip) });
         node.call("eth_sendTransaction", json!([request]));
     }
     node.call("evm_mine", json!([]));
@@ -290,7 +314,7 @@ fn fee_history_weighs_tips_by_the_gas_of_receipts() {
 #[test]
 fn creation_that_cannot_pay_for_its_account_has_one_error_in_both_call_tracers() {
     let home = tempfile::tempdir().unwrap();
-    let node = Node::start(home.path(), "dev --datadir data --hardfork amsterdam");
+    let node = RunningNode::start(home.path(), "dev --datadir data --hardfork amsterdam");
     let hash = node.transact(&json!({ "data": "0x00", "gas": "0x8000" }))["transactionHash"].take();
     for tracer in ["callTracer", "erc7562Tracer"] {
         let frame = node.call("debug_traceTransaction", json!([hash, { "tracer": tracer }]));

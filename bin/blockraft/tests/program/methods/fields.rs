@@ -1,14 +1,16 @@
 //! Tests that every field of geth's transaction request is honoured or refused, singly and in
 //! pairs.
 
-use super::harness::{ALICE, BOB, COUNTER, Node, assert_no_failures, hex, merged};
+use super::harness::{
+    ALICE, BOB, COUNTER_CODE, RunningNode, assert_no_failures, hex_quantity, merge_objects,
+};
 use alloy_eips::eip4844::{BYTES_PER_BLOB, kzg_to_versioned_hash};
 use alloy_primitives::{B256, hex::decode};
 use serde_json::{Value, json};
 use std::fs;
 
 /// Returns the point at infinity, which is the KZG commitment and proof of a blob of zeros.
-fn infinity() -> String {
+fn point_at_infinity() -> String {
     format!("0xc0{}", "00".repeat(47))
 }
 
@@ -17,17 +19,17 @@ fn empty_blob() -> String {
 }
 
 fn empty_blob_hash() -> B256 {
-    kzg_to_versioned_hash(&decode(infinity()).unwrap())
+    kzg_to_versioned_hash(&decode(point_at_infinity()).unwrap())
 }
 
 /// Returns pairs of a request fragment and the transaction fields that it must produce.
-fn fields(chain_id: &Value) -> Vec<(Value, Value)> {
+fn request_field_cases(chain_id: &Value) -> Vec<(Value, Value)> {
     let authorization = json!({ "chainId": "0x0", "address": BOB, "nonce": "0x0", "yParity": "0x0", "r": "0x1", "s": "0x1" });
     let copied = [
         json!({ "to": ALICE }),
         json!({ "gas": "0x77777" }),
-        json!({ "gasPrice": hex(1 << 34) }),
-        json!({ "maxFeePerGas": hex(1 << 35) }),
+        json!({ "gasPrice": hex_quantity(1 << 34) }),
+        json!({ "maxFeePerGas": hex_quantity(1 << 35) }),
         json!({ "maxPriorityFeePerGas": "0x0" }),
         json!({ "value": "0x5" }),
         json!({ "nonce": "0x9" }),
@@ -40,26 +42,25 @@ fn fields(chain_id: &Value) -> Vec<(Value, Value)> {
         json!({ "blobVersionedHashes": [format!("0x01{:062}", 1)] }),
     ];
     let with_blob = json!({ "blobVersionedHashes": [empty_blob_hash()] });
-    let sidecar =
-        json!({ "blobs": [empty_blob()], "commitments": [infinity()], "proofs": [infinity()] });
+    let sidecar = json!({ "blobs": [empty_blob()], "commitments": [point_at_infinity()], "proofs": [point_at_infinity()] });
     let mut fields = vec![
         (json!({ "data": "0x02" }), json!({ "input": "0x02" })),
         (sidecar, with_blob.clone()),
-        (json!({ "commitments": [infinity()] }), with_blob.clone()),
-        (json!({ "proofs": [infinity()] }), with_blob),
+        (json!({ "commitments": [point_at_infinity()] }), with_blob.clone()),
+        (json!({ "proofs": [point_at_infinity()] }), with_blob),
     ];
     fields.extend(copied.map(|field| (field.clone(), field)));
     fields
 }
 
-fn keys(object: &Value) -> Vec<&String> {
+fn object_keys(object: &Value) -> Vec<&String> {
     object.as_object().unwrap().keys().collect()
 }
 
 /// Returns the transaction of a result without its signature; `None` for a refusal.
 fn unsigned_fields(result: &Result<Value, String>) -> Option<Value> {
     let signature = json!({ "r": null, "s": null, "v": null, "yParity": null, "hash": null });
-    result.as_ref().ok().map(|result| merged(&result["tx"], &signature))
+    result.as_ref().ok().map(|result| merge_objects(&result["tx"], &signature))
 }
 
 #[test]
@@ -81,18 +82,20 @@ fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
     {
         let home = tempfile::tempdir().unwrap();
         fs::write(home.path().join("berlin.json"), berlin.to_string()).unwrap();
-        let node = Node::start(home.path(), &format!("dev --datadir data {rules}"));
-        let fields = fields(&node.call("eth_chainId", json!([])));
+        let node = RunningNode::start(home.path(), &format!("dev --datadir data {rules}"));
+        let fields = request_field_cases(&node.call("eth_chainId", json!([])));
         // With a gas limit there is no estimate, which would refuse some requests by itself.
         let base = json!({ "from": ALICE, "to": BOB, "gas": "0x88888", "unknownKey": [{}] });
         for (index, (first, first_effect)) in fields.iter().enumerate() {
             for (second, second_effect) in &fields[index..] {
                 let is_single_field = first == second;
-                if !is_single_field && keys(first).iter().any(|key| second.get(key).is_some()) {
+                if !is_single_field
+                    && object_keys(first).iter().any(|key| second.get(key).is_some())
+                {
                     continue;
                 }
-                let request = merged(&merged(&base, first), second);
-                let case = format!("{rules} {:?} {:?}", keys(first), keys(second));
+                let request = merge_objects(&merge_objects(&base, first), second);
+                let case = format!("{rules} {:?} {:?}", object_keys(first), object_keys(second));
                 let signed = node.try_call("eth_signTransaction", json!([request]));
                 let filled = node.try_call("eth_fillTransaction", json!([request]));
                 if unsigned_fields(&filled) != unsigned_fields(&signed) {
@@ -128,11 +131,14 @@ fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
 #[test]
 fn blobs_without_commitments_are_called_and_mined_as_blobs() {
     let home = tempfile::tempdir().unwrap();
-    let node = Node::start(home.path(), "dev --datadir data --hardfork prague");
+    let node = RunningNode::start(home.path(), "dev --datadir data --hardfork prague");
     // The contract returns the first blob hash.
     let request = json!({ "to": node.deploy("60004960005260206000f3"), "blobs": [empty_blob()] });
     // Admission has no time limit, so the trusted setup is loaded when this transaction is mined.
-    let proven = merged(&request, &json!({ "commitments": [infinity()], "proofs": [infinity()] }));
+    let proven = merge_objects(
+        &request,
+        &json!({ "commitments": [point_at_infinity()], "proofs": [point_at_infinity()] }),
+    );
     for request in [proven, request] {
         assert_eq!(node.call("eth_call", json!([request])), json!(empty_blob_hash()));
         assert_eq!(node.transact(&request)["type"], "0x3");
@@ -142,7 +148,7 @@ fn blobs_without_commitments_are_called_and_mined_as_blobs() {
 #[test]
 fn call_with_blob_hashes_computes_no_commitments() {
     let home = tempfile::tempdir().unwrap();
-    let node = Node::start(home.path(), "anvil");
+    let node = RunningNode::start(home.path(), "anvil");
     // Its elements lie outside the field, so this blob has no commitment.
     let blob = format!("0x{}", "ff".repeat(BYTES_PER_BLOB));
     let request = json!({ "from": ALICE, "to": BOB, "blobs": [blob], "blobVersionedHashes": [empty_blob_hash()] });
@@ -153,7 +159,7 @@ fn call_with_blob_hashes_computes_no_commitments() {
 #[test]
 fn blob_fee_needs_no_blobs_but_a_list_of_hashes_does() {
     let home = tempfile::tempdir().unwrap();
-    let node = Node::start(home.path(), "dev --datadir data");
+    let node = RunningNode::start(home.path(), "dev --datadir data");
     assert_eq!(node.transact(&json!({ "to": BOB, "maxFeePerBlobGas": "0x9" }))["type"], "0x2");
     let request = json!({ "from": ALICE, "to": BOB, "gas": "0x5208", "blobVersionedHashes": [] });
     let error = node.try_call("eth_signTransaction", json!([request])).unwrap_err();
@@ -163,8 +169,8 @@ fn blob_fee_needs_no_blobs_but_a_list_of_hashes_does() {
 #[test]
 fn anvil_simulates_a_call_with_both_prices() {
     let home = tempfile::tempdir().unwrap();
-    let node = Node::start(home.path(), "anvil");
-    let price = hex(1 << 34);
+    let node = RunningNode::start(home.path(), "anvil");
+    let price = hex_quantity(1 << 34);
     let call = json!({ "from": ALICE, "to": BOB, "gasPrice": price, "maxFeePerGas": price });
     let blocks = node.call("eth_simulateV1", json!([{ "blockStateCalls": [{ "calls": [call] }] }]));
     assert_eq!(blocks[0]["calls"][0]["status"], "0x1");
@@ -173,10 +179,10 @@ fn anvil_simulates_a_call_with_both_prices() {
 #[test]
 fn only_anvil_takes_bytes_without_their_prefix() {
     let home = tempfile::tempdir().unwrap();
-    let dev = Node::start(home.path(), "dev --datadir data");
-    let counter = dev.deploy(COUNTER);
+    let dev = RunningNode::start(home.path(), "dev --datadir data");
+    let counter = dev.deploy(COUNTER_CODE);
     let sent = dev.transact(&json!({ "to": counter }))["transactionHash"].take();
-    let fork = Node::start(home.path(), &format!("anvil --fork-url {}", dev.url));
+    let fork = RunningNode::start(home.path(), &format!("anvil --fork-url {}", dev.url));
     let [address, hash] = [&counter, &sent].map(|text| text.as_str().unwrap());
     for (method, params) in [
         ("eth_getCode", json!([address, "latest"])),

@@ -1,23 +1,23 @@
 //! Development nodes and the contract that these tests share.
 
-use crate::cluster::harness::{blockraft, free_ports, quantity};
-use blockraft_test_support::{NodeProcess, RpcClient, until};
+use crate::cluster::harness::{blockraft_command, parse_quantity, reserve_ports};
+use blockraft_test_support::{NodeProcess, RpcClient, wait_until};
 use serde_json::{Value, json};
 use std::{ops::Deref, path::Path};
 
 pub(super) const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 pub(super) const BOB: &str = "0x70997970c51812dc3a010c7d01b50e0d17dc79c8";
 /// Bytecode that increments slot 0, and logs and returns its new value.
-pub(super) const COUNTER: &str = "6000546001018060005560005260206000a060206000f3";
+pub(super) const COUNTER_CODE: &str = "6000546001018060005560005260206000a060206000f3";
 
 /// A node's process with its RPC client. The process is killed on drop.
-pub(super) struct Node {
+pub(super) struct RunningNode {
     client: RpcClient,
     pub(super) url: String,
     pub(super) process: NodeProcess,
 }
 
-impl Deref for Node {
+impl Deref for RunningNode {
     type Target = RpcClient;
 
     fn deref(&self) -> &RpcClient {
@@ -25,17 +25,21 @@ impl Deref for Node {
     }
 }
 
-impl Node {
-    /// Starts `blockraft` with the arguments in `command_line`, with `home` as working and home
-    /// directory.
+impl RunningNode {
+    /// Starts `blockraft` with the arguments in `member_command_line`, with `home` as working and
+    /// home directory.
     pub(super) fn start(home: &Path, command_line: &str) -> Self {
-        Self::start_with(home, command_line, &[])
+        Self::start_with_env(home, command_line, &[])
     }
 
     /// Starts a node like [`Self::start`], with additional environment variables.
-    pub(super) fn start_with(home: &Path, command_line: &str, variables: &[(&str, &str)]) -> Self {
-        let port = free_ports(1);
-        let mut command = blockraft(&command_line.split_whitespace().collect::<Vec<_>>());
+    pub(super) fn start_with_env(
+        home: &Path,
+        command_line: &str,
+        variables: &[(&str, &str)],
+    ) -> Self {
+        let port = reserve_ports(1);
+        let mut command = blockraft_command(&command_line.split_whitespace().collect::<Vec<_>>());
         command.envs(variables.iter().copied());
         if command_line.starts_with("node") {
             command.args(["--rpc-addr", &format!("127.0.0.1:{port}")]);
@@ -52,20 +56,20 @@ impl Node {
         self.call("eth_getBlockByNumber", json!([tag, false]))
     }
 
-    pub(super) fn head(&self) -> u64 {
-        quantity(&self.call("eth_blockNumber", json!([])))
+    pub(super) fn head_number(&self) -> u64 {
+        parse_quantity(&self.call("eth_blockNumber", json!([])))
     }
 
-    pub(super) fn receipt(&self, hash: &Value) -> Value {
-        until("a receipt", || {
+    pub(super) fn wait_for_receipt(&self, hash: &Value) -> Value {
+        wait_until("a receipt", || {
             Some(self.call("eth_getTransactionReceipt", json!([hash]))).filter(Value::is_object)
         })
     }
 
     /// Sends a transaction from Alice, and waits for its receipt.
     pub(super) fn transact(&self, request: &Value) -> Value {
-        let request = merged(request, &json!({ "from": ALICE }));
-        self.receipt(&self.call("eth_sendTransaction", json!([request])))
+        let request = merge_objects(request, &json!({ "from": ALICE }));
+        self.wait_for_receipt(&self.call("eth_sendTransaction", json!([request])))
     }
 
     /// Deploys a contract with this runtime code, and returns its address.
@@ -80,12 +84,12 @@ pub(super) fn init_code(code: &str) -> String {
 }
 
 /// Returns a JSON object with the fields of both objects. Those of `second` take precedence.
-pub(super) fn merged(first: &Value, second: &Value) -> Value {
+pub(super) fn merge_objects(first: &Value, second: &Value) -> Value {
     let fields = [first, second].into_iter().flat_map(|object| object.as_object().unwrap().clone());
     Value::Object(fields.collect())
 }
 
-pub(super) fn hex(number: u64) -> String {
+pub(super) fn hex_quantity(number: u64) -> String {
     format!("{number:#x}")
 }
 

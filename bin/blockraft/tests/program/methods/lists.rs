@@ -1,19 +1,19 @@
 //! Tests that every oversized list in a request is refused before its items are decoded.
 
-use super::harness::{ALICE, COUNTER, Node, assert_no_failures};
+use super::harness::{ALICE, COUNTER_CODE, RunningNode, assert_no_failures};
 use alloy_primitives::B256;
-use blockraft_rpc::{Access, DeclaredMethod, declared_methods};
+use blockraft_rpc::{DeclaredMethod, MethodAccess, declared_methods};
 use serde_json::json;
 
 /// The number of items in an oversized list. Each takes two to four bytes of JSON.
-const FLOOD_LEN: usize = 200_000;
+const OVERSIZED_LIST_LEN: usize = 200_000;
 /// Substrings of a parameter's type name that indicate that it contains a list.
-const LIST_TYPES: [&str; 9] =
+const LIST_TYPE_MARKERS: [&str; 9] =
     ["Vec<", "Set<", "Map<", "List<", "Args", "Filter", "Payload", "Bundle", "Options"];
 
 /// Returns a parameter template and a sample item for each list that a method takes. `LIST` marks
 /// the position of the items in the template.
-pub(super) fn lists(method: &str) -> Vec<(String, &'static str)> {
+pub(super) fn list_templates(method: &str) -> Vec<(String, &'static str)> {
     let hash = format!(r#""0x{:064}""#, 1);
     let in_request = |before: &str, after: &str| {
         let access_list = format!(r#"[{before}{{"accessList":[LIST]}}{after}]"#);
@@ -78,17 +78,17 @@ pub(super) fn lists(method: &str) -> Vec<(String, &'static str)> {
 /// Returns the methods of the public port that have a list in their parameters.
 pub(super) fn methods_with_lists() -> impl Iterator<Item = DeclaredMethod> {
     declared_methods().filter(|method| {
-        matches!(method.declaration.access, Access::Public | Access::TestKey)
-            && LIST_TYPES.iter().any(|name| method.params_type.contains(name))
+        matches!(method.declaration.access, MethodAccess::Public | MethodAccess::TestKey)
+            && LIST_TYPE_MARKERS.iter().any(|name| method.params_type.contains(name))
     })
 }
 
-pub(super) fn error_of(node: &Node, method: &str, params: &str) -> String {
+pub(super) fn call_error_message(node: &RunningNode, method: &str, params: &str) -> String {
     let body = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}","params":{params}}}"#);
     node.post(&body).unwrap()["error"]["message"].as_str().unwrap_or_default().to_owned()
 }
 
-pub(super) fn is_refusal(error: &str) -> bool {
+pub(super) fn is_list_limit_error(error: &str) -> bool {
     ["too many", "at most", "over the query limit"].iter().any(|text| error.contains(text))
 }
 
@@ -96,15 +96,15 @@ pub(super) fn is_refusal(error: &str) -> bool {
 fn flood_of_items_is_refused_by_every_method_with_a_list() {
     let home = tempfile::tempdir().unwrap();
     // A fork of this dialect has every method, and every layer that reads parameters.
-    let upstream = Node::start(home.path(), "anvil");
-    let node = Node::start(home.path(), &format!("anvil --fork-url {}", upstream.url));
+    let upstream = RunningNode::start(home.path(), "anvil");
+    let node = RunningNode::start(home.path(), &format!("anvil --fork-url {}", upstream.url));
     let mut failures = Vec::new();
     let mut count = 0;
     for method in methods_with_lists() {
-        for (template, item) in lists(method.name) {
-            let params = template.replace("LIST", &vec![item; FLOOD_LEN].join(","));
-            let error = error_of(&node, method.name, &params);
-            if !is_refusal(&error) {
+        for (template, item) in list_templates(method.name) {
+            let params = template.replace("LIST", &vec![item; OVERSIZED_LIST_LEN].join(","));
+            let error = call_error_message(&node, method.name, &params);
+            if !is_list_limit_error(&error) {
                 failures.push(format!("{} {template}: {error}", method.name));
             }
             count += 1;
@@ -117,32 +117,40 @@ fn flood_of_items_is_refused_by_every_method_with_a_list() {
 #[test]
 fn declared_list_limit_admits_its_count_and_refuses_one_more() {
     let home = tempfile::tempdir().unwrap();
-    let node = Node::start(home.path(), "anvil");
+    let node = RunningNode::start(home.path(), "anvil");
     for method in declared_methods() {
         // A limit on all lists together is above that on each of them.
         for (limit, (template, _)) in
-            method.declaration.lists.iter().take(2).zip(lists(method.name))
+            method.declaration.list_limits.iter().take(2).zip(list_templates(method.name))
         {
             for count in [limit.count_max, limit.count_max + 1] {
                 // Items that do not decode keep the method from running.
                 let params = template.replace("LIST", &vec!["true"; count].join(","));
-                let error = error_of(&node, method.name, &params);
-                assert_eq!(is_refusal(&error), count > limit.count_max, "{}: {error}", method.name);
+                let error = call_error_message(&node, method.name, &params);
+                assert_eq!(
+                    is_list_limit_error(&error),
+                    count > limit.count_max,
+                    "{}: {error}",
+                    method.name
+                );
             }
         }
     }
     let full_block = format!(r#"{{"calls":[{}]}}"#, ["{}"; 4000].join(","));
     let params = format!(r#"[{{"blockStateCalls":[{full_block},{full_block},{full_block}]}}]"#);
-    assert_eq!(error_of(&node, "eth_simulateV1", &params), "too many calls: 12000 > 10000");
+    assert_eq!(
+        call_error_message(&node, "eth_simulateV1", &params),
+        "too many calls: 12000 > 10000"
+    );
 }
 
 #[test]
 fn fork_routes_a_call_with_long_lists_by_its_block() {
     let home = tempfile::tempdir().unwrap();
-    let upstream = Node::start(home.path(), "anvil");
-    let counter = upstream.deploy(COUNTER);
+    let upstream = RunningNode::start(home.path(), "anvil");
+    let counter = upstream.deploy(COUNTER_CODE);
     upstream.transact(&json!({ "to": counter }));
-    let fork = Node::start(home.path(), &format!("anvil --fork-url {}", upstream.url));
+    let fork = RunningNode::start(home.path(), &format!("anvil --fork-url {}", upstream.url));
     let count_at = |block: &str, bundle_count| {
         let mut bundles = vec![json!({ "transactions": [] }); bundle_count];
         bundles[0] = json!({ "transactions": [{ "to": counter }] });
@@ -157,7 +165,7 @@ fn fork_routes_a_call_with_long_lists_by_its_block() {
 #[test]
 fn typed_data_may_have_ten_thousand_structs() {
     let home = tempfile::tempdir().unwrap();
-    let node = Node::start(home.path(), "anvil");
+    let node = RunningNode::start(home.path(), "anvil");
     let data = json!({
         "types": {
             "Batch": [{ "name": "items", "type": "Item[]" }],
@@ -173,9 +181,13 @@ fn typed_data_may_have_ten_thousand_structs() {
 #[test]
 fn log_filter_takes_the_last_value_of_a_repeated_key() {
     let home = tempfile::tempdir().unwrap();
-    let node = Node::start(home.path(), "dev --datadir data");
+    let node = RunningNode::start(home.path(), "dev --datadir data");
     let error_at = |first: &str, last: &str| {
-        error_of(&node, "eth_getLogs", &format!(r#"[{{"toBlock":"{first}","toBlock":"{last}"}}]"#))
+        call_error_message(
+            &node,
+            "eth_getLogs",
+            &format!(r#"[{{"toBlock":"{first}","toBlock":"{last}"}}]"#),
+        )
     };
     assert_eq!(error_at("0x9", "0x0"), "");
     assert_ne!(error_at("0x0", "0x9"), "");
@@ -184,11 +196,13 @@ fn log_filter_takes_the_last_value_of_a_repeated_key() {
 #[test]
 fn traced_calls_are_limited_only_by_the_size_of_their_results() {
     let home = tempfile::tempdir().unwrap();
-    let node = Node::start(home.path(), "dev --datadir data");
+    let node = RunningNode::start(home.path(), "dev --datadir data");
     let calls = |call: &str, count| format!("[[{}]]", vec![call; count].join(","));
     let too_many = calls(r#"[{},["trace","stateDiff"]]"#, 102_000);
-    assert!(is_refusal(&error_of(&node, "trace_callMany", &too_many)));
+    assert!(is_list_limit_error(&call_error_message(&node, "trace_callMany", &too_many)));
     // The first call fails, which shows that the list is admitted.
     let admitted = calls(r#"[{"gas":"0x1"},[]]"#, 30_000);
-    assert!(error_of(&node, "trace_callMany", &admitted).contains("intrinsic gas too low"));
+    assert!(
+        call_error_message(&node, "trace_callMany", &admitted).contains("intrinsic gas too low")
+    );
 }

@@ -2,29 +2,36 @@
 //! take-over.
 
 use super::{
-    cluster::{Member, PATIENCE, send},
-    generator::{Chain, command, key, recorder_call},
+    cluster::{MemberProcess, WAIT_TIMEOUT, send_and_confirm},
+    generator::{PoaChain, recorder_call, run_json_command, test_signer},
 };
 use crate::{
     cluster::harness::{CHAIN_ID, eventually},
-    import::files::exported,
+    import::files::exported_blocks,
 };
 use alloy_primitives::Address;
-use blockraft_primitives::SignerEngine::{Clique, Qbft};
+use blockraft_primitives::PoaEngine::{Clique, Qbft};
 use serde_json::json;
 use std::path::Path;
 
 /// Returns a QBFT chain of three blocks whose block times change at block 2.
-fn chain_with_transition() -> Chain {
+fn chain_with_transition() -> PoaChain {
     let transitions = json!({ "qbft": [{ "block": 2, "blockperiodseconds": 3, "emptyblockperiodseconds": 900 }] });
-    Chain::new(json!({ "qbft": {}, "transitions": transitions })).extend(Qbft, 3)
+    PoaChain::new(json!({ "qbft": {}, "transitions": transitions })).extend(Qbft, 3)
 }
 
 /// Starts a follower on an empty directory, and waits until it has the whole chain.
-async fn follow(upstream: &Member, chain: &Chain, datadir: &Path) -> Member {
+async fn start_synced_follower(
+    upstream: &MemberProcess,
+    chain: &PoaChain,
+    datadir: &Path,
+) -> MemberProcess {
     let genesis = chain.write_genesis(datadir);
-    let follower = Member::alone(datadir, &["--genesis", &genesis, "--follow", &upstream.url]);
-    follower.reach(chain).await;
+    let follower = MemberProcess::start_single_member(
+        datadir,
+        &["--genesis", &genesis, "--follow", &upstream.url],
+    );
+    follower.wait_for_head(chain).await;
     follower
 }
 
@@ -32,12 +39,13 @@ async fn follow(upstream: &Member, chain: &Chain, datadir: &Path) -> Member {
 async fn taking_over_a_poa_chain_online_or_offline_yields_the_same_chain_settings() {
     let chain = chain_with_transition();
     let dir = tempfile::tempdir().unwrap();
-    let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
+    let upstream = MemberProcess::import_and_serve(&chain, &dir.path().join("upstream")).await;
     for is_live in [true, false] {
         let datadir = dir.path().join(is_live.to_string());
-        let follower = follow(&upstream, &chain, &datadir).await;
-        follower.run(&["settings", "set", "--min-priority-fee", "9"]).await;
-        let refusal = command(&datadir, &["settings", "set", "--install-contracts"]).unwrap_err();
+        let follower = start_synced_follower(&upstream, &chain, &datadir).await;
+        follower.retry_command(&["settings", "set", "--min-priority-fee", "9"]).await;
+        let refusal =
+            run_json_command(&datadir, &["settings", "set", "--install-contracts"]).unwrap_err();
         assert!(refusal.contains("take-over"), "{refusal}");
         let running = if is_live {
             Some(follower)
@@ -46,12 +54,12 @@ async fn taking_over_a_poa_chain_online_or_offline_yields_the_same_chain_setting
             None
         };
         let head_hash = chain.head_hash().to_string();
-        let refusal = command(&datadir, &["take-over"]).unwrap_err();
+        let refusal = run_json_command(&datadir, &["take-over"]).unwrap_err();
         assert!(refusal.contains(&format!("--at {head_hash}")), "{refusal}");
-        let report = command(&datadir, &["take-over", "--at", &head_hash]).unwrap();
+        let report = run_json_command(&datadir, &["take-over", "--at", &head_hash]).unwrap();
         assert!(report["notCarried"].to_string().contains("allowlists"), "{report}");
-        let member = running.unwrap_or_else(|| Member::alone(&datadir, &[]));
-        let settings = member.run(&["settings", "show"]).await;
+        let member = running.unwrap_or_else(|| MemberProcess::start_single_member(&datadir, &[]));
+        let settings = member.retry_command(&["settings", "show"]).await;
         let preserved = ["gasLimit", "blockTimeMs", "emptyBlockTimeMs", "minPriorityFee"]
             .map(|key| &settings[key]);
         assert_eq!(json!(preserved), json!([chain.head.gas_limit, 3000, 900_000, 9]));
@@ -62,8 +70,8 @@ async fn taking_over_a_poa_chain_online_or_offline_yields_the_same_chain_setting
 async fn settings_made_during_upstream_sync_survive_taking_over_block_production() {
     let chain = chain_with_transition();
     let dir = tempfile::tempdir().unwrap();
-    let upstream = Member::serving(&chain, &dir.path().join("upstream")).await;
-    let user = key(1).address();
+    let upstream = MemberProcess::import_and_serve(&chain, &dir.path().join("upstream")).await;
+    let user = test_signer(1).address();
     let recipient = Address::repeat_byte(0x77);
     let change = format!(
         "settings set --gas-limit 40000000 --block-time 0.1 --empty-block-time 500 --min-priority-fee 9 --fee-recipient {recipient} \
@@ -71,10 +79,12 @@ async fn settings_made_during_upstream_sync_survive_taking_over_block_production
     );
     for is_live in [true, false] {
         let datadir = dir.path().join(is_live.to_string());
-        let follower = follow(&upstream, &chain, &datadir).await;
-        let before = follower.run(&change.split(' ').collect::<Vec<_>>()).await;
-        let take_over =
-            || command(&datadir, &["take-over", "--at", &chain.head_hash().to_string()]).unwrap();
+        let follower = start_synced_follower(&upstream, &chain, &datadir).await;
+        let before = follower.retry_command(&change.split(' ').collect::<Vec<_>>()).await;
+        let take_over = || {
+            run_json_command(&datadir, &["take-over", "--at", &chain.head_hash().to_string()])
+                .unwrap()
+        };
         if is_live {
             take_over();
             follower.stop();
@@ -82,11 +92,13 @@ async fn settings_made_during_upstream_sync_survive_taking_over_block_production
             follower.stop();
             take_over();
         }
-        let member = Member::alone(&datadir, &[]);
-        let receipt = send(&member.client, &recorder_call(CHAIN_ID, 3)).await;
-        let block = member.get("eth_getBlockByHash", json!([receipt["blockHash"], false])).await;
+        let member = MemberProcess::start_single_member(&datadir, &[]);
+        let receipt = send_and_confirm(&member.client, &recorder_call(CHAIN_ID, 3)).await;
+        let block = member
+            .wait_for_result("eth_getBlockByHash", json!([receipt["blockHash"], false]))
+            .await;
         assert_eq!(block["miner"], json!(recipient));
-        let after = member.run(&["settings", "show"]).await;
+        let after = member.retry_command(&["settings", "show"]).await;
         for name in ["set", "forks", "allowlists"] {
             assert_eq!(after.get(name), Some(&before[name]), "{name}");
         }
@@ -98,59 +110,68 @@ async fn node_importing_a_migrated_poa_chain_becomes_its_producer_only_by_buildi
     let dir = tempfile::tempdir().unwrap();
     let [origin, replica, successor] =
         ["origin", "replica", "successor"].map(|name| dir.path().join(name));
-    let chain = Chain::new(json!({ "clique": { "period": 0 } })).extend(Clique, 2);
+    let chain = PoaChain::new(json!({ "clique": { "period": 0 } })).extend(Clique, 2);
     chain.import(&origin).unwrap();
-    command(&origin, &["take-over"]).unwrap();
-    let cluster = Member::alone(&origin, &[]);
-    cluster.run(&["settings", "set", "--hardfork", "osaka"]).await;
-    send(&cluster.client, &recorder_call(CHAIN_ID, 2)).await;
+    run_json_command(&origin, &["take-over"]).unwrap();
+    let cluster = MemberProcess::start_single_member(&origin, &[]);
+    cluster.retry_command(&["settings", "set", "--hardfork", "osaka"]).await;
+    send_and_confirm(&cluster.client, &recorder_call(CHAIN_ID, 2)).await;
     cluster.stop();
     for copy in [&replica, &successor] {
-        chain.import_bytes(&exported(&origin), copy).unwrap();
+        chain.import_bytes(&exported_blocks(&origin), copy).unwrap();
     }
-    let cluster = Member::alone(&origin, &[]);
+    let cluster = MemberProcess::start_single_member(&origin, &[]);
     let follow = ["--follow", &cluster.url];
-    let receipt = send(&Member::alone(&replica, &follow).client, &recorder_call(CHAIN_ID, 3)).await;
+    let receipt = send_and_confirm(
+        &MemberProcess::start_single_member(&replica, &follow).client,
+        &recorder_call(CHAIN_ID, 3),
+    )
+    .await;
     assert_eq!(
-        cluster.get("eth_getTransactionReceipt", json!([receipt["transactionHash"]])).await,
+        cluster
+            .wait_for_result("eth_getTransactionReceipt", json!([receipt["transactionHash"]]))
+            .await,
         receipt
     );
 
-    let idle = Member::alone(&successor, &[]);
-    idle.run(&["settings", "set", "--min-priority-fee", "1"]).await;
+    let idle = MemberProcess::start_single_member(&successor, &[]);
+    idle.retry_command(&["settings", "set", "--min-priority-fee", "1"]).await;
     idle.stop();
-    let refusal =
-        command(&successor, &["node", "--rpc-addr", "127.0.0.1:0", "--follow", &cluster.url])
-            .unwrap_err();
+    let refusal = run_json_command(
+        &successor,
+        &["node", "--rpc-addr", "127.0.0.1:0", "--follow", &cluster.url],
+    )
+    .unwrap_err();
     assert!(refusal.contains("another cluster took over"), "{refusal}");
     for (nonce, flags) in [(3, &[][..]), (4, &follow)] {
-        let member = Member::alone(&successor, flags);
-        send(&member.client, &recorder_call(CHAIN_ID, nonce)).await;
+        let member = MemberProcess::start_single_member(&successor, flags);
+        send_and_confirm(&member.client, &recorder_call(CHAIN_ID, nonce)).await;
         member.stop();
     }
-    assert_eq!(cluster.get("eth_blockNumber", json!([])).await, receipt["blockNumber"]);
+    assert_eq!(cluster.wait_for_result("eth_blockNumber", json!([])).await, receipt["blockNumber"]);
 }
 
 #[tokio::test]
 async fn only_unfinalized_imported_blocks_can_be_replaced() {
     for (name, engine) in [("qbft", Qbft), ("clique", Clique)] {
         let dir = tempfile::tempdir().unwrap();
-        let mut remote_chain = Chain::new(json!({ name: {} })).extend(engine, 1);
+        let mut remote_chain = PoaChain::new(json!({ name: {} })).extend(engine, 1);
         let datadir = dir.path().join("data");
         let local_chain = remote_chain.clone().extend(engine, 2);
-        remote_chain.period = 2;
+        remote_chain.period_seconds = 2;
         let remote_chain = remote_chain.extend(engine, 3);
         local_chain.import(&datadir).unwrap();
-        let upstream = Member::serving(&remote_chain, &dir.path().join("upstream")).await;
-        let follower = Member::alone(&datadir, &["--follow", &upstream.url]);
+        let upstream =
+            MemberProcess::import_and_serve(&remote_chain, &dir.path().join("upstream")).await;
+        let follower = MemberProcess::start_single_member(&datadir, &["--follow", &upstream.url]);
         if engine == Qbft {
             let fault = async || {
-                follower.get("blockraft_status", json!([])).await["follow"]["fault"]
+                follower.wait_for_result("blockraft_status", json!([])).await["follow"]["fault"]
                     .as_str()
                     .map(str::to_owned)
             };
-            assert!(eventually("the halt", PATIENCE, fault).await.contains("finalized block"));
+            assert!(eventually("the halt", WAIT_TIMEOUT, fault).await.contains("finalized block"));
         }
-        follower.reach(if engine == Qbft { &local_chain } else { &remote_chain }).await;
+        follower.wait_for_head(if engine == Qbft { &local_chain } else { &remote_chain }).await;
     }
 }

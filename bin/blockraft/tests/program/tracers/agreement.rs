@@ -1,48 +1,51 @@
 //! Compares the traces of a block with its receipts, its state, and each other.
 
 use super::{
-    Chain,
-    frames::{self, Frame, Outcome, SCRIPT, parse},
-    list,
+    TracedNode, array_items,
+    frames::{self, CALL_TRACER_SCRIPT, CallFrame, FrameOutcome, parse_optional},
 };
 use alloy_primitives::{Address, B256, Bytes, U256, hex, keccak256};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The traces of one transaction, by the name of their tracer or method.
-type Traces = BTreeMap<&'static str, Value>;
+type TracesByName = BTreeMap<&'static str, Value>;
 
 /// The latest value of each account field according to the traced state diffs.
-type PostState = BTreeMap<(Address, &'static str), Value>;
+type TracedPostState = BTreeMap<(Address, &'static str), Value>;
 
 /// The fields of an account, with the methods that return them.
 const ACCOUNT_FIELDS: [(&str, &str); 3] =
     [("balance", "eth_getBalance"), ("nonce", "eth_getTransactionCount"), ("code", "eth_getCode")];
 
 /// Checks all traces of a block, and returns the frames of its transactions.
-pub(super) fn check_block(chain: &Chain, block: &Value, origin: &str) -> Vec<Frame> {
+pub(super) fn check_block_traces(
+    chain: &TracedNode,
+    block: &Value,
+    origin: &str,
+) -> Vec<CallFrame> {
     let receipts = chain.client.call("eth_getBlockReceipts", json!([block["number"]]));
-    let traces = fetch(chain, block);
+    let traces = fetch_block_traces(chain, block);
     let mut all_frames = Vec::new();
     for (index, traces) in traces.iter().enumerate() {
-        let context = format!("{}, {origin}, transaction {index}", chain.fork);
-        let frames = frames::of_tree(&traces["callTracer"]);
-        check_receipt(&block["transactions"][index], &receipts[index], traces, &context);
+        let context = format!("{}, {origin}, transaction {index}", chain.hardfork);
+        let frames = frames::parse_call_tree(&traces["callTracer"]);
+        check_against_receipt(&block["transactions"][index], &receipts[index], traces, &context);
         check_frames(&frames, traces, &context);
-        check_summaries(&frames, traces, &context);
-        check_creators(chain, &block["transactions"][index], traces, &context);
+        check_derived_results(&frames, traces, &context);
+        check_contract_creators(chain, &block["transactions"][index], traces, &context);
         all_frames.extend(frames);
     }
-    check_state(chain, block, &traces, origin);
+    check_state_diffs(chain, block, &traces, origin);
     all_frames
 }
 
-fn fetch(chain: &Chain, block: &Value) -> Vec<Traces> {
+fn fetch_block_traces(chain: &TracedNode, block: &Value) -> Vec<TracesByName> {
     let number = &block["number"];
     let with_log = json!({ "tracer": "callTracer", "tracerConfig": { "withLog": true } });
     let tracer = |name: &str, config: Value| json!({ "tracer": name, "tracerConfig": config });
-    let transactions = list(&block["transactions"]);
-    let mut traces = vec![Traces::new(); transactions.len()];
+    let transactions = array_items(&block["transactions"]);
+    let mut traces = vec![TracesByName::new(); transactions.len()];
     for (name, mut options) in [
         ("callTracer", with_log.clone()),
         ("onlyTopCall", tracer("callTracer", json!({ "withLog": true, "onlyTopCall": true }))),
@@ -50,7 +53,7 @@ fn fetch(chain: &Chain, block: &Value) -> Vec<Traces> {
         ("flatCallTracer", tracer("flatCallTracer", json!({ "includePrecompiles": true }))),
         ("prestateTracer", tracer("prestateTracer", json!({ "diffMode": true }))),
         ("muxTracer", tracer("muxTracer", json!({ "4byteTracer": {}, "stateGasTracer": {} }))),
-        ("script", json!({ "tracer": SCRIPT })),
+        ("script", json!({ "tracer": CALL_TRACER_SCRIPT })),
         ("structLogs", json!({ "limit": 1 })),
     ] {
         options["timeout"] = json!("60s");
@@ -59,7 +62,7 @@ fn fetch(chain: &Chain, block: &Value) -> Vec<Traces> {
             assert!(
                 results[index]["error"].is_null(),
                 "{}: {name}: {}",
-                chain.fork,
+                chain.hardfork,
                 results[index]
             );
             traces.insert(name, results[index]["result"].clone());
@@ -69,21 +72,23 @@ fn fetch(chain: &Chain, block: &Value) -> Vec<Traces> {
     let types = ["trace", "stateDiff"];
     let replays = chain.client.call("trace_replayBlockTransactions", json!([number, types]));
     let range = json!([{ "fromBlock": number, "toBlock": number }]);
-    assert_eq!(chain.client.call("trace_filter", range), block_traces, "{}", chain.fork);
+    assert_eq!(chain.client.call("trace_filter", range), block_traces, "{}", chain.hardfork);
     let replay_calls =
         transactions.iter().map(|tx| ("trace_replayTransaction", json!([tx["hash"], types])));
-    for (single_replay, in_block) in chain.batch(replay_calls).iter().zip(list(&replays)) {
+    for (single_replay, in_block) in
+        chain.call_in_batches(replay_calls).iter().zip(array_items(&replays))
+    {
         for key in ["output", "trace", "stateDiff"] {
             assert_eq!(
                 single_replay[key], in_block[key],
                 "{}: {}",
-                chain.fork, in_block["transactionHash"]
+                chain.hardfork, in_block["transactionHash"]
             );
         }
     }
     for (index, traces) in traces.iter_mut().enumerate() {
         let tx_traces =
-            list(&block_traces).iter().filter(|trace| trace["transactionPosition"] == index);
+            array_items(&block_traces).iter().filter(|trace| trace["transactionPosition"] == index);
         traces.insert("trace_block", tx_traces.cloned().collect());
         traces.insert("trace_replayBlockTransactions", replays[index]["trace"].clone());
         traces.insert("stateDiff", replays[index]["stateDiff"].clone());
@@ -99,7 +104,7 @@ fn fetch(chain: &Chain, block: &Value) -> Vec<Traces> {
             "debug_traceTransaction" => json!([tx["hash"], with_log]),
             _ => json!([tx["hash"]]),
         };
-        let results = chain.batch(transactions.iter().map(|tx| (method, params(tx))));
+        let results = chain.call_in_batches(transactions.iter().map(|tx| (method, params(tx))));
         for (traces, result) in traces.iter_mut().zip(results) {
             traces.insert(method, result);
         }
@@ -108,7 +113,7 @@ fn fetch(chain: &Chain, block: &Value) -> Vec<Traces> {
 }
 
 /// Checks the top frame and the logs against the transaction and its receipt.
-fn check_receipt(tx: &Value, receipt: &Value, traces: &Traces, context: &str) {
+fn check_against_receipt(tx: &Value, receipt: &Value, traces: &TracesByName, context: &str) {
     let top = &traces["callTracer"];
     let is_failed = !top["error"].is_null();
     let created = if is_failed { &Value::Null } else { &receipt["contractAddress"] };
@@ -122,27 +127,35 @@ fn check_receipt(tx: &Value, receipt: &Value, traces: &Traces, context: &str) {
     if let Some(status) = receipt["status"].as_str() {
         assert_eq!(is_failed, status == "0x0", "{context}");
     }
-    let gas_used: Option<U256> = parse(&receipt["gasUsed"]);
+    let gas_used: Option<U256> = parse_optional(&receipt["gasUsed"]);
     let steps = &traces["structLogs"];
     assert_eq!(
-        (parse(&steps["gas"]), &steps["failed"]),
+        (parse_optional(&steps["gas"]), &steps["failed"]),
         (gas_used, &json!(is_failed)),
         "{context}"
     );
-    assert_eq!(parse(&traces["muxTracer"]["stateGasTracer"]["gasUsed"]), gas_used, "{context}");
+    assert_eq!(
+        parse_optional(&traces["muxTracer"]["stateGasTracer"]["gasUsed"]),
+        gas_used,
+        "{context}"
+    );
 
     let content = |log: &Value, index: &str| {
-        (parse::<U256>(&log[index]), ["address", "topics", "data"].map(|key| log[key].clone()))
+        (
+            parse_optional::<U256>(&log[index]),
+            ["address", "topics", "data"].map(|key| log[key].clone()),
+        )
     };
     let logs_of = |name: &str| -> Vec<Value> {
-        let frames = frames::nodes(&traces[name], 0);
+        let frames = frames::flatten_call_tree(&traces[name], 0);
         frames.into_iter().map(|(frame, _)| frame["logs"].clone()).collect()
     };
     let logs = logs_of("callTracer");
-    let mut traced: Vec<_> = logs.iter().flat_map(list).map(|log| content(log, "index")).collect();
+    let mut traced: Vec<_> =
+        logs.iter().flat_map(array_items).map(|log| content(log, "index")).collect();
     traced.sort_by_key(|(index, _)| *index);
     let receipt_logs: Vec<_> =
-        list(&receipt["logs"]).iter().map(|log| content(log, "logIndex")).collect();
+        array_items(&receipt["logs"]).iter().map(|log| content(log, "logIndex")).collect();
     assert_eq!(traced, receipt_logs, "{context}: logs");
     assert_eq!(logs_of("erc7562Tracer"), logs, "{context}: logs of erc7562Tracer");
     let mut top_logs = logs[0].clone();
@@ -154,34 +167,34 @@ fn check_receipt(tx: &Value, receipt: &Value, traces: &Traces, context: &str) {
 
 /// Checks that every format has the frames of `callTracer`, apart from the values that the format
 /// lacks.
-fn check_frames(expected: &[Frame], traces: &Traces, context: &str) {
-    let compare = |name: &str, got: &[Frame], expected: &[Frame]| {
+fn check_frames(expected: &[CallFrame], traces: &TracesByName, context: &str) {
+    let compare = |name: &str, got: &[CallFrame], expected: &[CallFrame]| {
         for index in 0..got.len().max(expected.len()) {
             assert_eq!(got.get(index), expected.get(index), "{context}: frame {index} of {name}");
         }
     };
     assert_eq!(traces["debug_traceTransaction"], traces["callTracer"], "{context}");
-    compare("onlyTopCall", &frames::of_tree(&traces["onlyTopCall"]), &expected[..1]);
-    compare("erc7562Tracer", &frames::of_tree(&traces["erc7562Tracer"]), expected);
+    compare("onlyTopCall", &frames::parse_call_tree(&traces["onlyTopCall"]), &expected[..1]);
+    compare("erc7562Tracer", &frames::parse_call_tree(&traces["erc7562Tracer"]), expected);
 
     // Scripts and Otterscan also have the address of a failed creation.
-    let scripted = frames::of_list(&traces["script"]);
-    let as_in_tree = |frame: &Frame| Frame {
-        to: frame.to.filter(|_| !frame.is_creation() || frame.outcome == Outcome::Success),
+    let scripted = frames::parse_frame_list(&traces["script"]);
+    let as_in_tree = |frame: &CallFrame| CallFrame {
+        to: frame.to.filter(|_| !frame.is_creation() || frame.outcome == FrameOutcome::Success),
         ..frame.clone()
     };
     compare("script", &scripted.iter().map(as_in_tree).collect::<Vec<_>>(), expected);
 
     // A flat trace has no result for a failure other than a revert.
-    let as_flat = |frame: &Frame| Frame {
-        gas_used: frame.gas_used.filter(|_| frame.outcome != Outcome::Failure),
+    let as_flat = |frame: &CallFrame| CallFrame {
+        gas_used: frame.gas_used.filter(|_| frame.outcome != FrameOutcome::Failure),
         ..frame.clone()
     };
     let flat: Vec<_> = expected.iter().map(as_flat).collect();
-    compare("flatCallTracer", &frames::of_flat(&traces["flatCallTracer"]), &flat);
+    compare("flatCallTracer", &frames::parse_flat_traces(&traces["flatCallTracer"]), &flat);
 
     // OpenEthereum omits precompiles, and the intrinsic gas and the refund of the top frame.
-    let as_in_parity = |mut frames: Vec<Frame>| {
+    let as_in_parity = |mut frames: Vec<CallFrame>| {
         frames.retain(|frame| !frame.calls_precompile());
         frames[0].gas = None;
         frames[0].gas_used = None;
@@ -189,29 +202,29 @@ fn check_frames(expected: &[Frame], traces: &Traces, context: &str) {
     };
     let parity = as_in_parity(flat);
     for name in ["trace_transaction", "trace_block", "trace_replayBlockTransactions"] {
-        compare(name, &as_in_parity(frames::of_flat(&traces[name])), &parity);
+        compare(name, &as_in_parity(frames::parse_flat_traces(&traces[name])), &parity);
     }
-    let as_in_otterscan = |frame: Frame| Frame {
+    let as_in_otterscan = |frame: CallFrame| CallFrame {
         value: if frame.kind == "DELEGATECALL" { U256::ZERO } else { frame.value },
         gas: None,
         gas_used: None,
-        outcome: Outcome::Success,
+        outcome: FrameOutcome::Success,
         ..frame
     };
-    let otterscan_frames = as_in_parity(frames::of_list(&traces["ots_traceTransaction"]));
+    let otterscan_frames = as_in_parity(frames::parse_frame_list(&traces["ots_traceTransaction"]));
     let scripted = as_in_parity(scripted.into_iter().map(as_in_otterscan).collect());
     compare("ots_traceTransaction", &otterscan_frames, &scripted);
 }
 
 /// Checks the results that are derived from the frames.
-fn check_summaries(frames: &[Frame], traces: &Traces, context: &str) {
+fn check_derived_results(frames: &[CallFrame], traces: &TracesByName, context: &str) {
     let mut operations = Vec::new();
     let mut failed_depth = None;
     for frame in frames {
         if failed_depth.is_some_and(|depth| frame.depth > depth) {
             continue;
         }
-        failed_depth = (frame.outcome != Outcome::Success).then_some(frame.depth);
+        failed_depth = (frame.outcome != FrameOutcome::Success).then_some(frame.depth);
         let kind = match frame.kind.as_str() {
             _ if frame.depth == 0 || failed_depth.is_some() => continue,
             "CALL" if !frame.value.is_zero() => 0,
@@ -228,7 +241,7 @@ fn check_summaries(frames: &[Frame], traces: &Traces, context: &str) {
 
     let top = &frames[0];
     let revert_data =
-        if top.outcome == Outcome::Revert { top.output.clone() } else { Bytes::new() };
+        if top.outcome == FrameOutcome::Revert { top.output.clone() } else { Bytes::new() };
     assert_eq!(traces["ots_getTransactionError"], json!(revert_data), "{context}: revert data");
 
     // Whether an address has a precompile depends on the hardfork, so such calls give only a bound.
@@ -236,7 +249,7 @@ fn check_summaries(frames: &[Frame], traces: &Traces, context: &str) {
         let calls =
             frames.iter().filter(|frame| frame.kind.contains("CALL") && frame.input.len() >= 4);
         let calls = calls.filter(|frame| {
-            has_precompiles || !Frame { depth: 1, ..(*frame).clone() }.calls_precompile()
+            has_precompiles || !CallFrame { depth: 1, ..(*frame).clone() }.calls_precompile()
         });
         calls.filter(|frame| selector_key(frame) == key).count() as u64
     };
@@ -249,8 +262,8 @@ fn check_summaries(frames: &[Frame], traces: &Traces, context: &str) {
 }
 
 /// Checks that `ots_getContractCreator` reports the transaction for each contract that it created.
-fn check_creators(chain: &Chain, tx: &Value, traces: &Traces, context: &str) {
-    let operations = list(&traces["ots_getInternalOperations"]).iter();
+fn check_contract_creators(chain: &TracedNode, tx: &Value, traces: &TracesByName, context: &str) {
+    let operations = array_items(&traces["ots_getInternalOperations"]).iter();
     for creation in operations.filter(|it| it["type"] == 2 || it["type"] == 3) {
         let creator = chain.client.call("ots_getContractCreator", json!([creation["to"]]));
         // A contract without code has no creator.
@@ -259,50 +272,52 @@ fn check_creators(chain: &Chain, tx: &Value, traces: &Traces, context: &str) {
 }
 
 /// Returns the key under which `4byteTracer` counts a call.
-fn selector_key(frame: &Frame) -> String {
+fn selector_key(frame: &CallFrame) -> String {
     format!("{}-{}", hex::encode_prefixed(&frame.input[..4]), frame.input.len() - 4)
 }
 
 /// Checks that both kinds of state diff name the same accounts, and lead to the block's state.
-fn check_state(chain: &Chain, block: &Value, traces: &[Traces], origin: &str) {
-    let mut geth = PostState::new();
-    let mut parity = PostState::new();
+fn check_state_diffs(chain: &TracedNode, block: &Value, traces: &[TracesByName], origin: &str) {
+    let mut geth = TracedPostState::new();
+    let mut parity = TracedPostState::new();
     for traces in traces {
         apply_prestate_diff(&mut geth, &traces["prestateTracer"]);
         apply_state_diff(&mut parity, &traces["stateDiff"]);
     }
     // Skip the miner, because no transaction trace includes the block reward.
-    let miner: Address = parse(&block["miner"]).unwrap();
+    let miner: Address = parse_optional(&block["miner"]).unwrap();
     let mut keys: Vec<_> = geth.keys().chain(parity.keys()).filter(|key| key.0 != miner).collect();
     keys.sort_unstable();
     keys.dedup();
     let read = |number: U256| {
-        chain.batch(keys.iter().map(|(address, field)| {
+        chain.call_in_batches(keys.iter().map(|(address, field)| {
             let (_, method) = ACCOUNT_FIELDS.iter().find(|(name, _)| name == field).unwrap();
             (*method, json!([address, number]))
         }))
     };
-    let number: U256 = parse(&block["number"]).unwrap();
+    let number: U256 = parse_optional(&block["number"]).unwrap();
     let before = read(number - U256::ONE);
     let after = read(number);
     for (index, key) in keys.iter().enumerate() {
         for (name, state) in [("prestateTracer", &geth), ("stateDiff", &parity)] {
             let unchanged = &before[index];
             let got = state.get(key).unwrap_or(unchanged);
-            assert_eq!(got, &after[index], "{}, {origin}: {key:?} in {name}", chain.fork);
+            assert_eq!(got, &after[index], "{}, {origin}: {key:?} in {name}", chain.hardfork);
         }
     }
 }
 
-fn apply_prestate_diff(state: &mut PostState, diff: &Value) {
-    for (address, _) in accounts(&diff["pre"]) {
+fn apply_prestate_diff(state: &mut TracedPostState, diff: &Value) {
+    for (address, _) in accounts_in_diff(&diff["pre"]) {
         if diff["post"][format!("{address:#x}")].is_null() {
-            state.extend(ACCOUNT_FIELDS.map(|(field, _)| ((address, field), empty_value(field))));
+            state.extend(
+                ACCOUNT_FIELDS.map(|(field, _)| ((address, field), empty_field_value(field))),
+            );
         }
     }
-    for (address, account) in accounts(&diff["post"]) {
-        let code: Option<Bytes> = parse(&account["code"]);
-        assert_eq!(parse::<B256>(&account["codeHash"]), code.map(keccak256), "{account}");
+    for (address, account) in accounts_in_diff(&diff["post"]) {
+        let code: Option<Bytes> = parse_optional(&account["code"]);
+        assert_eq!(parse_optional::<B256>(&account["codeHash"]), code.map(keccak256), "{account}");
         for (field, _) in ACCOUNT_FIELDS {
             match &account[field] {
                 Value::Null => {}
@@ -315,27 +330,27 @@ fn apply_prestate_diff(state: &mut PostState, diff: &Value) {
             }
         }
     }
-    for (_, account) in accounts(&diff["pre"]) {
-        let code: Option<Bytes> = parse(&account["code"]);
-        assert_eq!(parse::<B256>(&account["codeHash"]), code.map(keccak256), "{account}");
+    for (_, account) in accounts_in_diff(&diff["pre"]) {
+        let code: Option<Bytes> = parse_optional(&account["code"]);
+        assert_eq!(parse_optional::<B256>(&account["codeHash"]), code.map(keccak256), "{account}");
     }
 }
 
-fn apply_state_diff(state: &mut PostState, diff: &Value) {
-    for (address, account) in accounts(diff) {
+fn apply_state_diff(state: &mut TracedPostState, diff: &Value) {
+    for (address, account) in accounts_in_diff(diff) {
         for (field, _) in ACCOUNT_FIELDS {
             let delta = &account[field];
-            let removed = delta.get("-").map(|_| empty_value(field));
+            let removed = delta.get("-").map(|_| empty_field_value(field));
             let value = delta.get("+").or_else(|| delta["*"].get("to")).cloned().or(removed);
             state.extend(value.map(|value| ((address, field), value)));
         }
     }
 }
 
-fn accounts(object: &Value) -> impl Iterator<Item = (Address, &Value)> {
+fn accounts_in_diff(object: &Value) -> impl Iterator<Item = (Address, &Value)> {
     object.as_object().unwrap().iter().map(|(address, account)| (address.parse().unwrap(), account))
 }
 
-fn empty_value(field: &str) -> Value {
+fn empty_field_value(field: &str) -> Value {
     json!(if field == "code" { "0x" } else { "0x0" })
 }

@@ -1,12 +1,12 @@
 //! Converts each trace format to one list of frames, in the order in which they begin.
 
-use super::list;
+use super::array_items;
 use alloy_primitives::{Address, Bytes, U256};
 use serde::Deserialize;
 use serde_json::Value;
 
 /// A JavaScript tracer that returns the frames of `callTracer` as a flat list with depths.
-pub(super) const SCRIPT: &str = r#"{
+pub(super) const CALL_TRACER_SCRIPT: &str = r#"{
     frames: [], open: [],
     fault() {},
     enter(frame) {
@@ -35,7 +35,7 @@ pub(super) const SCRIPT: &str = r#"{
 
 /// A traced call, creation or self-destruct. A field is `None` if the trace format lacks it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Frame {
+pub(super) struct CallFrame {
     pub(super) depth: usize,
     pub(super) kind: String,
     pub(super) from: Address,
@@ -45,31 +45,31 @@ pub(super) struct Frame {
     pub(super) output: Bytes,
     pub(super) gas: Option<U256>,
     pub(super) gas_used: Option<U256>,
-    pub(super) outcome: Outcome,
+    pub(super) outcome: FrameOutcome,
 }
 
 /// The way in which a frame has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum FrameOutcome {
     Success,
     Revert,
     Failure,
 }
 
-impl Frame {
+impl CallFrame {
     /// Reads a frame that has the keys of `callTracer`.
-    fn new(frame: &Value, depth: usize) -> Self {
+    fn from_call_tracer_json(frame: &Value, depth: usize) -> Self {
         Self {
             depth,
             kind: frame["type"].as_str().unwrap().to_owned(),
-            from: parse(&frame["from"]).unwrap(),
-            to: parse(&frame["to"]),
-            value: parse(&frame["value"]).unwrap_or_default(),
-            input: parse(&frame["input"]).unwrap_or_default(),
-            output: parse(&frame["output"]).unwrap_or_default(),
-            gas: parse(&frame["gas"]),
-            gas_used: parse(&frame["gasUsed"]),
-            outcome: Outcome::of(&frame["error"]),
+            from: parse_optional(&frame["from"]).unwrap(),
+            to: parse_optional(&frame["to"]),
+            value: parse_optional(&frame["value"]).unwrap_or_default(),
+            input: parse_optional(&frame["input"]).unwrap_or_default(),
+            output: parse_optional(&frame["output"]).unwrap_or_default(),
+            gas: parse_optional(&frame["gas"]),
+            gas_used: parse_optional(&frame["gasUsed"]),
+            outcome: FrameOutcome::from_error(&frame["error"]),
         }
     }
 
@@ -85,8 +85,8 @@ impl Frame {
     }
 }
 
-impl Outcome {
-    fn of(error: &Value) -> Self {
+impl FrameOutcome {
+    fn from_error(error: &Value) -> Self {
         match error.as_str() {
             None => Self::Success,
             Some("execution reverted" | "Reverted") => Self::Revert,
@@ -96,41 +96,50 @@ impl Outcome {
 }
 
 /// Deserialises a JSON value, or returns `None` if it is `null`.
-pub(super) fn parse<'a, T: Deserialize<'a>>(value: &'a Value) -> Option<T> {
+pub(super) fn parse_optional<'a, T: Deserialize<'a>>(value: &'a Value) -> Option<T> {
     Option::deserialize(value).unwrap_or_else(|error| panic!("{value}: {error}"))
 }
 
 /// Returns the frames of a call tree in pre-order, with their depths.
-pub(super) fn nodes(frame: &Value, depth: usize) -> Vec<(&Value, usize)> {
-    let inner = list(&frame["calls"]).iter().flat_map(|call| nodes(call, depth + 1));
+pub(super) fn flatten_call_tree(frame: &Value, depth: usize) -> Vec<(&Value, usize)> {
+    let inner =
+        array_items(&frame["calls"]).iter().flat_map(|call| flatten_call_tree(call, depth + 1));
     [(frame, depth)].into_iter().chain(inner).collect()
 }
 
 /// Reads the result of `callTracer` or `erc7562Tracer`.
-pub(super) fn of_tree(top: &Value) -> Vec<Frame> {
-    nodes(top, 0).into_iter().map(|(frame, depth)| Frame::new(frame, depth)).collect()
+pub(super) fn parse_call_tree(top: &Value) -> Vec<CallFrame> {
+    flatten_call_tree(top, 0)
+        .into_iter()
+        .map(|(frame, depth)| CallFrame::from_call_tracer_json(frame, depth))
+        .collect()
 }
 
-/// Reads the result of [`SCRIPT`] or `ots_traceTransaction`.
-pub(super) fn of_list(frames: &Value) -> Vec<Frame> {
-    list(frames).iter().map(|frame| Frame::new(frame, parse(&frame["depth"]).unwrap())).collect()
+/// Reads the result of [`CALL_TRACER_SCRIPT`] or `ots_traceTransaction`.
+pub(super) fn parse_frame_list(frames: &Value) -> Vec<CallFrame> {
+    array_items(frames)
+        .iter()
+        .map(|frame| {
+            CallFrame::from_call_tracer_json(frame, parse_optional(&frame["depth"]).unwrap())
+        })
+        .collect()
 }
 
 /// Reads OpenEthereum's format, and checks the position and the number of children of each frame.
-pub(super) fn of_flat(traces: &Value) -> Vec<Frame> {
-    let address = |trace: &Value| parse::<Vec<usize>>(&trace["traceAddress"]).unwrap();
-    let addresses: Vec<_> = list(traces).iter().map(address).collect();
+pub(super) fn parse_flat_traces(traces: &Value) -> Vec<CallFrame> {
+    let address = |trace: &Value| parse_optional::<Vec<usize>>(&trace["traceAddress"]).unwrap();
+    let addresses: Vec<_> = array_items(traces).iter().map(address).collect();
     assert!(addresses.is_sorted(), "{addresses:?}");
     let read = |(trace, address): (&Value, &Vec<usize>)| {
         let children = addresses.iter().filter_map(|other| other.strip_prefix(&address[..]));
         let children = children.filter(|rest| rest.len() == 1).map(|rest| rest[0]);
-        assert!(children.eq(0..parse(&trace["subtraces"]).unwrap()), "{trace}");
-        flat_frame(trace, address.len())
+        assert!(children.eq(0..parse_optional(&trace["subtraces"]).unwrap()), "{trace}");
+        parse_flat_frame(trace, address.len())
     };
-    list(traces).iter().zip(&addresses).map(read).collect()
+    array_items(traces).iter().zip(&addresses).map(read).collect()
 }
 
-fn flat_frame(trace: &Value, depth: usize) -> Frame {
+fn parse_flat_frame(trace: &Value, depth: usize) -> CallFrame {
     let action = &trace["action"];
     let result = &trace["result"];
     let either = |first: &'_ Value, second: &'_ Value| {
@@ -138,18 +147,18 @@ fn flat_frame(trace: &Value, depth: usize) -> Frame {
     };
     let kind = either(&action["callType"], &action["creationMethod"]);
     let is_self_destruct = trace["type"] == "suicide";
-    let gas = |value| if is_self_destruct { Some(U256::ZERO) } else { parse(value) };
+    let gas = |value| if is_self_destruct { Some(U256::ZERO) } else { parse_optional(value) };
     let to = either(&action["to"], &either(&action["refundAddress"], &result["address"]));
-    Frame {
+    CallFrame {
         depth,
         kind: kind.as_str().unwrap_or("selfdestruct").to_uppercase(),
-        from: parse(&either(&action["from"], &action["address"])).unwrap(),
-        to: parse(&to),
-        value: parse(&either(&action["value"], &action["balance"])).unwrap(),
-        input: parse(&either(&action["input"], &action["init"])).unwrap_or_default(),
-        output: parse(&either(&result["output"], &result["code"])).unwrap_or_default(),
+        from: parse_optional(&either(&action["from"], &action["address"])).unwrap(),
+        to: parse_optional(&to),
+        value: parse_optional(&either(&action["value"], &action["balance"])).unwrap(),
+        input: parse_optional(&either(&action["input"], &action["init"])).unwrap_or_default(),
+        output: parse_optional(&either(&result["output"], &result["code"])).unwrap_or_default(),
         gas: gas(&action["gas"]),
         gas_used: gas(&result["gasUsed"]),
-        outcome: Outcome::of(&trace["error"]),
+        outcome: FrameOutcome::from_error(&trace["error"]),
     }
 }

@@ -17,9 +17,9 @@ const CONTRACTS_PER_LEVEL: u8 = 12;
 const TRANSACTION_GAS: u64 = 12_000_000;
 
 /// An account whose nonce is too high for a creation.
-const EXHAUSTED: Address = Address::repeat_byte(0xe1);
+const MAX_NONCE_ACCOUNT: Address = Address::repeat_byte(0xe1);
 /// An account with storage and a balance, but neither code nor a nonce (EIP-7610).
-const STORAGE_ONLY: Address = Address::repeat_byte(0xe2);
+const STORAGE_ONLY_ACCOUNT: Address = Address::repeat_byte(0xe2);
 
 /// The init codes that generated creations use. Each has at most 32 bytes.
 const INIT_CODES: [&[u8]; 9] = [
@@ -38,26 +38,26 @@ const INIT_CODES: [&[u8]; 9] = [
 ];
 
 /// The accounts of a genesis, and the signed transactions of the first block.
-pub(super) struct Scenario {
+pub(super) struct TracingScenario {
     pub(super) accounts: BTreeMap<Address, GenesisAccount>,
     pub(super) transactions: Vec<Bytes>,
 }
 
 /// Generates the random bytecode of one contract.
-struct Assembler<'a> {
+struct ContractAssembler<'a> {
     code: Vec<u8>,
-    fork: Hardfork,
+    hardfork: Hardfork,
     level: u8,
     rng: &'a mut SmallRng,
 }
 
 /// Builds a list of signed transactions from one account, with consecutive nonces.
-struct Sender {
-    fork: Hardfork,
+struct TransactionListBuilder {
+    hardfork: Hardfork,
     transactions: Vec<Bytes>,
 }
 
-pub(super) fn generate(hardfork: Hardfork, rng: &mut SmallRng) -> Scenario {
+pub(super) fn generate_scenario(hardfork: Hardfork, rng: &mut SmallRng) -> TracingScenario {
     let account = |code: &[u8]| GenesisAccount {
         balance: U256::from(100),
         code: Some(Bytes::copy_from_slice(code)),
@@ -66,25 +66,28 @@ pub(super) fn generate(hardfork: Hardfork, rng: &mut SmallRng) -> Scenario {
     let mut accounts = BTreeMap::new();
     for level in 0..LEVEL_COUNT {
         for index in 0..CONTRACTS_PER_LEVEL {
-            let code = Assembler { code: Vec::new(), fork: hardfork, level, rng }.contract();
-            accounts.insert(contract(level, index), account(&code));
+            let code = ContractAssembler { code: Vec::new(), hardfork, level, rng }.assemble();
+            accounts.insert(contract_address(level, index), account(&code));
         }
     }
     let creator = account(&hex!("600060006000f0"));
-    accounts.insert(EXHAUSTED, creator.with_nonce(Some(u64::MAX)));
+    accounts.insert(MAX_NONCE_ACCOUNT, creator.with_nonce(Some(u64::MAX)));
     let storage = [(B256::ZERO, B256::with_last_byte(1))].into();
-    accounts.insert(STORAGE_ONLY, account(&[]).with_code(None).with_storage(Some(storage)));
-    accounts.insert(key(1).address(), GenesisAccount::default().with_balance(U256::from(u64::MAX)));
+    accounts.insert(STORAGE_ONLY_ACCOUNT, account(&[]).with_code(None).with_storage(Some(storage)));
+    accounts.insert(
+        test_signer(1).address(),
+        GenesisAccount::default().with_balance(U256::from(u64::MAX)),
+    );
 
-    let mut builder = Sender { fork: hardfork, transactions: Vec::new() };
+    let mut builder = TransactionListBuilder { hardfork, transactions: Vec::new() };
     if hardfork >= Hardfork::Prague {
-        builder.delegate(0, contract(2, 0), TRANSACTION_GAS);
+        builder.add_delegation_tx(0, contract_address(2, 0), TRANSACTION_GAS);
     }
     for index in 0..CONTRACTS_PER_LEVEL {
         let gas = [TRANSACTION_GAS, rng.random_range(25_000..200_000)];
         for gas in gas {
-            builder.send(
-                contract(0, index).into(),
+            builder.add_legacy_tx(
+                contract_address(0, index).into(),
                 &[1, 2, 3, 4, index],
                 rng.random_range(0..2),
                 gas,
@@ -92,23 +95,31 @@ pub(super) fn generate(hardfork: Hardfork, rng: &mut SmallRng) -> Scenario {
         }
     }
     for code in INIT_CODES {
-        builder.send(TxKind::Create, code, rng.random_range(0..2), TRANSACTION_GAS);
+        builder.add_legacy_tx(TxKind::Create, code, rng.random_range(0..2), TRANSACTION_GAS);
     }
-    for to in [EXHAUSTED, STORAGE_ONLY, Address::with_last_byte(4), key(2).address()] {
-        builder.send(to.into(), &[], 1, TRANSACTION_GAS);
+    for to in [
+        MAX_NONCE_ACCOUNT,
+        STORAGE_ONLY_ACCOUNT,
+        Address::with_last_byte(4),
+        test_signer(2).address(),
+    ] {
+        builder.add_legacy_tx(to.into(), &[], 1, TRANSACTION_GAS);
     }
     // From Amsterdam on, these run out of gas before their first frame.
-    builder.send(Address::repeat_byte(0xe3).into(), &[], 5, 21_000);
-    builder.send(TxKind::Create, INIT_CODES[1], 5, 60_000);
+    builder.add_legacy_tx(Address::repeat_byte(0xe3).into(), &[], 5, 21_000);
+    builder.add_legacy_tx(TxKind::Create, INIT_CODES[1], 5, 60_000);
     if hardfork >= Hardfork::Prague {
-        builder.delegate(1, Address::ZERO, TRANSACTION_GAS);
-        builder.delegate(2, contract(2, 1), 50_000);
+        builder.add_delegation_tx(1, Address::ZERO, TRANSACTION_GAS);
+        builder.add_delegation_tx(2, contract_address(2, 1), 50_000);
     }
-    Scenario { accounts, transactions: builder.transactions }
+    TracingScenario { accounts, transactions: builder.transactions }
 }
 
 /// Signs and encodes a transaction.
-pub(super) fn sign<T: SignableTransaction<Signature>>(tx: T, key: &PrivateKeySigner) -> Bytes
+pub(super) fn sign_and_encode<T: SignableTransaction<Signature>>(
+    tx: T,
+    key: &PrivateKeySigner,
+) -> Bytes
 where
     TxEnvelope: From<Signed<T>>,
 {
@@ -117,18 +128,18 @@ where
 }
 
 /// Returns the key of the sender (1), or of the account that delegates (2).
-fn key(number: u8) -> PrivateKeySigner {
+fn test_signer(number: u8) -> PrivateKeySigner {
     PrivateKeySigner::from_bytes(&B256::with_last_byte(number)).unwrap()
 }
 
-fn contract(level: u8, index: u8) -> Address {
+fn contract_address(level: u8, index: u8) -> Address {
     Address::left_padding_from(&[0xc0, level, index])
 }
 
-impl Sender {
-    fn send(&mut self, to: TxKind, input: &[u8], wei: u64, gas_limit: u64) {
+impl TransactionListBuilder {
+    fn add_legacy_tx(&mut self, to: TxKind, input: &[u8], wei: u64, gas_limit: u64) {
         let tx = TxLegacy {
-            chain_id: (self.fork >= Hardfork::SpuriousDragon).then_some(CHAIN_ID),
+            chain_id: (self.hardfork >= Hardfork::SpuriousDragon).then_some(CHAIN_ID),
             nonce: self.transactions.len() as u64,
             gas_price: 1,
             gas_limit,
@@ -136,85 +147,85 @@ impl Sender {
             value: U256::from(wei),
             input: Bytes::copy_from_slice(input),
         };
-        self.transactions.push(sign(tx, &key(1)));
+        self.transactions.push(sign_and_encode(tx, &test_signer(1)));
     }
 
     /// Adds an EIP-7702 transaction that delegates test account 2 to `address`, and calls that
     /// account. `nonce` is the nonce of the authorization.
-    fn delegate(&mut self, nonce: u64, address: Address, gas_limit: u64) {
+    fn add_delegation_tx(&mut self, nonce: u64, address: Address, gas_limit: u64) {
         let authorization = Authorization { chain_id: U256::ZERO, address, nonce };
-        let signature = key(2).sign_hash_sync(&authorization.signature_hash()).unwrap();
+        let signature = test_signer(2).sign_hash_sync(&authorization.signature_hash()).unwrap();
         let tx = TxEip7702 {
             chain_id: CHAIN_ID,
             nonce: self.transactions.len() as u64,
             gas_limit,
             max_fee_per_gas: 1,
             max_priority_fee_per_gas: 1,
-            to: key(2).address(),
+            to: test_signer(2).address(),
             authorization_list: vec![authorization.into_signed(signature)],
             ..TxEip7702::default()
         };
-        self.transactions.push(sign(tx, &key(1)));
+        self.transactions.push(sign_and_encode(tx, &test_signer(1)));
     }
 }
 
-impl Assembler<'_> {
-    fn contract(mut self) -> Vec<u8> {
+impl ContractAssembler<'_> {
+    fn assemble(mut self) -> Vec<u8> {
         for _ in 0..self.rng.random_range(3..8) {
             match self.rng.random_range(0..10) {
-                0 | 1 => self.log(),
-                2 => self.store(),
-                3 => self.create(),
-                _ => self.call(),
+                0 | 1 => self.emit_log(),
+                2 => self.emit_stores(),
+                3 => self.emit_create(),
+                _ => self.emit_call(),
             }
         }
-        self.end();
+        self.emit_terminator();
         self.code
     }
 
-    fn push(&mut self, bytes: &[u8]) {
+    fn emit_push(&mut self, bytes: &[u8]) {
         self.code.push(0x5f + bytes.len() as u8);
         self.code.extend(bytes);
     }
 
     /// Pushes no wei, one wei, or more than the contract has.
-    fn push_value(&mut self) {
+    fn emit_value_push(&mut self) {
         let wei = *[0_u16, 0, 1, 1, 50_000].choose(self.rng).unwrap();
-        self.push(&wei.to_be_bytes());
+        self.emit_push(&wei.to_be_bytes());
     }
 
     /// Logs the code hash of an account, or its balance on hardforks without `EXTCODEHASH`.
-    fn log(&mut self) {
-        self.push(STORAGE_ONLY.as_slice());
-        self.code.push(if self.fork >= Hardfork::Constantinople { 0x3f } else { 0x31 });
+    fn emit_log(&mut self) {
+        self.emit_push(STORAGE_ONLY_ACCOUNT.as_slice());
+        self.code.push(if self.hardfork >= Hardfork::Constantinople { 0x3f } else { 0x31 });
         self.code.extend(hex!("60046000a1"));
     }
 
     /// Writes a slot twice, so that net metering and refunds apply.
-    fn store(&mut self) {
+    fn emit_stores(&mut self) {
         for _ in 0..2 {
             let value = self.rng.random_range(0..3);
-            self.push(&[value]);
+            self.emit_push(&[value]);
             self.code.extend(hex!("600055"));
         }
     }
 
-    fn create(&mut self) {
+    fn emit_create(&mut self) {
         let init_code = *INIT_CODES.choose(self.rng).unwrap();
-        self.push(B256::right_padding_from(init_code).as_slice());
+        self.emit_push(B256::right_padding_from(init_code).as_slice());
         self.code.extend(hex!("600052"));
         // All salts are equal, so a second `CREATE2` of the same code collides.
-        let has_salt = self.fork >= Hardfork::Constantinople && self.rng.random();
+        let has_salt = self.hardfork >= Hardfork::Constantinople && self.rng.random();
         if has_salt {
-            self.push(&[0]);
+            self.emit_push(&[0]);
         }
-        self.push(&[init_code.len() as u8]);
-        self.push(&[0]);
-        self.push_value();
+        self.emit_push(&[init_code.len() as u8]);
+        self.emit_push(&[0]);
+        self.emit_value_push();
         self.code.extend([if has_salt { 0xf5 } else { 0xf0 }, 0x50]);
     }
 
-    fn call(&mut self) {
+    fn emit_call(&mut self) {
         let opcodes = [
             (0xf1, Hardfork::Frontier),
             (0xf1, Hardfork::Frontier),
@@ -222,34 +233,34 @@ impl Assembler<'_> {
             (0xf4, Hardfork::Homestead),
             (0xfa, Hardfork::Byzantium),
         ];
-        let available_count = opcodes.iter().filter(|(_, since)| *since <= self.fork).count();
+        let available_count = opcodes.iter().filter(|(_, since)| *since <= self.hardfork).count();
         let (opcode, _) = *opcodes[..available_count].choose(self.rng).unwrap();
         // Push the memory ranges of the output and the input.
         self.code.extend(hex!("6020600060056000"));
         if matches!(opcode, 0xf1 | 0xf2) {
-            self.push_value();
+            self.emit_value_push();
         }
-        let target = self.target();
-        self.push(target.as_slice());
+        let target = self.random_call_target();
+        self.emit_push(target.as_slice());
         let gas = if self.rng.random_ratio(1, 8) { 10_u32 } else { 1_500_000 >> (2 * self.level) };
-        self.push(&gas.to_be_bytes());
+        self.emit_push(&gas.to_be_bytes());
         self.code.extend([opcode, 0x50]);
     }
 
-    fn target(&mut self) -> Address {
+    fn random_call_target(&mut self) -> Address {
         let is_last_level = self.level + 1 == LEVEL_COUNT;
         match self.rng.random_range(0..if is_last_level { 4 } else { 12 }) {
             // The identity precompile, or the pairing check, which fails on this input.
             0 => Address::with_last_byte(*[4, 8].choose(self.rng).unwrap()),
             1 => Address::left_padding_from(&[0xf0, self.rng.random()]),
-            2 => EXHAUSTED,
-            3 => STORAGE_ONLY,
-            4 => key(2).address(),
-            _ => contract(self.level + 1, self.rng.random_range(0..CONTRACTS_PER_LEVEL)),
+            2 => MAX_NONCE_ACCOUNT,
+            3 => STORAGE_ONLY_ACCOUNT,
+            4 => test_signer(2).address(),
+            _ => contract_address(self.level + 1, self.rng.random_range(0..CONTRACTS_PER_LEVEL)),
         }
     }
 
-    fn end(&mut self) {
+    fn emit_terminator(&mut self) {
         let terminators: [&[u8]; 9] = [
             &hex!("00"),
             // Returns or reverts with three bytes.

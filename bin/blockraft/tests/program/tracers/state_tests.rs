@@ -1,7 +1,10 @@
 //! Traces a sample of the public state tests. Only their accounts and transactions are used, so a
 //! test also runs on hardforks that it does not list.
 
-use super::{Chain, agreement, frames::parse, generator::sign, list, random_generator};
+use super::{
+    TracedNode, agreement, array_items, frames::parse_optional, generator::sign_and_encode,
+    seeded_rng,
+};
 use alloy_consensus::TxLegacy;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_signer_local::PrivateKeySigner;
@@ -16,16 +19,16 @@ const SAMPLE_INTERVAL: u8 = 12;
 /// The maximum size of a sampled test file. Tests beyond this limit or the following ones take
 /// seconds. Deeper call trees also exceed the JSON parser's recursion limit.
 const FILE_BYTES_MAX: usize = 1 << 20;
-const GAS_MAX: u64 = 20_000_000;
+const GAS_LIMIT_MAX: u64 = 20_000_000;
 const GAS_USED_MAX: u64 = 3_000_000;
-const DEPTH_MAX: usize = 50;
+const CALL_DEPTH_MAX: usize = 50;
 const FRAME_COUNT_MAX: usize = 500;
 
 /// A transaction of a state test, with the accounts that it runs on.
-struct Case {
+struct StateTestCase {
     name: String,
     /// The hardforks to run on: one that the test lists, and an arbitrary one.
-    forks: [Option<Hardfork>; 2],
+    hardforks: [Option<Hardfork>; 2],
     accounts: Value,
     /// The signed transaction, and the same call in the form that every hardfork accepts.
     transactions: [Option<Bytes>; 2],
@@ -33,23 +36,24 @@ struct Case {
 
 #[test]
 fn tracers_agree_on_public_state_tests_on_every_hardfork() {
-    let mut rng = random_generator();
+    let mut rng = seeded_rng();
     let salt: u64 = rng.random();
     let is_sampled = move |name: &str| {
         let is_drawn = keccak256(format!("{salt}{name}"))[0].is_multiple_of(SAMPLE_INTERVAL);
         name.contains("/state_tests/") && name.ends_with(".json") && is_drawn
     };
-    let Some(files) = packs::files("eest-state.tar.zst", is_sampled) else { return };
+    let Some(files) = packs::stream_suite_files("eest-state.tar.zst", is_sampled) else { return };
     let files = files.filter(|(_, content)| content.len() <= FILE_BYTES_MAX);
-    let mut cases: Vec<_> =
-        files.filter_map(|(name, content)| Case::draw(name, &content, &mut rng)).collect();
-    for (case, hardfork) in cases.iter_mut().zip(Hardfork::required().cycle()) {
-        case.forks[1] = Some(hardfork);
+    let mut cases: Vec<_> = files
+        .filter_map(|(name, content)| StateTestCase::choose_from_file(name, &content, &mut rng))
+        .collect();
+    for (case, hardfork) in cases.iter_mut().zip(Hardfork::all_required().cycle()) {
+        case.hardforks[1] = Some(hardfork);
     }
-    for hardfork in Hardfork::required() {
-        let chain = Chain::start(hardfork, BTreeMap::new());
-        let matching_cases = cases.iter().filter(|case| case.forks.contains(&Some(hardfork)));
-        let traced_count = matching_cases.filter(|case| case.run(&chain)).count();
+    for hardfork in Hardfork::all_required() {
+        let chain = TracedNode::start(hardfork, BTreeMap::new());
+        let matching_cases = cases.iter().filter(|case| case.hardforks.contains(&Some(hardfork)));
+        let traced_count = matching_cases.filter(|case| case.check_traces(&chain)).count();
         assert!(
             traced_count >= 3,
             "{hardfork} has accepted only {traced_count} transactions of the sample"
@@ -57,51 +61,57 @@ fn tracers_agree_on_public_state_tests_on_every_hardfork() {
     }
 }
 
-impl Case {
+impl StateTestCase {
     /// Chooses a random valid transaction from a state test file.
-    fn draw(name: String, content: &[u8], rng: &mut SmallRng) -> Option<Self> {
+    fn choose_from_file(name: String, content: &[u8], rng: &mut SmallRng) -> Option<Self> {
         let tests: BTreeMap<String, Value> = serde_json::from_slice(content).unwrap();
         let test = tests.values().choose(rng)?;
         let (hardfork, cases) = test["post"].as_object()?.iter().choose(rng)?;
         let is_usable = |case: &&Value| {
-            let index: usize = parse(&case["indexes"]["gas"]).unwrap();
-            let gas: U256 = parse(&test["transaction"]["gasLimit"][index]).unwrap();
-            case["expectException"].is_null() && gas <= U256::from(GAS_MAX)
+            let index: usize = parse_optional(&case["indexes"]["gas"]).unwrap();
+            let gas: U256 = parse_optional(&test["transaction"]["gasLimit"][index]).unwrap();
+            case["expectException"].is_null() && gas <= U256::from(GAS_LIMIT_MAX)
         };
-        let case = list(cases).iter().filter(is_usable).choose(rng)?;
-        let transactions =
-            [parse(&case["txbytes"]), as_legacy(&test["transaction"], &case["indexes"])];
+        let case = array_items(cases).iter().filter(is_usable).choose(rng)?;
+        let transactions = [
+            parse_optional(&case["txbytes"]),
+            sign_as_legacy(&test["transaction"], &case["indexes"]),
+        ];
         let hardforks = [Hardfork::from_name(hardfork), None];
-        Some(Self { name, forks: hardforks, accounts: test["pre"].clone(), transactions })
+        Some(Self { name, hardforks, accounts: test["pre"].clone(), transactions })
     }
 
     /// Checks the traces of the transaction. Returns `false` if the chain refuses it, or if its
     /// trace is too large.
-    fn run(&self, chain: &Chain) -> bool {
+    fn check_traces(&self, chain: &TracedNode) -> bool {
         let snapshot = chain.client.call("evm_snapshot", json!([]));
-        chain.batch(self.edits());
+        chain.call_in_batches(self.account_setup_calls());
         // A block of its own keeps the edits apart from the changes of the transaction.
-        chain.mine();
+        chain.mine_block();
         let send = |raw| chain.client.try_call("eth_sendRawTransaction", json!([raw])).ok();
         let is_traced = self.transactions.iter().flatten().find_map(send).is_some_and(|hash| {
-            let block = chain.mine();
+            let block = chain.mine_block();
             let calls = chain.client.call("trace_transaction", json!([hash]));
-            let is_shallow = |call: &Value| list(&call["traceAddress"]).len() <= DEPTH_MAX;
-            let is_within_limits = (1..=FRAME_COUNT_MAX).contains(&list(&calls).len())
-                && list(&calls).iter().all(is_shallow)
-                && parse::<U256>(&block["gasUsed"]) <= Some(U256::from(GAS_USED_MAX));
+            let is_shallow =
+                |call: &Value| array_items(&call["traceAddress"]).len() <= CALL_DEPTH_MAX;
+            let is_within_limits = (1..=FRAME_COUNT_MAX).contains(&array_items(&calls).len())
+                && array_items(&calls).iter().all(is_shallow)
+                && parse_optional::<U256>(&block["gasUsed"]) <= Some(U256::from(GAS_USED_MAX));
             if is_within_limits {
-                agreement::check_block(chain, &block, &self.name);
+                agreement::check_block_traces(chain, &block, &self.name);
             }
             is_within_limits
         });
-        chain.batch([("evm_revert", json!([snapshot])), ("anvil_dropAllTransactions", json!([]))]);
+        chain.call_in_batches([
+            ("evm_revert", json!([snapshot])),
+            ("anvil_dropAllTransactions", json!([])),
+        ]);
         is_traced
     }
 
     /// Returns the calls that create the test's accounts.
-    fn edits(&self) -> Vec<(&'static str, Value)> {
-        let number = |value: &Value| parse::<U256>(value).unwrap();
+    fn account_setup_calls(&self) -> Vec<(&'static str, Value)> {
+        let number = |value: &Value| parse_optional::<U256>(value).unwrap();
         let mut calls = Vec::new();
         for (address, account) in self.accounts.as_object().unwrap() {
             calls.extend([
@@ -119,18 +129,22 @@ impl Case {
 }
 
 /// Signs a variant of a test's transaction as a legacy one without a chain id.
-fn as_legacy(transaction: &Value, indexes: &Value) -> Option<Bytes> {
-    let variant =
-        |key: &str, index: &str| &transaction[key][parse::<usize>(&indexes[index]).unwrap()];
+fn sign_as_legacy(transaction: &Value, indexes: &Value) -> Option<Bytes> {
+    let variant = |key: &str, index: &str| {
+        &transaction[key][parse_optional::<usize>(&indexes[index]).unwrap()]
+    };
     let tx = TxLegacy {
         chain_id: None,
-        nonce: parse::<U256>(&transaction["nonce"])?.saturating_to(),
+        nonce: parse_optional::<U256>(&transaction["nonce"])?.saturating_to(),
         gas_price: 1,
-        gas_limit: parse::<U256>(variant("gasLimit", "gas"))?.to(),
+        gas_limit: parse_optional::<U256>(variant("gasLimit", "gas"))?.to(),
         // A creation has an empty recipient.
         to: transaction["to"].as_str().and_then(|to| to.parse::<Address>().ok()).into(),
-        value: parse(variant("value", "value"))?,
-        input: parse(variant("data", "data"))?,
+        value: parse_optional(variant("value", "value"))?,
+        input: parse_optional(variant("data", "data"))?,
     };
-    Some(sign(tx, &PrivateKeySigner::from_bytes(&parse(&transaction["secretKey"])?).unwrap()))
+    Some(sign_and_encode(
+        tx,
+        &PrivateKeySigner::from_bytes(&parse_optional(&transaction["secretKey"])?).unwrap(),
+    ))
 }

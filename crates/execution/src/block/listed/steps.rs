@@ -1,15 +1,15 @@
 //! Runs one thread's share of the transactions of a block that has an access list.
 
-use super::state::ListedState;
+use super::state::BalState;
 use crate::{
     evm::{
-        balances::BalanceReads,
-        database::{DatabaseError, ParentBlock, account_info},
-        handler::{self, BlockEvm, CallPrices, EvmResult, TipPayment},
-        instructions::{BlockDatabase, new_evm},
-        prefetch::Prefetch,
-        transfer::{TRANSFER_GAS, TransferResult, TransferRules},
-        watchdog::Watch,
+        balances::BalanceReadTracker,
+        database::{DatabaseError, ParentBlock, to_account_info},
+        handler::{self, BlockEvm, CalldataGasPrices, EvmTxResult, TipPaymentMode},
+        instructions::{InstrumentedDatabase, new_instrumented_evm},
+        prefetch::TxPrefetcher,
+        transfer::{VALUE_TRANSFER_GAS, ValueTransferResult, ValueTransferRules},
+        watchdog::TxTimer,
     },
     rules::gas::GasUsed,
 };
@@ -30,7 +30,7 @@ use std::{
 };
 
 /// The result of a transaction whose changes match the block access list.
-pub(super) struct StepResult {
+pub(super) struct BalTxResult {
     pub(super) success: bool,
     pub(super) gas_used: GasUsed,
     pub(super) logs: Vec<Log>,
@@ -40,35 +40,35 @@ pub(super) struct StepResult {
 
 /// Runs transactions in any order on the state that a block access list gives for each. It uses the
 /// same fast paths as a speculative worker.
-pub(super) struct StepRunner<'a> {
-    evm: BlockEvm<StepState<'a>>,
-    transfers: TransferRules,
-    prices: CallPrices,
+pub(super) struct BalTxRunner<'a> {
+    evm: BlockEvm<BalStepDatabase<'a>>,
+    transfer_rules: ValueTransferRules,
+    calldata_prices: CalldataGasPrices,
 }
 
 /// A revm database over the state before one step of a block, derived from its access list.
-struct StepState<'a> {
-    state: &'a ListedState<'a>,
+struct BalStepDatabase<'a> {
+    state: &'a BalState<'a>,
     parent: ParentBlock,
     step: u64,
-    watch: Watch,
+    timer: TxTimer,
     /// Bytecode that this thread has loaded, by code hash.
     codes: B256Map<Bytecode>,
 }
 
-impl<'a> StepRunner<'a> {
-    pub(super) fn new(state: &'a ListedState<'a>, env: &EvmEnv, header: &Header) -> Self {
-        let state = StepState {
+impl<'a> BalTxRunner<'a> {
+    pub(super) fn new(state: &'a BalState<'a>, env: &EvmEnv, header: &Header) -> Self {
+        let state = BalStepDatabase {
             state,
-            parent: ParentBlock::of(header),
+            parent: ParentBlock::from_child_header(header),
             step: 0,
-            watch: Watch::default(),
+            timer: TxTimer::default(),
             codes: B256Map::default(),
         };
         Self {
-            transfers: TransferRules::new(&env.cfg_env, &env.block_env),
-            prices: CallPrices::new(&env.cfg_env.gas_params),
-            evm: new_evm(state, env.clone()).into_inner(),
+            transfer_rules: ValueTransferRules::new(&env.cfg_env, &env.block_env),
+            calldata_prices: CalldataGasPrices::new(&env.cfg_env.gas_params),
+            evm: new_instrumented_evm(state, env.clone()).into_inner(),
         }
     }
 
@@ -78,8 +78,8 @@ impl<'a> StepRunner<'a> {
         &mut self,
         first_index: usize,
         transactions: &[Transaction],
-    ) -> Option<Vec<StepResult>> {
-        let prefetch = Prefetch::new(transactions.iter());
+    ) -> Option<Vec<BalTxResult>> {
+        let prefetch = TxPrefetcher::new(transactions.iter());
         let run = |(offset, tx)| {
             prefetch.prepare(offset);
             self.evm.ctx.journaled_state.database.step = (first_index + offset) as u64 + 1;
@@ -89,39 +89,43 @@ impl<'a> StepRunner<'a> {
         transactions.iter().enumerate().map(run).collect()
     }
 
-    fn transact(&mut self, tx: &Transaction) -> Option<StepResult> {
-        let StepState { state, step, .. } = self.evm.ctx.journaled_state.database;
-        let transfer = self.transfers.run(tx, |address| state.account(address, step)).ok()?;
-        if let Some(TransferResult { accounts, logs }) = transfer {
-            let gas_used = GasUsed::before_amsterdam(TRANSFER_GAS);
+    fn transact(&mut self, tx: &Transaction) -> Option<BalTxResult> {
+        let BalStepDatabase { state, step, .. } = self.evm.ctx.journaled_state.database;
+        let transfer =
+            self.transfer_rules.try_execute(tx, |address| state.account(address, step)).ok()?;
+        if let Some(ValueTransferResult { accounts, logs }) = transfer {
+            let gas_used = GasUsed::before_amsterdam(VALUE_TRANSFER_GAS);
             let changes = accounts
                 .iter()
-                .map(|(address, present)| state.confirm_transfer(step, address, *present));
+                .map(|(address, present)| state.verify_transfer_account(step, address, *present));
             let change_count = changes.sum::<Option<usize>>()?;
-            return Some(StepResult { success: true, gas_used, logs, change_count });
+            return Some(BalTxResult { success: true, gas_used, logs, change_count });
         }
-        let result = handler::transact(&mut self.evm, tx, &self.prices, TipPayment::ByEvm).ok()?;
-        let EvmResult { success, gas_used, logs, state: evm_state } = result;
-        let changes =
-            evm_state.iter().map(|(address, account)| state.confirm(step, address, account));
+        let result =
+            handler::transact(&mut self.evm, tx, &self.calldata_prices, TipPaymentMode::ByEvm)
+                .ok()?;
+        let EvmTxResult { success, gas_used, logs, state: evm_state } = result;
+        let changes = evm_state
+            .iter()
+            .map(|(address, account)| state.verify_evm_account(step, address, account));
         let change_count = changes.sum::<Option<usize>>()?;
         handler::recycle_state(&mut self.evm, evm_state);
-        Some(StepResult { success, gas_used, logs, change_count })
+        Some(BalTxResult { success, gas_used, logs, change_count })
     }
 }
 
-impl fmt::Debug for StepState<'_> {
+impl fmt::Debug for BalStepDatabase<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StepState").field("step", &self.step).finish_non_exhaustive()
+        f.debug_struct("BalStepDatabase").field("step", &self.step).finish_non_exhaustive()
     }
 }
 
-impl Database for StepState<'_> {
+impl Database for BalStepDatabase<'_> {
     type Error = DatabaseError;
 
     fn basic(&mut self, address: Address) -> Result<Option<AccountInfo>, Self::Error> {
         let account = self.state.account(address, self.step)?;
-        Ok(account.map(|account| account_info(account, false)))
+        Ok(account.map(|account| to_account_info(account, false)))
     }
 
     fn code_by_hash(&mut self, code_hash: B256) -> Result<Bytecode, Self::Error> {
@@ -140,12 +144,12 @@ impl Database for StepState<'_> {
     }
 }
 
-impl BlockDatabase for StepState<'_> {
-    fn watch(&self) -> &Watch {
-        &self.watch
+impl InstrumentedDatabase for BalStepDatabase<'_> {
+    fn timer(&self) -> &TxTimer {
+        &self.timer
     }
 
-    fn balances(&mut self) -> Option<&mut BalanceReads> {
+    fn balance_reads(&mut self) -> Option<&mut BalanceReadTracker> {
         None
     }
 }

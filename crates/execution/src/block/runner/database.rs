@@ -2,15 +2,15 @@
 
 use crate::{
     evm::{
-        access_list::AccessListBuilder,
-        balances::BalanceReads,
-        collision::{self, guards_storage},
-        database::{DatabaseError, account_info},
-        instructions::BlockDatabase,
-        transfer::{TransferResult, TransferRules},
-        watchdog::Watch,
+        access_list::BlockAccessListBuilder,
+        balances::BalanceReadTracker,
+        collision::{self, storage_prevents_creation},
+        database::{DatabaseError, to_account_info},
+        instructions::InstrumentedDatabase,
+        transfer::{ValueTransferResult, ValueTransferRules},
+        watchdog::TxTimer,
     },
-    state::block_state::BlockState,
+    state::block_state::CachedBlockState,
 };
 use alloy_consensus::{TxEnvelope, transaction::Recovered};
 use alloy_primitives::{Address, B256, Log, U256, map::AddressMap};
@@ -24,77 +24,79 @@ use revm::{
 use std::fmt;
 
 /// revm's database for a block that runs serially.
-pub(super) struct RunnerDatabase<'a> {
-    pub(super) state: BlockState<'a>,
-    pub(super) watch: Watch,
+pub(super) struct SerialRunnerDatabase<'a> {
+    pub(super) state: CachedBlockState<'a>,
+    pub(super) timer: TxTimer,
     /// The block access list being built; `None` before Amsterdam.
-    pub(super) access_list: Option<AccessListBuilder>,
+    pub(super) access_list: Option<BlockAccessListBuilder>,
     /// The error of the first failed state read. It is kept here because alloy-evm converts errors
     /// of system calls to strings.
-    pub(super) failure: Option<DatabaseError>,
+    pub(super) first_error: Option<DatabaseError>,
     /// Whether existing storage prevents contract creation (EIP-7610).
-    guards_storage: bool,
+    storage_prevents_creation: bool,
 }
 
 /// Required by alloy-evm. It cannot be derived, because the reader is not `Debug`.
-impl fmt::Debug for RunnerDatabase<'_> {
+impl fmt::Debug for SerialRunnerDatabase<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RunnerDatabase").field("failure", &self.failure).finish_non_exhaustive()
+        f.debug_struct("SerialRunnerDatabase")
+            .field("failure", &self.first_error)
+            .finish_non_exhaustive()
     }
 }
 
-impl<'a> RunnerDatabase<'a> {
+impl<'a> SerialRunnerDatabase<'a> {
     /// Creates the database for an EVM that runs `hardfork`.
     pub(super) fn new(
-        state: BlockState<'a>,
+        state: CachedBlockState<'a>,
         hardfork: SpecId,
-        timer: Watch,
+        timer: TxTimer,
         tx_count: usize,
     ) -> Self {
-        let access_list =
-            (hardfork >= SpecId::AMSTERDAM).then(|| AccessListBuilder::with_capacity(tx_count));
-        let guards_storage = guards_storage(hardfork);
-        Self { state, watch: timer, access_list, failure: None, guards_storage }
+        let access_list = (hardfork >= SpecId::AMSTERDAM)
+            .then(|| BlockAccessListBuilder::with_capacity(tx_count));
+        let storage_prevents_creation = storage_prevents_creation(hardfork);
+        Self { state, timer, access_list, first_error: None, storage_prevents_creation }
     }
 
     /// Starts the next transaction or the post-execution steps: restarts the timer and sets the
     /// step of the block access list.
-    pub(super) fn begin_step(&mut self, step: u64) {
-        self.watch.restart();
+    pub(super) fn start_step(&mut self, step: u64) {
+        self.timer.restart();
         if let Some(bal) = &mut self.access_list {
-            bal.begin_step(step);
+            bal.start_step(step);
         }
     }
 
     /// Runs a value transfer without the EVM and returns its logs. Returns `None` and changes
     /// nothing if the fast path does not apply.
-    pub(super) fn transfer(
+    pub(super) fn try_value_transfer(
         &mut self,
-        rules: &TransferRules,
+        rules: &ValueTransferRules,
         tx: &Recovered<TxEnvelope>,
     ) -> Result<Option<Vec<Log>>, DatabaseError> {
-        let transfer = rules.run(tx, |address| self.account(address))?;
-        let Some(TransferResult { accounts, logs }) = transfer else { return Ok(None) };
+        let transfer = rules.try_execute(tx, |address| self.account(address))?;
+        let Some(ValueTransferResult { accounts, logs }) = transfer else { return Ok(None) };
         for (address, present) in accounts {
-            let account = self.state.load(address)?;
+            let account = self.state.load_account(address)?;
             if let Some(bal) = &mut self.access_list {
-                let parent_account = account.before.unwrap_or_default();
-                bal.add_transfer(address, parent_account, &present.unwrap_or_default());
+                let parent_account = account.original.unwrap_or_default();
+                bal.add_transfer_account(address, parent_account, &present.unwrap_or_default());
             }
-            account.now = present;
+            account.present = present;
         }
         Ok(Some(logs))
     }
 
     fn account(&mut self, address: Address) -> Result<Option<Account>, DatabaseError> {
-        let account = self.state.load(address).map(|account| account.now);
-        self.note_failure(account)
+        let account = self.state.load_account(address).map(|account| account.present);
+        self.record_error(account)
     }
 
     /// Records the error of `result` if it is the first, and passes `result` through.
-    fn note_failure<T>(&mut self, result: Result<T, DatabaseError>) -> Result<T, DatabaseError> {
+    fn record_error<T>(&mut self, result: Result<T, DatabaseError>) -> Result<T, DatabaseError> {
         if let Err(error) = &result {
-            self.failure.get_or_insert_with(|| error.clone());
+            self.first_error.get_or_insert_with(|| error.clone());
         }
         result
     }
@@ -102,51 +104,52 @@ impl<'a> RunnerDatabase<'a> {
     /// Applies one account of revm's state after a transaction or system call.
     fn commit_account(&mut self, address: Address, account: EvmAccount) {
         if let Some(bal) = &mut self.access_list {
-            bal.add(address, &account);
+            bal.add_evm_account(address, &account);
         }
-        self.state.write_evm(address, account);
+        self.state.write_evm_account(address, account);
     }
 }
 
-impl Database for RunnerDatabase<'_> {
+impl Database for SerialRunnerDatabase<'_> {
     type Error = DatabaseError;
 
     fn basic(&mut self, address: Address) -> Result<Option<AccountInfo>, Self::Error> {
         let Some(account) = self.account(address)? else { return Ok(None) };
-        let has_storage_only = self.guards_storage && collision::is_open(&account) && {
-            let has_storage = self.state.has_storage(address);
-            self.note_failure(has_storage)?
-        };
-        Ok(Some(account_info(account, has_storage_only)))
+        let has_storage_only =
+            self.storage_prevents_creation && collision::has_no_nonce_or_code(&account) && {
+                let has_storage = self.state.has_storage(address);
+                self.record_error(has_storage)?
+            };
+        Ok(Some(to_account_info(account, has_storage_only)))
     }
 
     fn code_by_hash(&mut self, code_hash: B256) -> Result<Bytecode, Self::Error> {
         let code = self.state.code(code_hash);
-        self.note_failure(code)
+        self.record_error(code)
     }
 
     fn storage(&mut self, address: Address, slot: U256) -> Result<U256, Self::Error> {
         let value = self.state.slot(address, slot).map(|(value, _)| value);
-        self.note_failure(value)
+        self.record_error(value)
     }
 
     fn block_hash(&mut self, number: u64) -> Result<B256, Self::Error> {
         let hash = self.state.block_hash(number);
-        self.note_failure(hash)
+        self.record_error(hash)
     }
 }
 
-impl BlockDatabase for RunnerDatabase<'_> {
-    fn watch(&self) -> &Watch {
-        &self.watch
+impl InstrumentedDatabase for SerialRunnerDatabase<'_> {
+    fn timer(&self) -> &TxTimer {
+        &self.timer
     }
 
-    fn balances(&mut self) -> Option<&mut BalanceReads> {
+    fn balance_reads(&mut self) -> Option<&mut BalanceReadTracker> {
         None
     }
 }
 
-impl DatabaseCommit for RunnerDatabase<'_> {
+impl DatabaseCommit for SerialRunnerDatabase<'_> {
     fn commit(&mut self, changes: AddressMap<EvmAccount>) {
         self.commit_iter(&mut changes.into_iter());
     }

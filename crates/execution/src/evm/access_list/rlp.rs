@@ -6,34 +6,34 @@ use alloy_rlp::{EMPTY_LIST_CODE, EMPTY_STRING_CODE};
 
 /// Minimum payload length that uses the long header form, in which the length follows the first
 /// byte.
-const LONG_LEN_MIN: usize = 56;
+const RLP_LONG_FORM_LEN_MIN: usize = 56;
 
 /// An RLP encoder that fills its buffer in reverse byte order. The caller writes items last to
 /// first.
-pub(super) struct ReverseRlp(Vec<u8>);
+pub(super) struct ReverseRlpEncoder(Vec<u8>);
 
-impl ReverseRlp {
+impl ReverseRlpEncoder {
     pub(super) fn with_capacity(bytes: usize) -> Self {
         Self(Vec::with_capacity(bytes))
     }
 
-    pub(super) fn number(&mut self, number: U256) {
+    pub(super) fn write_number(&mut self, number: U256) {
         let start = self.0.len();
         self.0.extend_from_slice(&number.to_le_bytes::<32>());
         self.0.truncate(start + number.byte_len());
-        self.end_string(start);
+        self.write_string_header(start);
     }
 
-    pub(super) fn bytes(&mut self, bytes: &[u8]) {
+    pub(super) fn write_bytes(&mut self, bytes: &[u8]) {
         let start = self.0.len();
         self.0.extend(bytes.iter().rev());
-        self.end_string(start);
+        self.write_string_header(start);
     }
 
-    pub(super) fn list(&mut self, write_items: impl FnOnce(&mut Self)) {
+    pub(super) fn write_list(&mut self, write_items: impl FnOnce(&mut Self)) {
         let start = self.0.len();
         write_items(self);
-        self.header(EMPTY_LIST_CODE, start);
+        self.write_header(EMPTY_LIST_CODE, start);
     }
 
     pub(super) fn finish(mut self) -> Vec<u8> {
@@ -41,20 +41,20 @@ impl ReverseRlp {
         self.0
     }
 
-    fn end_string(&mut self, start: usize) {
+    fn write_string_header(&mut self, start: usize) {
         if !matches!(self.0[start..], [0..EMPTY_STRING_CODE]) {
-            self.header(EMPTY_STRING_CODE, start);
+            self.write_header(EMPTY_STRING_CODE, start);
         }
     }
 
-    fn header(&mut self, code: u8, start: usize) {
+    fn write_header(&mut self, code: u8, start: usize) {
         let len = self.0.len() - start;
-        if len < LONG_LEN_MIN {
+        if len < RLP_LONG_FORM_LEN_MIN {
             return self.0.push(code + len as u8);
         }
         let len_bytes = len.ilog2() as usize / 8 + 1;
         self.0.extend_from_slice(&len.to_le_bytes()[..len_bytes]);
-        self.0.push(code + (LONG_LEN_MIN - 1 + len_bytes) as u8);
+        self.0.push(code + (RLP_LONG_FORM_LEN_MIN - 1 + len_bytes) as u8);
     }
 }
 
@@ -68,10 +68,10 @@ mod tests {
         for len in (0..300).chain([65_535, 65_536]) {
             let number = U256::MAX >> len;
             let bytes = vec![len as u8; len];
-            let mut out = ReverseRlp::with_capacity(0);
-            out.list(|out| {
-                out.bytes(&bytes);
-                out.number(number);
+            let mut out = ReverseRlpEncoder::with_capacity(0);
+            out.write_list(|out| {
+                out.write_bytes(&bytes);
+                out.write_number(number);
             });
             let items: Vec<Box<dyn Encodable>> = vec![Box::new(number), Box::new(&bytes[..])];
             assert_eq!(out.finish(), alloy_rlp::encode(items), "{len}");

@@ -10,7 +10,7 @@
 //! The chosen pairs are frequent in solc's output. Adding more slows down short calls, because
 //! there is more code to load.
 
-use super::{BlockDatabase, Context, check};
+use super::{BlockInstructionContext, InstrumentedDatabase, check_tx_timeout};
 use alloy_evm::eth::EthEvmContext;
 use revm::{
     bytecode::opcode,
@@ -24,20 +24,20 @@ use revm::{
 };
 
 /// The static gas of each opcode. No hardfork has changed it for the opcodes in superinstructions.
-const GAS: GasTable = gas_table();
+const STATIC_GAS_TABLE: GasTable = gas_table();
 
 /// Defines a superinstruction: it runs one of revm's instructions, and then the next one if that
 /// has one of the given opcodes.
 macro_rules! chain {
     ($name:ident $(<$n:ident>)?: $first:expr $(, $next:ident => $then:expr)*) => {
         #[inline]
-        fn $name<$(const $n: usize,)? DB: BlockDatabase>(
-            context: Context<'_, DB>,
+        fn $name<$(const $n: usize,)? DB: InstrumentedDatabase>(
+            context: BlockInstructionContext<'_, DB>,
         ) -> InstructionExecResult {
             let InstructionContext { interpreter, host } = context;
             $first(InstructionContext { interpreter: &mut *interpreter, host: &mut *host })?;
             let mut context = InstructionContext { interpreter, host };
-            $(if takes(&mut context, opcode::$next)? {
+            $(if consume_if_next(&mut context, opcode::$next)? {
                 return $then(context);
             })*
             Ok(())
@@ -45,8 +45,8 @@ macro_rules! chain {
     };
 }
 
-chain!(jump: jump_in_time, JUMPDEST => control::jumpdest);
-chain!(jumpi: jumpi_in_time, JUMPDEST => control::jumpdest);
+chain!(jump: jump_with_timeout_check, JUMPDEST => control::jumpdest);
+chain!(jumpi: jumpi_with_timeout_check, JUMPDEST => control::jumpdest);
 chain!(push2: stack::push::<2, _, _>, JUMPI => jumpi, JUMP => jump);
 chain!(iszero: bitwise::iszero, PUSH2 => push2);
 chain!(lt: bitwise::lt, PUSH2 => push2, ISZERO => iszero);
@@ -62,7 +62,7 @@ chain!(dup<N>: stack::dup::<N, _, _>, AND => and, LT => lt, ADD => arithmetic::a
 chain!(push1: stack::push::<1, _, _>, ADD => arithmetic::add, DUP2 => dup::<2, _>, DUP3 => dup::<3, _>);
 
 /// Installs the superinstructions in an instruction table.
-pub(crate) fn install<DB: BlockDatabase>(
+pub(crate) fn install_superinstructions<DB: InstrumentedDatabase>(
     table: &mut InstructionTable<EthInterpreter, EthEvmContext<DB>>,
 ) {
     let mut put = |code: u8, instruction| table[usize::from(code)] = Instruction::new(instruction);
@@ -90,8 +90,8 @@ pub(crate) fn install<DB: BlockDatabase>(
 /// If the next instruction is `opcode`, advances past it, charges its static gas and returns
 /// `true`.
 #[inline(always)]
-fn takes<DB: BlockDatabase>(
-    context: &mut Context<'_, DB>,
+fn consume_if_next<DB: InstrumentedDatabase>(
+    context: &mut BlockInstructionContext<'_, DB>,
     opcode: u8,
 ) -> Result<bool, InstructionResult> {
     let interpreter = &mut *context.interpreter;
@@ -99,7 +99,7 @@ fn takes<DB: BlockDatabase>(
         return Ok(false);
     }
     interpreter.bytecode.relative_jump(1);
-    if interpreter.gas.record_cost_unsafe(u64::from(GAS[usize::from(opcode)])) {
+    if interpreter.gas.record_cost_unsafe(u64::from(STATIC_GAS_TABLE[usize::from(opcode)])) {
         return Err(InstructionResult::OutOfGas);
     }
     Ok(true)
@@ -107,13 +107,17 @@ fn takes<DB: BlockDatabase>(
 
 /// JUMP that first checks the transaction's time limit.
 #[inline]
-fn jump_in_time<DB: BlockDatabase>(context: Context<'_, DB>) -> InstructionExecResult {
-    check(context.host)?;
+fn jump_with_timeout_check<DB: InstrumentedDatabase>(
+    context: BlockInstructionContext<'_, DB>,
+) -> InstructionExecResult {
+    check_tx_timeout(context.host)?;
     control::jump(context)
 }
 
 #[inline]
-fn jumpi_in_time<DB: BlockDatabase>(context: Context<'_, DB>) -> InstructionExecResult {
-    check(context.host)?;
+fn jumpi_with_timeout_check<DB: InstrumentedDatabase>(
+    context: BlockInstructionContext<'_, DB>,
+) -> InstructionExecResult {
+    check_tx_timeout(context.host)?;
     control::jumpi(context)
 }

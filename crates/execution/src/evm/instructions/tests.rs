@@ -1,13 +1,13 @@
 //! Tests that random contracts give the same result with the custom instructions as with revm's
 //! own.
 
-use super::new_evm;
+use super::new_instrumented_evm;
 use crate::{
     evm::{
-        block_instructions::new_base_evm, database::ParentBlock, tx_database::TxDatabase,
-        watchdog::Watch,
+        block_instructions::new_base_evm, database::ParentBlock,
+        tx_database::ReadRecordingDatabase, watchdog::TxTimer,
     },
-    state::block_state::BlockState,
+    state::block_state::CachedBlockState,
 };
 use alloy_consensus::Header;
 use alloy_evm::{Evm, EvmEnv};
@@ -26,14 +26,14 @@ use std::{cell::RefCell, collections::BTreeSet};
 const CONTRACT: Address = Address::repeat_byte(0xcc);
 
 /// Opcodes other than jumps that form superinstructions, and some that interrupt them.
-const STRAIGHT: [u8; 28] = [
+const NON_JUMP_OPCODES: [u8; 28] = [
     PUSH0, PUSH1, PUSH1, PUSH2, PUSH4, MSTORE, DUP1, DUP2, DUP3, DUP4, SWAP1, SWAP2, SWAP3, SWAP4,
     POP, POP, ADD, SUB, AND, ISZERO, ISZERO, LT, GT, EQ, NOT, MSTORE8, JUMPDEST, GAS,
 ];
 
 /// Generates bytecode of ten basic blocks, most of which jump to another one. At the end, it stores
 /// and returns the top of the stack.
-fn program(rng: &mut SmallRng) -> Vec<u8> {
+fn random_program(rng: &mut SmallRng) -> Vec<u8> {
     let mut code = vec![PUSH1, 1, PUSH1, 0, PUSH1, 7, PUSH1, 0, PUSH1, 1, PUSH1, 3];
     if rng.random() {
         code.extend([PUSH1, rng.random_range(0..3), PUSH1, 90, MSTORE]);
@@ -49,7 +49,7 @@ fn program(rng: &mut SmallRng) -> Vec<u8> {
                 code.extend([PUSH1, 64, PUSH1, from, KECCAK256]);
                 continue;
             }
-            let opcode = *STRAIGHT.choose(rng).unwrap();
+            let opcode = *NON_JUMP_OPCODES.choose(rng).unwrap();
             code.push(opcode);
             if let PUSH1..=PUSH4 = opcode {
                 code.extend((PUSH0..opcode).map(|_| rng.random_range(0..3_u8)));
@@ -79,7 +79,7 @@ fn program(rng: &mut SmallRng) -> Vec<u8> {
 #[test]
 fn fused_instructions_have_the_same_static_gas_in_every_hardfork() {
     for spec in (0..).map_while(SpecId::try_from_u8) {
-        for opcode in STRAIGHT.into_iter().chain([JUMP, JUMPI]).map(usize::from) {
+        for opcode in NON_JUMP_OPCODES.into_iter().chain([JUMP, JUMPI]).map(usize::from) {
             assert_eq!(gas_table_spec(spec)[opcode], gas_table()[opcode], "{spec:?} {opcode:#x}");
         }
     }
@@ -90,7 +90,7 @@ fn custom_instructions_match_revm_on_random_contracts() {
     let mut rng = SmallRng::seed_from_u64(20);
     let mut exit_reasons = BTreeSet::new();
     for number in 0..20_000 {
-        let code = program(&mut rng);
+        let code = random_program(&mut rng);
         let mut state = MemoryState::default();
         let code_hash = keccak256(&code);
         state.accounts.insert(CONTRACT, Account { code_hash, ..Account::default() });
@@ -100,14 +100,14 @@ fn custom_instructions_match_revm_on_random_contracts() {
             gas_limit: 21_000 + rng.random_range(0..30_000),
             ..TxEnv::default()
         };
-        let parent = ParentBlock::of(&Header::default());
-        let state = RefCell::new(BlockState::new(&state, parent, None, 1));
-        let database = || TxDatabase::new(&state, SpecId::default(), Watch::default());
+        let parent = ParentBlock::from_child_header(&Header::default());
+        let state = RefCell::new(CachedBlockState::new(&state, parent, None, 1));
+        let database = || ReadRecordingDatabase::new(&state, SpecId::default(), TxTimer::default());
         let mut env: EvmEnv = EvmEnv::default();
         env.block_env.gas_limit = 30_000_000;
         env.block_env.difficulty = U256::ZERO;
         let expected = new_base_evm(database(), env.clone()).transact_raw(tx.clone()).unwrap();
-        let actual = new_evm(database(), env).transact_raw(tx).unwrap();
+        let actual = new_instrumented_evm(database(), env).transact_raw(tx).unwrap();
         assert_eq!(actual, expected, "program {number}: {code:02x?}");
         exit_reasons.insert(match expected.result {
             ExecutionResult::Halt { reason, .. } => format!("{reason:?}"),

@@ -1,6 +1,6 @@
 //! Tests that random contracts give the same result with and without their prologue skipped.
 
-use super::skip;
+use super::skip_cached_prologue;
 use alloy_primitives::{Address, Bytes, U256, keccak256};
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use revm::{
@@ -14,7 +14,7 @@ use revm::{
 };
 
 /// Opcodes that can be emitted alone, without immediates or set-up code.
-const SINGLE: [u8; 32] = [
+const SELF_CONTAINED_OPCODES: [u8; 32] = [
     PUSH0,
     CALLER,
     CALLVALUE,
@@ -50,7 +50,7 @@ const SINGLE: [u8; 32] = [
 ];
 
 /// Returns a random code snippet. Most begin with the calldata handling that compilers emit.
-fn piece(rng: &mut SmallRng) -> Vec<u8> {
+fn random_snippet(rng: &mut SmallRng) -> Vec<u8> {
     let addresses = [&[PUSH20][..], &[0xff; 20]].concat();
     match rng.random_range(0..14) {
         0 => vec![PUSH1, 0, CALLDATALOAD, PUSH1, 224, SHR],
@@ -61,16 +61,16 @@ fn piece(rng: &mut SmallRng) -> Vec<u8> {
         6 | 7 => vec![PUSH1, *[0, 32, 33, 64, 96].choose(rng).unwrap(), MSTORE],
         8 => vec![PUSH1, *[0, 32, 64].choose(rng).unwrap(), MLOAD],
         9 => vec![PUSH1, rng.random()],
-        _ => vec![*SINGLE.choose(rng).unwrap()],
+        _ => vec![*SELF_CONTAINED_OPCODES.choose(rng).unwrap()],
     }
 }
 
 /// Generates a program of random snippets, some of which may be jumped over. It returns its memory
 /// and the top of its stack.
-fn program(rng: &mut SmallRng) -> Bytes {
+fn random_program(rng: &mut SmallRng) -> Bytes {
     let mut code = vec![PUSH1, 1, PUSH1, 2, PUSH1, 3, PUSH1, 4];
     for _ in 0..rng.random_range(1..30) {
-        let piece = piece(rng);
+        let piece = random_snippet(rng);
         if rng.random_ratio(1, 8) {
             let jump_target = code.len() + 3 + piece.len();
             code.extend([PUSH1, jump_target as u8, JUMPI]);
@@ -87,7 +87,7 @@ fn program(rng: &mut SmallRng) -> Bytes {
 
 /// Returns the inputs and gas limit of a random call to one of two functions. Most calls have two
 /// arguments that may be addresses.
-fn call(rng: &mut SmallRng) -> (InputsImpl, u64) {
+fn random_call(rng: &mut SmallRng) -> (InputsImpl, u64) {
     let mut input = vec![0xaa, 0xbb, 0xcc, rng.random_range(0..2)];
     for _ in 0..2 {
         let address = Address::repeat_byte(rng.random());
@@ -109,7 +109,7 @@ fn call(rng: &mut SmallRng) -> (InputsImpl, u64) {
 
 /// Creates the memory of a call. A nested call's input lies in the caller's memory, before the
 /// callee's. An empty input has no range, which is marked as in revm.
-fn memory_of(inputs: &mut InputsImpl) -> SharedMemory {
+fn call_memory(inputs: &mut InputsImpl) -> SharedMemory {
     let mut memory = SharedMemory::new();
     if inputs.depth == 0 {
         return memory;
@@ -130,11 +130,11 @@ fn run(
 ) -> (InterpreterAction, usize) {
     let bytecode = ExtBytecode::new_with_hash(Bytecode::new_raw(code.clone()), keccak256(code));
     let spec = SpecId::OSAKA;
-    let memory = memory_of(&mut inputs);
+    let memory = call_memory(&mut inputs);
     let mut interpreter = Interpreter::new(memory, bytecode, inputs, false, spec, gas);
     let mut host = DummyHost::new(spec);
     if skips_prologue {
-        skip(&mut interpreter, &mut host);
+        skip_cached_prologue(&mut interpreter, &mut host);
     }
     let skipped_gas = interpreter.gas.total_gas_spent();
     (interpreter.run_plain(&instruction_table(), &gas_table(), &mut host), skipped_gas as usize)
@@ -146,9 +146,9 @@ fn skipping_the_contract_prologue_does_not_change_call_results() {
     let mut passed = 0;
     let mut all = 0;
     for number in 0..10_000 {
-        let code = program(&mut rng);
+        let code = random_program(&mut rng);
         for _ in 0..20 {
-            let call = call(&mut rng);
+            let call = random_call(&mut rng);
             let (inputs, gas) = call.clone();
             let (expected, _) = run(&code, inputs.clone(), gas, false);
             let (action, skipped_gas) = run(&code, inputs, gas, true);

@@ -1,7 +1,7 @@
 //! Tests the assignment of transactions to workers.
 
 use super::*;
-use crate::evm::testing::unsigned;
+use crate::evm::testing::tx_with_dummy_signature;
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Bytes, TxKind, U256};
 
@@ -11,7 +11,10 @@ fn tx(sender: u8, to: Address, value: u64, input: Vec<u8>) -> Transaction {
     let to = TxKind::Call(to);
     let value = U256::from(value);
     let input = Bytes::from(input);
-    unsigned(Address::repeat_byte(sender), TxEip1559 { to, value, input, ..TxEip1559::default() })
+    tx_with_dummy_signature(
+        Address::repeat_byte(sender),
+        TxEip1559 { to, value, input, ..TxEip1559::default() },
+    )
 }
 
 fn pay(sender: u8, receiver: u8) -> Transaction {
@@ -26,12 +29,12 @@ fn pay_tokens(token: Address, sender: u8, receiver: u8) -> Transaction {
 
 /// Returns the transactions assigned to two workers that request work alternately.
 fn assigned(transactions: &[Transaction]) -> [Vec<usize>; 2] {
-    let mut assigner = Assigner::new(transactions, (0..transactions.len()).collect(), 2);
+    let mut assigner = TxWorkerAssigner::new(transactions, (0..transactions.len()).collect(), 2);
     let mut assigned = [Vec::new(), Vec::new()];
     while assigned.iter().map(Vec::len).sum::<usize>() < transactions.len() {
         for (worker, indices) in assigned.iter_mut().enumerate() {
             let mut batch = Vec::new();
-            assigner.take(worker, &mut batch, &mut Vec::new());
+            assigner.take_batch(worker, &mut batch, &mut Vec::new());
             indices.extend(batch);
         }
     }
@@ -60,14 +63,14 @@ fn payments_of_one_sender_and_of_its_recipients_are_spread_over_workers() {
 
 #[test]
 fn creations_of_one_sender_go_to_one_worker() {
-    let transactions =
-        [1, 2, 1, 1].map(|sender| unsigned(Address::repeat_byte(sender), TxEip1559::default()));
+    let transactions = [1, 2, 1, 1]
+        .map(|sender| tx_with_dummy_signature(Address::repeat_byte(sender), TxEip1559::default()));
     assert_eq!(assigned(&transactions), [vec![0, 2, 3], vec![1]]);
 }
 
 #[test]
 fn calls_of_one_relayer_are_spread_over_workers() {
-    let count = 4 * HINTED_QUEUE_MAX;
+    let count = 4 * HINTED_QUEUE_LEN_MAX;
     let wallets = (0..count).map(|n| Address::repeat_byte(0x20 + n as u8));
     let transactions: Vec<_> = wallets.map(|wallet| tx(1, wallet, 0, vec![0; 4])).collect();
     let shares = assigned(&transactions).map(|share| share.len());
@@ -109,7 +112,7 @@ fn calls_without_address_arguments_share_a_worker_unless_it_is_overloaded() {
     };
     let transactions = [call(1, 0x90, 7), call(2, 0x90, 6), call(3, 0x80, 7)];
     assert_eq!(assigned(&transactions), [vec![0, 1], vec![2]]);
-    let count = 4 * HINTED_QUEUE_MAX;
+    let count = 4 * HINTED_QUEUE_LEN_MAX;
     let transactions: Vec<_> = (0..count).map(|n| call(n as u8, 0x90, 7)).collect();
     let shares = assigned(&transactions).map(|share| share.len());
     assert!(shares.into_iter().all(|share| share >= count / 4), "{shares:?}");
@@ -119,12 +122,12 @@ fn calls_without_address_arguments_share_a_worker_unless_it_is_overloaded() {
 fn calls_to_a_contended_contract_run_serially_on_the_committing_thread() {
     let transactions = [0x90, 0x80, 0x90, 0x80, 0x80, 0x90]
         .map(|to| tx(1, Address::repeat_byte(to), 0, vec![0; 4]));
-    let mut assigner = Assigner::new(&transactions, (0..6).collect(), 2);
+    let mut assigner = TxWorkerAssigner::new(&transactions, (0..6).collect(), 2);
     let mut taken = Vec::new();
     let mut hot = Vec::new();
     for round in 0..6 {
         let mut batch = Vec::new();
-        assigner.take(0, &mut batch, &mut hot);
+        assigner.take_batch(0, &mut batch, &mut hot);
         taken.extend(batch);
         if round == 0 {
             assigner.add_hot_contracts(vec![Address::repeat_byte(0x90)]);
@@ -137,24 +140,30 @@ fn calls_to_a_contended_contract_run_serially_on_the_committing_thread() {
 fn long_transactions_start_first_unless_they_share_an_account() {
     let call = |sender: u8, to: u8, gas_limit: u64| {
         let to = TxKind::Call(Address::repeat_byte(to));
-        unsigned(Address::repeat_byte(sender), TxEip1559 { to, gas_limit, ..TxEip1559::default() })
+        tx_with_dummy_signature(
+            Address::repeat_byte(sender),
+            TxEip1559 { to, gas_limit, ..TxEip1559::default() },
+        )
     };
     // After a short one: a known sender, a known recipient, a sender that was paid, and two
     // independent ones.
     let rows = [(1, 9, 0), (1, 20, 4), (2, 9, 4), (9, 21, 4), (3, 22, 3), (4, 23, 5)];
     let transactions = rows.map(|(sender, to, mgas)| call(sender, to, 21_000 + mgas * 1_000_000));
     let mut indices = Vec::from_iter(0..rows.len());
-    assert_eq!((take_long(&transactions, &mut indices), indices), (vec![5, 4], vec![0, 1, 2, 3]));
+    assert_eq!(
+        (take_long_transactions(&transactions, &mut indices), indices),
+        (vec![5, 4], vec![0, 1, 2, 3])
+    );
 }
 
 #[test]
 fn idle_worker_steals_a_transaction_unless_another_worker_already_has_its_sender() {
     for (senders, stolen) in [([1, 2, 3], vec![2]), ([1, 2, 2], vec![])] {
         let transactions = senders.map(|sender| tx(sender, TOKEN, 0, vec![0; 4]));
-        let mut assigner = Assigner::new(&transactions, (0..3).collect(), 2);
+        let mut assigner = TxWorkerAssigner::new(&transactions, (0..3).collect(), 2);
         let taken = [0, 1].map(|worker| {
             let mut batch = Vec::new();
-            assigner.take(worker, &mut batch, &mut Vec::new());
+            assigner.take_batch(worker, &mut batch, &mut Vec::new());
             batch
         });
         assert_eq!(taken, [vec![0], stolen]);

@@ -1,7 +1,7 @@
 //! Round-trip tests of packed read and write sets.
 
 use super::*;
-use crate::rwset::{BalanceDelta, Read, Writes};
+use crate::rwset::{BalanceDelta, StateRead, TxWriteSet};
 use alloy_primitives::{Address, U256, keccak256};
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange};
 
@@ -22,20 +22,20 @@ fn diff(address: Address, change: AccountChange, storage: Vec<SlotChange>) -> Ac
 fn packed_read_write_set_stores_each_write_with_the_read_of_the_same_account_or_slot() {
     let account = Account { nonce: 1, balance: U256::MAX, code_hash: keccak256("code") };
     let reads = [
-        Read::Account(ALICE, Some(account)),
-        Read::Shape(TOKEN, account.code_hash, U256::from(7)),
-        Read::Slot(TOKEN, U256::from(5), U256::from(50)),
-        Read::Codeless(BOB, Some(Account { balance: U256::from(9), ..Account::default() })),
-        Read::Slot(TOKEN, U256::from(4), U256::ZERO),
+        StateRead::Account(ALICE, Some(account)),
+        StateRead::CodeAndMinBalance(TOKEN, account.code_hash, U256::from(7)),
+        StateRead::Slot(TOKEN, U256::from(5), U256::from(50)),
+        StateRead::Codeless(BOB, Some(Account { balance: U256::from(9), ..Account::default() })),
+        StateRead::Slot(TOKEN, U256::from(4), U256::ZERO),
     ];
     let now = Account { nonce: 2, ..account };
     let wei = |address, wei| BalanceDelta { address, wei };
-    let mut writes = Writes {
+    let mut writes = TxWriteSet {
         accounts: vec![
             diff(TOKEN, AccountChange::Unchanged, vec![slot(5, 51), slot(4, 41)]),
             diff(ALICE, AccountChange::Set(now), vec![]),
         ],
-        deltas: vec![
+        balance_deltas: vec![
             wei(BOB, U256::from(3)),
             wei(Address::ZERO, U256::from(8)),
             wei(BOB, U256::from(5).wrapping_neg()),
@@ -43,16 +43,16 @@ fn packed_read_write_set_stores_each_write_with_the_read_of_the_same_account_or_
         ],
         codes: Vec::new(),
     };
-    let reservation = GasReservation { gas_limit: 7, blob_gas: 8 };
-    let rwset = Packer::new(MINER).pack(reservation, &reads, &[2], &mut writes);
+    let reservation = TxGasReservation { gas_limit: 7, blob_gas: 8 };
+    let rwset = ReadWriteSetPacker::new(MINER).pack(reservation, &reads, &[2], &mut writes);
     let decoded = rwset.records().map(|record| match record {
-        Record::Account(account) => {
-            let account_write = (account.change(), account.delta());
-            (*account.address(), account.read(), account.is_block_read(), Ok(account_write))
+        PackedAccessRecord::Account(account) => {
+            let account_write = (account.change(), account.balance_delta());
+            (*account.address(), account.read(), account.is_intra_block_read(), Ok(account_write))
         }
-        Record::Slot(slot) => {
-            let read = Read::Slot(TOKEN, slot.slot(), slot.old_value());
-            (TOKEN, Some(read), slot.is_block_read(), Err(slot.now()))
+        PackedAccessRecord::Slot(slot) => {
+            let read = StateRead::Slot(TOKEN, slot.slot(), slot.old_value());
+            (TOKEN, Some(read), slot.is_intra_block_read(), Err(slot.new_value()))
         }
     });
     let account_write = |change, wei: u64| Ok((change, (wei > 0).then(|| U256::from(wei))));
@@ -69,7 +69,7 @@ fn packed_read_write_set_stores_each_write_with_the_read_of_the_same_account_or_
         (Address::ZERO, None, false, account_write(same, 8)),
     ];
     assert_eq!(decoded.collect::<Vec<_>>(), expected);
-    assert_eq!((rwset.reservation(), rwset.tip()), (reservation, 6));
+    assert_eq!((rwset.gas_reservation(), rwset.tip()), (reservation, 6));
 }
 
 #[test]
@@ -79,11 +79,11 @@ fn packed_read_write_set_is_independent_of_write_order() {
         let address = |number: u64| Address::with_last_byte(number as u8);
         let slots = |owner: u64| (0..count).map(move |number| slot(number, owner + number + 1));
         let reads_of = |owner: u64| {
-            let slots =
-                slots(owner).map(move |slot| Read::Slot(address(owner), slot.slot, U256::ZERO));
-            std::iter::once(Read::Account(address(owner), None)).chain(slots)
+            let slots = slots(owner)
+                .map(move |slot| StateRead::Slot(address(owner), slot.slot, U256::ZERO));
+            std::iter::once(StateRead::Account(address(owner), None)).chain(slots)
         };
-        let reads: Vec<Read> = (0..count).flat_map(reads_of).collect();
+        let reads: Vec<StateRead> = (0..count).flat_map(reads_of).collect();
         let mut accounts: Vec<AccountDiff> = (0..count)
             .map(|owner| AccountDiff {
                 storage_wiped,
@@ -91,12 +91,16 @@ fn packed_read_write_set_is_independent_of_write_order() {
             })
             .collect();
         let pack = |accounts: &[AccountDiff]| {
-            let mut writes = Writes { accounts: accounts.to_vec(), ..Writes::default() };
-            Packer::new(MINER).pack(GasReservation::default(), &reads, &[], &mut writes)
+            let mut writes = TxWriteSet { accounts: accounts.to_vec(), ..TxWriteSet::default() };
+            ReadWriteSetPacker::new(MINER).pack(
+                TxGasReservation::default(),
+                &reads,
+                &[],
+                &mut writes,
+            )
         };
         let rwset = pack(&accounts);
-        let is_written =
-            |record: Record<'_>| matches!(record, Record::Slot(slot) if slot.now().is_some());
+        let is_written = |record: PackedAccessRecord<'_>| matches!(record, PackedAccessRecord::Slot(slot) if slot.new_value().is_some());
         let written = rwset.records().filter(|record| is_written(*record)).count() as u64;
         assert_eq!(written, count * count);
         accounts.reverse();
@@ -107,12 +111,17 @@ fn packed_read_write_set_is_independent_of_write_order() {
 
 #[test]
 fn truncated_read_write_set_is_rejected() {
-    let reads = [Read::Account(ALICE, None), Read::Slot(ALICE, U256::MAX, U256::MAX)];
-    let rwset =
-        Packer::new(MINER).pack(GasReservation::default(), &reads, &[], &mut Writes::default());
+    let reads = [StateRead::Account(ALICE, None), StateRead::Slot(ALICE, U256::MAX, U256::MAX)];
+    let rwset = ReadWriteSetPacker::new(MINER).pack(
+        TxGasReservation::default(),
+        &reads,
+        &[],
+        &mut TxWriteSet::default(),
+    );
     let bytes = rwset.as_bytes();
-    let decodable_lens: Vec<usize> =
-        (0..=bytes.len()).filter(|end| ReadWriteSet::decode(&bytes[..*end]).is_some()).collect();
+    let decodable_lens: Vec<usize> = (0..=bytes.len())
+        .filter(|end| PackedReadWriteSet::decode(&bytes[..*end]).is_some())
+        .collect();
     let head = 32;
     let first = 3 + 20;
     assert_eq!(decodable_lens, [head, head + first, bytes.len()]);
@@ -120,13 +129,14 @@ fn truncated_read_write_set_is_rejected() {
 
 #[test]
 fn storage_write_without_an_account_change_is_rejected() {
-    let reads = [Read::Account(ALICE, None), Read::Slot(ALICE, U256::ZERO, U256::ZERO)];
+    let reads = [StateRead::Account(ALICE, None), StateRead::Slot(ALICE, U256::ZERO, U256::ZERO)];
     let accounts = vec![diff(ALICE, AccountChange::Unchanged, vec![slot(0, 1)])];
-    let mut writes = Writes { accounts, ..Writes::default() };
-    let rwset = Packer::new(MINER).pack(GasReservation::default(), &reads, &[], &mut writes);
+    let mut writes = TxWriteSet { accounts, ..TxWriteSet::default() };
+    let rwset =
+        ReadWriteSetPacker::new(MINER).pack(TxGasReservation::default(), &reads, &[], &mut writes);
     let mut bytes = rwset.as_bytes().to_vec();
-    assert_eq!(ReadWriteSet::decode(&bytes), Some(rwset));
+    assert_eq!(PackedReadWriteSet::decode(&bytes), Some(rwset));
     // The number of slots that were written.
     bytes[32 + 2] = 0;
-    assert_eq!(ReadWriteSet::decode(&bytes), None);
+    assert_eq!(PackedReadWriteSet::decode(&bytes), None);
 }

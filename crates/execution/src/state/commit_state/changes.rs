@@ -2,8 +2,8 @@
 
 mod undo;
 
-use super::index::{Index, Probe};
-use crate::rwset::{SPREAD, packed::TouchedAccount};
+use super::index::{HashIndexProbe, PositionHashIndex};
+use crate::rwset::{FIBONACCI_HASH_MULTIPLIER, packed::PackedAccountRecord};
 use alloy_primitives::{
     Address, U256,
     map::{B256Map, FbBuildHasher},
@@ -11,57 +11,57 @@ use alloy_primitives::{
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange};
 use revm::state::Bytecode;
 use std::hash::BuildHasher;
-use undo::Undo;
+use undo::TxUndoLog;
 
 /// Maximum number of an account's slots that are searched linearly. An account with more is indexed
 /// on its first search, so slots that only one transaction writes are never indexed.
-const SLOTS_UNINDEXED: usize = 8;
+const UNINDEXED_SLOTS_MAX: usize = 8;
 
 /// Factor by which a full list of slots grows: every transaction may write the same account.
-const GROWTH: usize = 4;
+const SLOT_LIST_GROWTH_FACTOR: usize = 4;
 
 /// The accounts and slots that the block has changed so far.
 #[derive(Debug)]
-pub(super) struct Changes {
+pub(super) struct BlockStateChanges {
     /// The changed accounts. Accounts and their slots are in order of first write.
     pub(super) accounts: Vec<AccountDiff>,
     /// Metadata for each entry of `accounts`.
-    pub(super) notes: Vec<Note>,
+    pub(super) metadata: Vec<ChangedAccountMetadata>,
     /// Slots that were written more than once and may have their old value again: the position of
     /// the account and that of the slot in its list. May name a slot twice.
     pub(super) rewritten_slots: Vec<(u32, u32)>,
     /// Bytecode that the block's transactions deployed, by code hash.
     pub(super) codes: B256Map<Bytecode>,
     /// Accumulated tips, in wei, that are not yet added to the fee recipient's balance.
-    pub(super) tips: U256,
-    undo: Undo,
-    positions: Index,
-    slot_positions: Index,
+    pub(super) pending_tips: U256,
+    undo_log: TxUndoLog,
+    account_positions: PositionHashIndex,
+    slot_positions: PositionHashIndex,
     address_hasher: FbBuildHasher<20>,
     slot_hasher: FbBuildHasher<32>,
 }
 
 /// Metadata about a changed account.
 #[derive(Debug, Default)]
-pub(super) struct Note {
+pub(super) struct ChangedAccountMetadata {
     /// Whether the account must be compared with the parent state to compute the net change.
-    pub(super) needs_parent: bool,
+    pub(super) needs_parent_comparison: bool,
     /// Number of the account's written slots that are in the hash index.
-    indexed: u32,
+    indexed_slot_count: u32,
 }
 
-impl Changes {
+impl BlockStateChanges {
     /// Creates an empty list with room for about `account_count` accounts.
     pub(super) fn with_capacity(account_count: usize) -> Self {
         Self {
             accounts: Vec::with_capacity(account_count),
-            notes: Vec::with_capacity(account_count),
+            metadata: Vec::with_capacity(account_count),
             rewritten_slots: Vec::new(),
             codes: B256Map::default(),
-            tips: U256::ZERO,
-            undo: Undo::default(),
-            positions: Index::with_capacity(account_count),
-            slot_positions: Index::with_capacity(0),
+            pending_tips: U256::ZERO,
+            undo_log: TxUndoLog::default(),
+            account_positions: PositionHashIndex::with_capacity(account_count),
+            slot_positions: PositionHashIndex::with_capacity(0),
             address_hasher: FbBuildHasher::default(),
             slot_hasher: FbBuildHasher::default(),
         }
@@ -69,9 +69,9 @@ impl Changes {
 
     /// Searches for an account in the list of changes.
     #[inline]
-    pub(super) fn find(&self, address: &Address) -> Probe {
+    pub(super) fn find_account(&self, address: &Address) -> HashIndexProbe {
         let hash = self.address_hasher.hash_one(address);
-        self.positions.find(hash, |position| self.accounts[position].address == *address)
+        self.account_positions.find(hash, |position| self.accounts[position].address == *address)
     }
 
     /// Returns whether the account itself was written, not only its slots.
@@ -93,7 +93,7 @@ impl Changes {
     /// Returns a slot's current value, if the block has written or cleared it. `probe` is the
     /// result of [`Self::find_slot`].
     #[inline]
-    pub(super) fn slot(&self, position: usize, probe: Probe) -> Option<U256> {
+    pub(super) fn slot(&self, position: usize, probe: HashIndexProbe) -> Option<U256> {
         let account = &self.accounts[position];
         match probe.position() {
             Some(slot_position) => Some(account.storage[slot_position].value),
@@ -102,24 +102,24 @@ impl Changes {
     }
 
     /// Returns whether the block has cleared the account's storage.
-    pub(super) fn is_wiped(&self, address: &Address) -> bool {
-        let position = self.find(address).position();
+    pub(super) fn is_storage_wiped(&self, address: &Address) -> bool {
+        let position = self.find_account(address).position();
         position.is_some_and(|position| self.accounts[position].storage_wiped)
     }
 
     /// Applies a transaction's write to an account. Its slots are applied separately.
     #[inline]
-    pub(super) fn apply(&mut self, position: usize, touched: &TouchedAccount<'_>) {
+    pub(super) fn apply(&mut self, position: usize, touched: &PackedAccountRecord<'_>) {
         if touched.is_written() {
-            self.write(position, touched.change(), touched.is_wiped());
+            self.write_account(position, touched.change(), touched.is_storage_wiped());
         }
-        if let Some(wei) = touched.delta() {
+        if let Some(wei) = touched.balance_delta() {
             self.credit(position, touched.parent_account(), wei);
         }
-        if touched.slot_count() > 0 {
+        if touched.written_slot_count() > 0 {
             let storage = &mut self.accounts[position].storage;
             if storage.capacity() == 0 {
-                storage.reserve_exact(touched.slot_count());
+                storage.reserve_exact(touched.written_slot_count());
             }
         }
     }
@@ -130,7 +130,7 @@ impl Changes {
     pub(super) fn credit(&mut self, position: usize, parent: Option<Account>, wei: U256) {
         let change = &mut self.accounts[position].change;
         // A second write may restore the old value.
-        self.notes[position].needs_parent |= *change != AccountChange::Unchanged;
+        self.metadata[position].needs_parent_comparison |= *change != AccountChange::Unchanged;
         if let AccountChange::Set(account) = change {
             account.balance = account.balance.wrapping_add(wei);
             return;
@@ -142,52 +142,66 @@ impl Changes {
     }
 
     /// Copies the parent state's account into the list, so that it can be credited.
-    pub(super) fn load(&mut self, position: usize, account: Option<Account>) {
-        self.write(position, account.map_or(AccountChange::Deleted, AccountChange::Set), false);
-        self.notes[position].needs_parent = true;
+    pub(super) fn load_parent_account(&mut self, position: usize, account: Option<Account>) {
+        self.write_account(
+            position,
+            account.map_or(AccountChange::Deleted, AccountChange::Set),
+            false,
+        );
+        self.metadata[position].needs_parent_comparison = true;
     }
 
     /// Writes an account. Its slots are written separately.
     #[inline]
-    pub(super) fn write(&mut self, position: usize, change: AccountChange, storage_wiped: bool) {
+    pub(super) fn write_account(
+        &mut self,
+        position: usize,
+        change: AccountChange,
+        storage_wiped: bool,
+    ) {
         if storage_wiped {
-            self.wipe(position);
+            self.wipe_storage(position);
         }
         let account = &mut self.accounts[position];
-        let metadata = &mut self.notes[position];
+        let metadata = &mut self.metadata[position];
         let is_written = account.change != AccountChange::Unchanged;
         match change {
             AccountChange::Unchanged => {}
             AccountChange::Deleted => {
-                metadata.needs_parent |= is_written;
+                metadata.needs_parent_comparison |= is_written;
                 account.change = AccountChange::Deleted;
             }
             // The code may be new.
             AccountChange::Set(present) => {
-                metadata.needs_parent |= is_written || present.has_code();
+                metadata.needs_parent_comparison |= is_written || present.has_code();
                 account.change = AccountChange::Set(present);
             }
         }
     }
 
     #[cold]
-    fn wipe(&mut self, position: usize) {
+    fn wipe_storage(&mut self, position: usize) {
         let account = &mut self.accounts[position];
-        let metadata = &mut self.notes[position];
+        let metadata = &mut self.metadata[position];
         // The parent state may never have had the account.
-        metadata.needs_parent = true;
-        metadata.indexed = 0;
+        metadata.needs_parent_comparison = true;
+        metadata.indexed_slot_count = 0;
         let storage = std::mem::take(&mut account.storage);
-        self.undo.storage(position, storage, account.storage_wiped);
+        self.undo_log.record_storage(position, storage, account.storage_wiped);
         account.storage_wiped = true;
     }
 
     /// Writes a slot. `probe` is the result of [`Self::find_slot`].
     #[inline]
-    pub(super) fn write_slot(&mut self, position: usize, probe: Probe, change: SlotChange) {
+    pub(super) fn write_slot(
+        &mut self,
+        position: usize,
+        probe: HashIndexProbe,
+        change: SlotChange,
+    ) {
         if let Some(slot_position) = probe.position() {
             let value = &mut self.accounts[position].storage[slot_position].value;
-            self.undo.slot(position, slot_position, *value);
+            self.undo_log.record_slot(position, slot_position, *value);
             *value = change.value;
             self.rewritten_slots.push((position as u32, slot_position as u32));
             return;
@@ -195,47 +209,47 @@ impl Changes {
         let storage = &mut self.accounts[position].storage;
         let slot_position = storage.len();
         if slot_position == storage.capacity() {
-            grow(storage);
+            grow_slot_list(storage);
         }
         storage.push(change);
         // Above this length, `probe` comes from the index.
-        if slot_position > SLOTS_UNINDEXED {
-            self.slot_positions.insert(probe, slot_position);
-            self.notes[position].indexed = slot_position as u32 + 1;
+        if slot_position > UNINDEXED_SLOTS_MAX {
+            self.slot_positions.insert_probed(probe, slot_position);
+            self.metadata[position].indexed_slot_count = slot_position as u32 + 1;
         }
     }
 
     /// Returns an account's position in the list of changes, adding it if necessary.
-    pub(super) fn position(&mut self, address: &Address) -> usize {
-        let probe = self.find(address);
-        probe.position().unwrap_or_else(|| self.add(address, probe))
+    pub(super) fn find_or_add_account(&mut self, address: &Address) -> usize {
+        let probe = self.find_account(address);
+        probe.position().unwrap_or_else(|| self.add_account(address, probe))
     }
 
-    /// Adds an account that [`Self::find`] did not find.
+    /// Adds an account that [`Self::find_account`] did not find.
     #[inline]
-    pub(super) fn add(&mut self, address: &Address, probe: Probe) -> usize {
+    pub(super) fn add_account(&mut self, address: &Address, probe: HashIndexProbe) -> usize {
         let position = self.accounts.len();
-        self.positions.insert(probe, position);
+        self.account_positions.insert_probed(probe, position);
         self.accounts.push(AccountDiff {
             address: *address,
             change: AccountChange::Unchanged,
             storage_wiped: false,
             storage: Vec::new(),
         });
-        self.notes.push(Note::default());
+        self.metadata.push(ChangedAccountMetadata::default());
         position
     }
 
     /// Searches for a slot among the written slots of the account at `position`.
     #[inline]
-    pub(super) fn find_slot(&mut self, position: usize, slot: &U256) -> Probe {
+    pub(super) fn find_slot(&mut self, position: usize, slot: &U256) -> HashIndexProbe {
         let storage = &self.accounts[position].storage;
         let len = storage.len();
-        if len <= SLOTS_UNINDEXED {
+        if len <= UNINDEXED_SLOTS_MAX {
             let slot_position = storage.iter().position(|change| change.slot == *slot);
-            return slot_position.map(Probe::at).unwrap_or_default();
+            return slot_position.map(HashIndexProbe::found_at).unwrap_or_default();
         }
-        if (self.notes[position].indexed as usize) < len {
+        if (self.metadata[position].indexed_slot_count as usize) < len {
             self.index_slots(position, len);
         }
         // The index may hold positions from before the storage was cleared, and hashes of other
@@ -251,25 +265,25 @@ impl Changes {
     fn index_slots(&mut self, position: usize, len: usize) {
         if self.slot_positions.is_empty() {
             // If one contract has many slots, most transactions call it.
-            self.slot_positions = Index::with_capacity(self.accounts.capacity());
+            self.slot_positions = PositionHashIndex::with_capacity(self.accounts.capacity());
         }
-        for slot_position in self.notes[position].indexed as usize..len {
+        for slot_position in self.metadata[position].indexed_slot_count as usize..len {
             let hash =
                 self.slot_hash(position, &self.accounts[position].storage[slot_position].slot);
-            self.slot_positions.add(hash, slot_position);
+            self.slot_positions.insert_by_hash(hash, slot_position);
         }
-        self.notes[position].indexed = len as u32;
+        self.metadata[position].indexed_slot_count = len as u32;
     }
 
     /// Hashes a slot together with its account's position, because contracts use the same slot
     /// numbers.
     #[inline]
     fn slot_hash(&self, position: usize, slot: &U256) -> u64 {
-        self.slot_hasher.hash_one(slot) ^ (position as u64).wrapping_mul(SPREAD)
+        self.slot_hasher.hash_one(slot) ^ (position as u64).wrapping_mul(FIBONACCI_HASH_MULTIPLIER)
     }
 }
 
 #[cold]
-fn grow(storage: &mut Vec<SlotChange>) {
-    storage.reserve_exact((storage.len() * (GROWTH - 1)).max(1));
+fn grow_slot_list(storage: &mut Vec<SlotChange>) {
+    storage.reserve_exact((storage.len() * (SLOT_LIST_GROWTH_FACTOR - 1)).max(1));
 }

@@ -1,28 +1,28 @@
 //! Converts the committed changes into the block's state diff.
 
-use super::{CommitState, changes::Changes, parent_slot};
+use super::{CommittedBlockState, changes::BlockStateChanges, read_parent_slot};
 use crate::{
-    evm::{codes::code_of, database::DatabaseError},
-    state::sort::sort,
+    evm::{codes::load_bytecode, database::DatabaseError},
+    state::sort::sort_account_diffs,
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{Account, AccountChange, AccountDiff, StateDiff, StateReader};
 use std::collections::BTreeMap;
 
-impl CommitState<'_> {
+impl CommittedBlockState<'_> {
     /// Returns the block's net state change, sorted.
     pub(crate) fn into_diff(self) -> Result<StateDiff, DatabaseError> {
         self.settle_tips(&mut self.changes.borrow_mut())?;
         let Self { reader, changes, code_cache, .. } = self;
         let mut changes = changes.into_inner();
         let new_codes = remove_unchanged(&mut changes, reader)?;
-        let Changes { mut accounts, codes, .. } = changes;
-        sort(&mut accounts);
+        let BlockStateChanges { mut accounts, codes, .. } = changes;
+        sort_account_diffs(&mut accounts);
         let code = |hash| {
             let code = match codes.get(&hash) {
                 Some(code) => code.clone(),
                 // The code already existed, or a faulty member did not send it.
-                None => code_of(code_cache.as_ref(), reader, hash)?,
+                None => load_bytecode(code_cache.as_ref(), reader, hash)?,
             };
             Ok((hash, code.original_bytes()))
         };
@@ -34,10 +34,10 @@ impl CommitState<'_> {
 
 /// Removes changes that equal the parent state's value. Returns the hashes of newly assigned code.
 fn remove_unchanged(
-    changes: &mut Changes,
+    changes: &mut BlockStateChanges,
     reader: &dyn StateReader,
 ) -> Result<Vec<B256>, DatabaseError> {
-    let Changes { accounts, notes, rewritten_slots, .. } = changes;
+    let BlockStateChanges { accounts, metadata: notes, rewritten_slots, .. } = changes;
     // Iterate in descending order, so that `swap_remove` does not move a slot that is still to be
     // visited.
     rewritten_slots.sort_unstable_by(|a, b| b.cmp(a));
@@ -46,9 +46,10 @@ fn remove_unchanged(
         remove_unchanged_slot(&mut accounts[*position as usize], *slot_position as usize, reader)?;
     }
     let mut new_codes = Vec::new();
-    for (account, _) in accounts.iter_mut().zip(notes).filter(|(_, metadata)| metadata.needs_parent)
+    for (account, _) in
+        accounts.iter_mut().zip(notes).filter(|(_, metadata)| metadata.needs_parent_comparison)
     {
-        new_codes.extend(compare(account, reader.account(account.address)?));
+        new_codes.extend(reduce_to_net_change(account, reader.account(account.address)?));
     }
     accounts.retain(|account| {
         account.change != AccountChange::Unchanged
@@ -68,7 +69,7 @@ fn remove_unchanged_slot(
     let Some(change) = storage.get(slot_position).filter(|_| !*storage_wiped) else {
         return Ok(());
     };
-    if parent_slot(reader, *address, change.slot)? == change.value {
+    if read_parent_slot(reader, *address, change.slot)? == change.value {
         storage.swap_remove(slot_position);
     }
     Ok(())
@@ -76,7 +77,7 @@ fn remove_unchanged_slot(
 
 /// Removes the parts of a change that equal the parent state's account. Returns the code hash if
 /// the code is new.
-fn compare(account: &mut AccountDiff, parent: Option<Account>) -> Option<B256> {
+fn reduce_to_net_change(account: &mut AccountDiff, parent: Option<Account>) -> Option<B256> {
     if account.storage_wiped {
         account.storage.retain(|change| !change.value.is_zero());
         account.storage_wiped = parent.is_some();

@@ -3,7 +3,7 @@
 /// An open-addressing hash table that maps the hash of an item to its position in a list. Entries
 /// are never removed; the caller compares the items themselves.
 #[derive(Debug)]
-pub(super) struct Index {
+pub(super) struct PositionHashIndex {
     /// Each cell has 32 bits of the hash and the position plus one; 0 is free.
     cells: Vec<u64>,
     len: usize,
@@ -12,47 +12,47 @@ pub(super) struct Index {
 /// The result of a search in the position index. An item that was not found can be inserted with
 /// it, without another search.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Probe {
+pub(super) struct HashIndexProbe {
     /// The cell's value, without a position if the item was not found.
     cell: u64,
     /// Index of the item's cell, or of a free cell if the item was not found.
-    at: usize,
+    cell_index: usize,
 }
 
-impl Probe {
+impl HashIndexProbe {
     /// Returns the result of a linear search that found the item at `position`.
     #[inline]
-    pub(super) fn at(position: usize) -> Self {
-        Self { cell: encode(position), at: 0 }
+    pub(super) fn found_at(position: usize) -> Self {
+        Self { cell: encode_position(position), cell_index: 0 }
     }
 
     /// Returns the item's position in the list, if it was found.
     #[inline]
     pub(super) fn position(self) -> Option<usize> {
-        decode(self.cell)
+        decode_position(self.cell)
     }
 }
 
 #[inline]
-fn decode(cell: u64) -> Option<usize> {
+fn decode_position(cell: u64) -> Option<usize> {
     (cell as u32 as usize).checked_sub(1)
 }
 
 #[inline]
-fn encode(position: usize) -> u64 {
+fn encode_position(position: usize) -> u64 {
     u32::try_from(position + 1).expect("a block has fewer locations").into()
 }
 
 /// Growth factor of the table. It is large because rehashing costs more than the memory.
-const GROWTH: usize = 4;
+const TABLE_GROWTH_FACTOR: usize = 4;
 
 /// Minimum number of cells in the hash table.
-const CELLS_MIN: usize = 16;
+const TABLE_CELLS_MIN: usize = 16;
 
-impl Index {
+impl PositionHashIndex {
     /// Creates an index with room for about `count` items.
     pub(super) fn with_capacity(count: usize) -> Self {
-        let cells = (count + count / 2).next_power_of_two().max(CELLS_MIN);
+        let cells = (count + count / 2).next_power_of_two().max(TABLE_CELLS_MIN);
         Self { cells: vec![0; cells], len: 0 }
     }
 
@@ -63,46 +63,46 @@ impl Index {
     /// Searches for an item with this hash. `is_match` tests whether the item at a position is the
     /// wanted one.
     #[inline]
-    pub(super) fn find(&self, hash: u64, is_match: impl Fn(usize) -> bool) -> Probe {
-        let mut cell_index = self.start(hash);
+    pub(super) fn find(&self, hash: u64, is_match: impl Fn(usize) -> bool) -> HashIndexProbe {
+        let mut cell_index = self.first_cell_index(hash);
         loop {
             let cell = self.cells[cell_index];
-            let Some(position) = decode(cell) else {
-                return Probe { cell: hash >> 32 << 32, at: cell_index };
+            let Some(position) = decode_position(cell) else {
+                return HashIndexProbe { cell: hash >> 32 << 32, cell_index };
             };
             if cell >> 32 == hash >> 32 && is_match(position) {
-                return Probe { cell, at: cell_index };
+                return HashIndexProbe { cell, cell_index };
             }
-            cell_index = self.next(cell_index);
+            cell_index = self.next_cell_index(cell_index);
         }
     }
 
     /// Inserts an item that `probe` did not find. Nothing may have been inserted since that
     /// search.
     #[inline]
-    pub(super) fn insert(&mut self, probe: Probe, position: usize) {
-        let cell = probe.cell | encode(position);
+    pub(super) fn insert_probed(&mut self, probe: HashIndexProbe, position: usize) {
+        let cell = probe.cell | encode_position(position);
         if self.is_full() {
-            self.put(cell);
+            self.place_cell(cell);
         } else {
-            self.cells[probe.at] = cell;
+            self.cells[probe.cell_index] = cell;
         }
         self.len += 1;
     }
 
     /// Inserts an item without a search.
-    pub(super) fn add(&mut self, hash: u64, position: usize) {
-        self.put(hash >> 32 << 32 | encode(position));
+    pub(super) fn insert_by_hash(&mut self, hash: u64, position: usize) {
+        self.place_cell(hash >> 32 << 32 | encode_position(position));
         self.len += 1;
     }
 
-    fn put(&mut self, cell: u64) {
+    fn place_cell(&mut self, cell: u64) {
         if self.is_full() {
             self.grow();
         }
-        let mut cell_index = self.start(cell);
+        let mut cell_index = self.first_cell_index(cell);
         while self.cells[cell_index] != 0 {
-            cell_index = self.next(cell_index);
+            cell_index = self.next_cell_index(cell_index);
         }
         self.cells[cell_index] = cell;
     }
@@ -114,21 +114,21 @@ impl Index {
 
     #[cold]
     fn grow(&mut self) {
-        let larger = vec![0; self.cells.len() * GROWTH];
+        let larger = vec![0; self.cells.len() * TABLE_GROWTH_FACTOR];
         for cell in std::mem::replace(&mut self.cells, larger) {
             if cell != 0 {
-                self.put(cell);
+                self.place_cell(cell);
             }
         }
     }
 
     #[inline]
-    fn start(&self, hash: u64) -> usize {
+    fn first_cell_index(&self, hash: u64) -> usize {
         (hash >> 32) as usize & (self.cells.len() - 1)
     }
 
     #[inline]
-    fn next(&self, cell_index: usize) -> usize {
+    fn next_cell_index(&self, cell_index: usize) -> usize {
         (cell_index + 1) & (self.cells.len() - 1)
     }
 }
@@ -140,15 +140,15 @@ mod tests {
     #[test]
     fn execution_state_index_finds_exactly_the_inserted_keys() {
         let hash = |number: u64| (number % 7) << 32 | (number % 5) << 61;
-        let mut index = Index::with_capacity(0);
+        let mut index = PositionHashIndex::with_capacity(0);
         let mut items: Vec<u64> = Vec::new();
         for number in 0..500 {
             let probe = index.find(hash(number), |at| items[at] == number);
             assert_eq!(probe.position(), None);
             if number % 3 == 0 {
-                index.add(hash(number), items.len());
+                index.insert_by_hash(hash(number), items.len());
             } else {
-                index.insert(probe, items.len());
+                index.insert_probed(probe, items.len());
             }
             items.push(number);
         }

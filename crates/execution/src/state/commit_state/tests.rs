@@ -4,9 +4,9 @@ use super::*;
 use crate::{
     rules::gas::GasUsed,
     rwset::{
-        Read, TxResult, bytecode,
-        outcome::{Outcome, TxOutput},
-        packed::{Packer, ReadWriteSet},
+        StateRead, TxReceiptData, analyze_bytecode,
+        outcome::{SpeculativeTxOutcome, UnpackedTxOutcome},
+        packed::{PackedReadWriteSet, ReadWriteSetPacker},
     },
 };
 use alloy_consensus::Header;
@@ -20,7 +20,7 @@ const BOB: Address = Address::repeat_byte(0xb0);
 /// One of the accounts that random writes touch.
 const MINER: Address = Address::repeat_byte(7);
 
-type TestState<'a> = CommitState<'a>;
+type TestState<'a> = CommittedBlockState<'a>;
 
 fn account(nonce: u64, balance: u64) -> Account {
     Account { nonce, balance: U256::from(balance), ..Default::default() }
@@ -37,7 +37,13 @@ fn parent() -> MemoryState {
 }
 
 fn commit_state(parent: &MemoryState) -> TestState<'_> {
-    CommitState::new(parent, ParentBlock::of(&Header::default()), None, MINER, 0)
+    CommittedBlockState::new(
+        parent,
+        ParentBlock::from_child_header(&Header::default()),
+        None,
+        MINER,
+        0,
+    )
 }
 
 fn write(
@@ -45,63 +51,74 @@ fn write(
     change: AccountChange,
     storage_wiped: bool,
     slots: &[(u64, u64)],
-) -> Writes {
+) -> TxWriteSet {
     let slot = |&(slot, value)| SlotChange { slot: U256::from(slot), value: U256::from(value) };
     let storage = slots.iter().map(slot).collect();
     let accounts = vec![AccountDiff { address, change, storage_wiped, storage }];
-    Writes { accounts, ..Writes::default() }
+    TxWriteSet { accounts, ..TxWriteSet::default() }
 }
 
-fn write_slots(slots: &[(u64, u64)]) -> Writes {
+fn write_slots(slots: &[(u64, u64)]) -> TxWriteSet {
     write(ALICE, AccountChange::Unchanged, false, slots)
 }
 
-fn credit(address: Address, wei: U256) -> Writes {
-    Writes { deltas: vec![BalanceDelta { address, wei }], ..Writes::default() }
+fn credit(address: Address, wei: U256) -> TxWriteSet {
+    TxWriteSet { balance_deltas: vec![BalanceDelta { address, wei }], ..TxWriteSet::default() }
 }
 
-fn outcome(reads: &[Read], block_reads: &[u32], writes: Writes) -> Outcome {
+fn outcome(
+    reads: &[StateRead],
+    intra_block_reads: &[u32],
+    writes: TxWriteSet,
+) -> SpeculativeTxOutcome {
     let gas_used = GasUsed::before_amsterdam(21_000);
-    let result = Some(TxResult { success: true, gas_used, logs: Vec::new() });
+    let result = Some(TxReceiptData { success: true, gas_used, logs: Vec::new() });
     let reads = reads.to_vec();
-    let block_reads = block_reads.to_vec();
-    let mut output = TxOutput { result, reads, block_reads, writes, ..TxOutput::default() };
-    output.pack(&mut Packer::new(MINER)).unwrap()
+    let intra_block_reads = intra_block_reads.to_vec();
+    let mut output = UnpackedTxOutcome {
+        result,
+        reads,
+        intra_block_reads,
+        writes,
+        ..UnpackedTxOutcome::default()
+    };
+    output.pack(&mut ReadWriteSetPacker::new(MINER)).unwrap()
 }
 
 /// Returns the read set that a transaction with these writes would have on the current state.
-fn reads(state: &TestState<'_>, writes: &Writes) -> Vec<Read> {
+fn reads(state: &TestState<'_>, writes: &TxWriteSet) -> Vec<StateRead> {
     let reads = writes.accounts.iter().flat_map(|AccountDiff { address, storage, .. }| {
         let slots = storage.iter().map(|change| change.slot);
-        let slots = slots.map(|slot| Read::Slot(*address, slot, slot_now(state, *address, slot)));
-        iter::once(Read::Account(*address, state.account(*address).unwrap().0)).chain(slots)
+        let slots =
+            slots.map(|slot| StateRead::Slot(*address, slot, current_slot(state, *address, slot)));
+        iter::once(StateRead::Account(*address, state.account(*address).unwrap().0)).chain(slots)
     });
     reads.collect()
 }
 
-fn slot_now(state: &TestState<'_>, address: Address, slot: U256) -> U256 {
+fn current_slot(state: &TestState<'_>, address: Address, slot: U256) -> U256 {
     state.slot(address, slot).unwrap().0
 }
 
 /// Commits a valid outcome with these writes. Every value is compared.
-fn commit(state: &TestState<'_>, writes: Writes) {
+fn commit(state: &TestState<'_>, writes: TxWriteSet) {
     let reads = reads(state, &writes);
     let block_reads: Vec<u32> = (0..reads.len() as u32).collect();
     let outcome = outcome(&reads, &block_reads, writes);
-    assert!(state.commit(&outcome.rwset).unwrap());
+    assert!(state.validate_and_commit(&outcome.rwset).unwrap());
     state.add_codes(outcome.codes);
 }
 
 /// Commits an outcome with these writes whose last read is stale.
-fn commit_stale(state: &TestState<'_>, writes: Writes) {
+fn commit_stale(state: &TestState<'_>, writes: TxWriteSet) {
     let mut reads = reads(state, &writes);
-    reads.push(Read::Slot(Address::ZERO, U256::ZERO, U256::from(1)));
+    reads.push(StateRead::Slot(Address::ZERO, U256::ZERO, U256::from(1)));
     let outcome = outcome(&reads, &[reads.len() as u32 - 1], writes);
-    assert!(!state.commit(&outcome.rwset).unwrap());
+    assert!(!state.validate_and_commit(&outcome.rwset).unwrap());
 }
 
 /// Commits the writes in order and returns the net state change.
-fn diff(writes: impl IntoIterator<Item = Writes>) -> StateDiff {
+fn diff(writes: impl IntoIterator<Item = TxWriteSet>) -> StateDiff {
     let parent = parent();
     let state = commit_state(&parent);
     writes.into_iter().for_each(|writes| commit(&state, writes));
@@ -141,7 +158,7 @@ fn large_state_diffs_are_sorted() {
     let change = AccountChange::Unchanged;
     let storage_wiped = false;
     let token = AccountDiff { address: ALICE, change, storage_wiped, storage: storage.clone() };
-    let token = Writes { accounts: vec![token], ..Writes::default() };
+    let token = TxWriteSet { accounts: vec![token], ..TxWriteSet::default() };
     let diff = diff(accounts.chain([token]));
     assert!(diff.accounts.is_sorted_by(|a, b| a.address < b.address));
     assert_eq!(diff.accounts.len(), 3_001);
@@ -152,8 +169,8 @@ fn large_state_diffs_are_sorted() {
 
 #[test]
 fn balance_delta_that_restores_the_original_value_yields_an_empty_diff() {
-    let Writes { accounts, .. } = write(ALICE, AccountChange::Set(account(1, 97)), false, &[]);
-    let writes = Writes { accounts, ..credit(ALICE, U256::from(3)) };
+    let TxWriteSet { accounts, .. } = write(ALICE, AccountChange::Set(account(1, 97)), false, &[]);
+    let writes = TxWriteSet { accounts, ..credit(ALICE, U256::from(3)) };
     assert_eq!(diff([writes]), StateDiff::default());
 }
 
@@ -161,9 +178,9 @@ fn balance_delta_that_restores_the_original_value_yields_an_empty_diff() {
 fn balance_credit_from_an_invalidated_speculative_transaction_creates_no_account() {
     let parent = parent();
     let state = commit_state(&parent);
-    let stale = Read::Account(ALICE, Some(account(7, 7)));
+    let stale = StateRead::Account(ALICE, Some(account(7, 7)));
     let outcome = outcome(&[stale], &[0], credit(ALICE, U256::from(1)));
-    assert!(!state.commit(&outcome.rwset).unwrap());
+    assert!(!state.validate_and_commit(&outcome.rwset).unwrap());
     assert_eq!(state.changes.borrow().accounts.len(), 1);
 }
 
@@ -193,18 +210,18 @@ fn storage_wipe_by_an_invalidated_speculative_transaction_is_rolled_back() {
     let state = commit_state(&parent);
     commit(&state, write_slots(&[(1, 5), (40, 1)]));
     // This node packs no reads after a cleared storage, but a set may come from elsewhere.
-    let stale = Read::Slot(BOB, U256::ZERO, U256::from(1));
-    let slot = |slot, value| Read::Slot(ALICE, U256::from(slot), U256::from(value));
+    let stale = StateRead::Slot(BOB, U256::ZERO, U256::from(1));
+    let slot = |slot, value| StateRead::Slot(ALICE, U256::from(slot), U256::from(value));
     let outcomes = [
         outcome(&[], &[], wipe(&[(2, 2), (3, 3)])),
         outcome(&[], &[], wipe(&[(2, 4)])),
         outcome(&[slot(2, 4)], &[0], write_slots(&[(2, 5)])),
-        outcome(&[stale], &[0], Writes::default()),
+        outcome(&[stale], &[0], TxWriteSet::default()),
     ];
     let records = outcomes.iter().flat_map(|outcome| &outcome.rwset.as_bytes()[32..]);
     let bytes: Vec<u8> = [0; 32].iter().chain(records).copied().collect();
-    let rwset = ReadWriteSet::decode(&bytes).unwrap();
-    assert!(!state.commit(&rwset).unwrap());
+    let rwset = PackedReadWriteSet::decode(&bytes).unwrap();
+    assert!(!state.validate_and_commit(&rwset).unwrap());
     let expected = write_slots(&[(1, 5), (40, 1)]);
     assert_eq!(state.into_diff().unwrap().accounts, expected.accounts);
 }
@@ -227,10 +244,12 @@ fn wiped_storage_keeps_later_writes() {
 fn a_read_of_the_parent_state_is_valid_until_another_value_is_written() {
     let parent = parent();
     let state = commit_state(&parent);
-    let slot = |value: u64| Read::Slot(ALICE, U256::from(7), U256::from(value));
+    let slot = |value: u64| StateRead::Slot(ALICE, U256::from(7), U256::from(value));
     let is_valid = |state: &TestState<'_>, read, is_block_read: bool| {
         let block_reads: &[u32] = if is_block_read { &[0] } else { &[] };
-        state.commit(&outcome(&[read], block_reads, Writes::default()).rwset).unwrap()
+        state
+            .validate_and_commit(&outcome(&[read], block_reads, TxWriteSet::default()).rwset)
+            .unwrap()
     };
     // The slot has 7. Only values that the block wrote are compared.
     for (value, is_block_read, expected) in
@@ -240,15 +259,15 @@ fn a_read_of_the_parent_state_is_valid_until_another_value_is_written() {
     }
     commit(&state, write_slots(&[(7, 9)]));
     assert_eq!([7, 9].map(|value| is_valid(&state, slot(value), false)), [false, true]);
-    let alice = Read::Account(ALICE, Some(account(1, 100)));
+    let alice = StateRead::Account(ALICE, Some(account(1, 100)));
     assert!(is_valid(&state, alice, false), "slots are no part of the account");
     commit(&state, credit(ALICE, U256::from(1)));
     assert!(!is_valid(&state, alice, false));
-    assert!(is_valid(&state, Read::Codeless(ALICE, None), false));
+    assert!(is_valid(&state, StateRead::Codeless(ALICE, None), false));
 }
 
 /// Returns random writes that are valid on the current state.
-fn random_writes(rng: &mut SmallRng, state: &TestState<'_>) -> Writes {
+fn random_writes(rng: &mut SmallRng, state: &TestState<'_>) -> TxWriteSet {
     let address = Address::repeat_byte(rng.random_range(1..20));
     let now = state.account(address).unwrap().0;
     let code = vec![rng.random_range(1..4)];
@@ -264,7 +283,7 @@ fn random_writes(rng: &mut SmallRng, state: &TestState<'_>) -> Writes {
         .map(|_| (rng.random_range(0..40), rng.random_range(0..3)))
         .filter(|(slot, value)| {
             let before =
-                if is_new { U256::ZERO } else { slot_now(state, address, U256::from(*slot)) };
+                if is_new { U256::ZERO } else { current_slot(state, address, U256::from(*slot)) };
             before != U256::from(*value)
         })
         .collect::<std::collections::BTreeMap<_, _>>()
@@ -273,15 +292,15 @@ fn random_writes(rng: &mut SmallRng, state: &TestState<'_>) -> Writes {
     let change =
         if Some(changed) == now { AccountChange::Unchanged } else { AccountChange::Set(changed) };
     let mut writes = write(address, change, is_new, &slots);
-    writes.codes.push((keccak256(&code), bytecode(code.into())));
+    writes.codes.push((keccak256(&code), analyze_bytecode(code.into())));
     writes
 }
 
 /// Applies writes to a state that holds every value.
-fn apply(state: &mut MemoryState, writes: &Writes) {
+fn apply(state: &mut MemoryState, writes: &TxWriteSet) {
     let codes = writes.codes.iter().map(|(_, code)| code.original_bytes()).collect();
     state.apply(&StateDiff { accounts: writes.accounts.clone(), codes });
-    for BalanceDelta { address, wei } in &writes.deltas {
+    for BalanceDelta { address, wei } in &writes.balance_deltas {
         let account = state.accounts.entry(*address).or_default();
         account.balance = account.balance.wrapping_add(*wei);
     }

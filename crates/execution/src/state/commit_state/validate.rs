@@ -1,18 +1,20 @@
 //! Read-set validation of optimistic executions. Reads are validated and writes applied in a single
 //! pass over the records, because nearly every outcome is valid.
 
-use super::{CommitState, FEE_RECIPIENT, changes::Changes, index::Probe};
+use super::{
+    CommittedBlockState, FEE_RECIPIENT_POSITION, changes::BlockStateChanges, index::HashIndexProbe,
+};
 use crate::{
     evm::database::DatabaseError,
     rwset::{
-        Read,
-        packed::{ReadWriteSet, Records, TouchedAccount, TouchedSlot},
+        StateRead,
+        packed::{PackedAccountRecord, PackedReadWriteSet, PackedRecordCursor, PackedSlotRecord},
     },
 };
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{Account, SlotChange};
 
-impl CommitState<'_> {
+impl CommittedBlockState<'_> {
     /// Validates an optimistically executed transaction and commits it if each of its reads would
     /// return the same value now. Returns whether it was committed. A stale transaction leaves the
     /// state unchanged.
@@ -24,14 +26,17 @@ impl CommitState<'_> {
     /// Few of the locations that a transaction reads were written by the block, so the comparisons
     /// are in separate functions, off the hot path.
     #[inline]
-    pub(crate) fn commit(&self, rwset: &ReadWriteSet) -> Result<bool, DatabaseError> {
+    pub(crate) fn validate_and_commit(
+        &self,
+        rwset: &PackedReadWriteSet,
+    ) -> Result<bool, DatabaseError> {
         let changes = &mut *self.changes.borrow_mut();
-        changes.begin();
+        changes.start_transaction();
         let committed = self.commit_records(changes, rwset.records());
         if let Ok(true) = committed {
-            changes.tips += U256::from(rwset.tip());
+            changes.pending_tips += U256::from(rwset.tip());
         } else {
-            changes.undo();
+            changes.roll_back_transaction();
         }
         committed
     }
@@ -39,14 +44,16 @@ impl CommitState<'_> {
     #[inline]
     fn commit_records(
         &self,
-        changes: &mut Changes,
-        mut records: Records<'_>,
+        changes: &mut BlockStateChanges,
+        mut records: PackedRecordCursor<'_>,
     ) -> Result<bool, DatabaseError> {
-        while let Some(account) = records.account() {
-            let probe = changes.find(account.address());
+        while let Some(account) = records.next_account() {
+            let probe = changes.find_account(account.address());
             let is_valid = match probe.position() {
-                Some(position) => self.commit_known(changes, position, &account, &mut records)?,
-                None => self.commit_new(changes, probe, &account, &mut records)?,
+                Some(position) => {
+                    self.commit_known_account(changes, position, &account, &mut records)?
+                }
+                None => self.commit_new_account(changes, probe, &account, &mut records)?,
             };
             if !is_valid {
                 return Ok(false);
@@ -57,29 +64,29 @@ impl CommitState<'_> {
 
     /// Commits the records of an account that is not in the list of changes.
     #[inline]
-    fn commit_new(
+    fn commit_new_account(
         &self,
-        changes: &mut Changes,
-        probe: Probe,
-        account: &TouchedAccount<'_>,
-        records: &mut Records<'_>,
+        changes: &mut BlockStateChanges,
+        probe: HashIndexProbe,
+        account: &PackedAccountRecord<'_>,
+        records: &mut PackedRecordCursor<'_>,
     ) -> Result<bool, DatabaseError> {
         if !self.is_account_valid(changes, account, true)? {
             return Ok(false);
         }
         let mut position = None;
-        if account.is_changed() {
-            let added = changes.add(account.address(), probe);
+        if account.is_account_or_storage_changed() {
+            let added = changes.add_account(account.address(), probe);
             self.apply_account(changes, added, account, true)?;
             position = Some(added);
         }
-        let written = account.is_wiped().then_some(U256::ZERO);
-        while let Some(slot) = records.slot() {
+        let written = account.is_storage_wiped().then_some(U256::ZERO);
+        while let Some(slot) = records.next_slot() {
             if !self.is_slot_valid(account.address(), &slot, written)? {
                 return Ok(false);
             }
             if let Some(position) = position
-                && let Some(value) = slot.now()
+                && let Some(value) = slot.new_value()
             {
                 changes.accounts[position].storage.push(SlotChange { slot: slot.slot(), value });
             }
@@ -89,31 +96,31 @@ impl CommitState<'_> {
 
     /// Commits the records of an account that is in the list of changes.
     #[inline]
-    fn commit_known(
+    fn commit_known_account(
         &self,
-        changes: &mut Changes,
+        changes: &mut BlockStateChanges,
         position: usize,
-        account: &TouchedAccount<'_>,
-        records: &mut Records<'_>,
+        account: &PackedAccountRecord<'_>,
+        records: &mut PackedRecordCursor<'_>,
     ) -> Result<bool, DatabaseError> {
-        if position == FEE_RECIPIENT {
+        if position == FEE_RECIPIENT_POSITION {
             self.settle_tips(changes)?;
         }
         let is_from_parent = !changes.is_written(position);
         if !self.is_account_valid(changes, account, is_from_parent)? {
             return Ok(false);
         }
-        if account.is_changed() {
-            changes.log(position, account);
+        if account.is_account_or_storage_changed() {
+            changes.save_account_for_undo(position, account);
             self.apply_account(changes, position, account, is_from_parent)?;
         }
-        while let Some(slot) = records.slot() {
+        while let Some(slot) = records.next_slot() {
             let probe = changes.find_slot(position, &slot.slot());
             let written = changes.slot(position, probe);
             if !self.is_slot_valid(account.address(), &slot, written)? {
                 return Ok(false);
             }
-            if let Some(value) = slot.now() {
+            if let Some(value) = slot.new_value() {
                 let change = SlotChange { slot: slot.slot(), value };
                 changes.write_slot(position, probe, change);
             }
@@ -127,13 +134,13 @@ impl CommitState<'_> {
     #[inline]
     fn apply_account(
         &self,
-        changes: &mut Changes,
+        changes: &mut BlockStateChanges,
         position: usize,
-        account: &TouchedAccount<'_>,
+        account: &PackedAccountRecord<'_>,
         is_from_parent: bool,
     ) -> Result<(), DatabaseError> {
-        if is_from_parent && account.has_delta() && !account.has_parent_account() {
-            changes.load(position, self.parent_account(*account.address())?);
+        if is_from_parent && account.has_only_balance_delta() && !account.has_parent_account() {
+            changes.load_parent_account(position, self.parent_account(*account.address())?);
         }
         if account.is_sender() && !(is_from_parent && account.is_parent_read()) {
             return self.apply_sender(changes, position, account);
@@ -145,11 +152,11 @@ impl CommitState<'_> {
     /// Writes a sender whose actual balance may differ from the one that its worker saw.
     fn apply_sender(
         &self,
-        changes: &mut Changes,
+        changes: &mut BlockStateChanges,
         position: usize,
-        sender: &TouchedAccount<'_>,
+        sender: &PackedAccountRecord<'_>,
     ) -> Result<(), DatabaseError> {
-        let (actual, _) = self.account_now(changes, *sender.address())?;
+        let (actual, _) = self.current_account(changes, *sender.address())?;
         let [actual, assumed] =
             [actual, sender.assumed_sender()].map(|account| account.unwrap_or_default().balance);
         changes.apply(position, sender);
@@ -162,48 +169,53 @@ impl CommitState<'_> {
     #[inline]
     fn is_account_valid(
         &self,
-        changes: &mut Changes,
-        account: &TouchedAccount<'_>,
+        changes: &mut BlockStateChanges,
+        account: &PackedAccountRecord<'_>,
         is_from_parent: bool,
     ) -> Result<bool, DatabaseError> {
         if is_from_parent && account.is_parent_read() {
-            if account.needs_serial() {
-                self.needs_serial.set(true);
+            if account.requires_serial_execution() {
+                self.requires_serial_execution.set(true);
             }
             return Ok(true);
         }
-        Ok(!account.is_read() || self.is_same_account(changes, account)?)
+        Ok(!account.is_read() || self.account_matches_read(changes, account)?)
     }
 
     #[cold]
-    fn is_same_account(
+    fn account_matches_read(
         &self,
-        changes: &mut Changes,
-        touched: &TouchedAccount<'_>,
+        changes: &mut BlockStateChanges,
+        touched: &PackedAccountRecord<'_>,
     ) -> Result<bool, DatabaseError> {
         let Some(read) = touched.read() else { return Ok(true) };
-        let mut account = || self.account_now(changes, read.address()).map(|(account, _)| account);
+        let mut account =
+            || self.current_account(changes, read.address()).map(|(account, _)| account);
         Ok(match read {
-            Read::Account(_, read_value) => account()? == read_value,
-            Read::Sender(_, seen, upfront_cost) => account()?.is_some_and(|account: Account| {
-                account.nonce == seen.nonce
-                    && account.code_hash == seen.code_hash
-                    && account.balance >= upfront_cost
-            }),
-            Read::Shape(_, code_hash, balance_min) => account()?.is_some_and(|account: Account| {
-                account.code_hash == code_hash
-                    && account.balance >= balance_min
-                    && !account.is_empty()
-            }),
-            Read::Codeless(_, read_value) => {
+            StateRead::Account(_, read_value) => account()? == read_value,
+            StateRead::Sender(_, seen, upfront_cost) => {
+                account()?.is_some_and(|account: Account| {
+                    account.nonce == seen.nonce
+                        && account.code_hash == seen.code_hash
+                        && account.balance >= upfront_cost
+                })
+            }
+            StateRead::CodeAndMinBalance(_, code_hash, balance_min) => {
+                account()?.is_some_and(|account: Account| {
+                    account.code_hash == code_hash
+                        && account.balance >= balance_min
+                        && !account.is_empty()
+                })
+            }
+            StateRead::Codeless(_, read_value) => {
                 let existed = read_value.is_some_and(|read_value| !read_value.is_empty());
                 let present = account()?.filter(|account| !account.is_empty());
                 present.map_or(!existed, |present| !present.has_code())
             }
-            Read::HasStorage(address, read_value) => {
-                self.has_storage_now(changes, address)? == read_value
+            StateRead::HasStorage(address, read_value) => {
+                self.currently_has_storage(changes, address)? == read_value
             }
-            Read::Slot(..) => unreachable!("slots have records of their own"),
+            StateRead::Slot(..) => unreachable!("slots have records of their own"),
         })
     }
 
@@ -213,20 +225,20 @@ impl CommitState<'_> {
     fn is_slot_valid(
         &self,
         address: &Address,
-        slot: &TouchedSlot<'_>,
+        slot: &PackedSlotRecord<'_>,
         written: Option<U256>,
     ) -> Result<bool, DatabaseError> {
-        if written.is_none() && !slot.is_block_read() {
+        if written.is_none() && !slot.is_intra_block_read() {
             return Ok(true);
         }
-        self.is_same_slot(address, slot, written)
+        self.slot_matches_read(address, slot, written)
     }
 
     #[cold]
-    fn is_same_slot(
+    fn slot_matches_read(
         &self,
         address: &Address,
-        touched: &TouchedSlot<'_>,
+        touched: &PackedSlotRecord<'_>,
         written: Option<U256>,
     ) -> Result<bool, DatabaseError> {
         let value = match written {

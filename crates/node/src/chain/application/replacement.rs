@@ -1,20 +1,23 @@
 //! Preserves the data that a pulled state would replace, unless the cluster is proven to have it.
 
-use crate::{chain::Chain, compat::heads::head_status};
+use crate::{chain::ReplicatedChain, compat::heads::compare_head_with_pulled_chain};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{
     Address, B256,
     map::{B256Set, HashSet},
 };
-use blockraft_membership::{AppliedLog, Continuity, HeadStatus, PulledComparison, RetirementCause};
+use blockraft_membership::{
+    AppliedLogSummary, DatabaseRetirementCause, HeadContinuity, LogContinuity,
+    StateTransferComparison,
+};
 use blockraft_primitives::{LogEntry, StateReader, Transaction};
-use blockraft_raft::logged_entries;
-use blockraft_storage::{StorageError, Store, transfer::Staged};
+use blockraft_raft::read_application_entries;
+use blockraft_storage::{StorageError, Store, transfer::StagedGeneration};
 
 /// A verified state, pulled from another member, that is to replace the local state.
 #[derive(Debug)]
-pub(crate) struct Replacement {
-    pub(crate) staged: Staged,
+pub(crate) struct StateReplacement {
+    pub(crate) staged: StagedGeneration,
     /// The hash of a local head block that is known to have been on the cluster's chain.
     pub(crate) confirmed_head: Option<B256>,
     /// Whether a log entry may unwind blocks of this member's chain.
@@ -29,25 +32,28 @@ struct DiscardedTransactions {
     unproven: Vec<Transaction>,
 }
 
-impl Replacement {
+impl StateReplacement {
     /// Returns why installing this state would retire the `local` database, or `None` if it would
     /// not.
     pub(crate) fn retirement_cause(
         &self,
         local: &Store,
-    ) -> Result<Option<RetirementCause>, StorageError> {
-        Ok(self.compare(local)?.retirement_cause())
+    ) -> Result<Option<DatabaseRetirementCause>, StorageError> {
+        Ok(self.compare_with_local(local)?.retirement_cause())
     }
 
     /// Saves the transactions that the installation would lose, and returns the state to install.
     /// No entry may be applied between this call and the installation.
-    pub(super) fn prepare(self, chain: &Chain) -> Result<Staged, StorageError> {
-        let comparison = self.compare(&chain.store)?;
+    pub(super) fn prepare_install(
+        self,
+        chain: &ReplicatedChain,
+    ) -> Result<StagedGeneration, StorageError> {
+        let comparison = self.compare_with_local(&chain.store)?;
         let cause = comparison.retirement_cause();
-        let mut candidates = self.log_tail(&chain.store);
+        let mut candidates = self.unapplied_log_transactions(&chain.store);
         if cause.is_none() {
             // Equal heads do not show that the cluster has this member's pool.
-            candidates.add(comparison.continuity, chain.pool.read().transactions().cloned());
+            candidates.add(comparison.log_continuity, chain.pool.read().transactions().cloned());
         }
         if comparison.can_unwind {
             // On such a chain, a logged unwind frees nonces.
@@ -56,71 +62,79 @@ impl Replacement {
         if !candidates.proven.is_empty() || !candidates.unproven.is_empty() {
             let pulled = self.staged.store();
             let pool = pulled.pool_records()?.into_iter().map(|record| record.transaction);
-            let state = pulled.view(pulled.head().number).ok();
+            let state = pulled.state_view(pulled.head().number).ok();
             let next_nonce = |sender| {
                 let account = state.as_ref().and_then(|state| state.account(sender).ok()?);
                 account.map_or(0, |account| account.nonce)
             };
-            let is_included = |hash: &B256| matches!(pulled.transaction(hash), Ok(Some(_)));
-            let missing = candidates.missing_in(&Vec::from_iter(pool), next_nonce, is_included);
-            chain.store.raft_log().keep_discarded(missing.into_iter())?;
+            let is_included =
+                |hash: &B256| matches!(pulled.transaction_location(hash), Ok(Some(_)));
+            let missing = candidates.into_missing(&Vec::from_iter(pool), next_nonce, is_included);
+            chain.store.raft_log().save_discarded_transactions(missing.into_iter())?;
         }
         Ok(match cause {
-            Some(cause) => self.staged.retiring(cause.reason()),
+            Some(cause) => self.staged.with_retirement_reason(cause.reason()),
             None => self.staged,
         })
     }
 
-    fn compare(&self, local: &Store) -> Result<PulledComparison, StorageError> {
+    fn compare_with_local(&self, local: &Store) -> Result<StateTransferComparison, StorageError> {
         let pulled = self.staged.store();
-        let head = if self.confirmed_head == Some(local.shared_head().hash()) {
-            HeadStatus::Continued
+        let head_continuity = if self.confirmed_head == Some(local.shared_head().hash()) {
+            HeadContinuity::Continued
         } else {
-            head_status(local, pulled)?
+            compare_head_with_pulled_chain(local, pulled)?
         };
         // The chain may have become one that unwinds while this member was offline.
         let pulled_settings = pulled.settings();
         let can_unwind = self.can_unwind
-            || pulled_settings.is_for_development()
+            || pulled_settings.is_development_in_replicated_state()
             || !pulled_settings.record().source.is_unrecorded();
         let settings = local.settings();
         let leaderships = &settings.record().leaderships;
-        Ok(PulledComparison {
-            continuity: self
-                .continuity_with(AppliedLog { leaderships, position: local.applied().position }),
-            head,
+        Ok(StateTransferComparison {
+            log_continuity: self.continuity_with(AppliedLogSummary {
+                leaderships,
+                position: local.applied_position().position,
+            }),
+            head_continuity,
             can_unwind,
             lacks_history: self.staged.lacks_history_of(local)?,
         })
     }
 
     /// Returns the transactions of the unapplied entries that the pulled state skips.
-    fn log_tail(&self, local: &Store) -> DiscardedTransactions {
+    fn unapplied_log_transactions(&self, local: &Store) -> DiscardedTransactions {
         let first = local.applied_index().map_or(0, |index| index + 1);
         let last = self.staged.store().applied_index().unwrap_or(0);
         let log = local.raft_log();
         let mut leaderships = local.settings().record().leaderships.clone();
         let mut discarded = DiscardedTransactions::default();
-        for (position, entry) in logged_entries(&log, first..=last) {
+        for (position, entry) in read_application_entries(&log, first..=last) {
             if let LogEntry::Leadership { id } = entry {
-                leaderships.record(None, position, id);
+                leaderships.record_leadership(None, position, id);
             }
-            let logged = AppliedLog { leaderships: &leaderships, position: Some(position) };
+            let logged = AppliedLogSummary { leaderships: &leaderships, position: Some(position) };
             discarded.add(self.continuity_with(logged), entry.into_transactions());
         }
         discarded
     }
 
-    fn continuity_with(&self, local: AppliedLog<'_>) -> Continuity {
+    fn continuity_with(&self, local: AppliedLogSummary<'_>) -> LogContinuity {
         let settings = self.staged.store().settings();
-        let position = self.staged.store().applied().position;
-        AppliedLog { leaderships: &settings.record().leaderships, position }.continuity_with(local)
+        let position = self.staged.store().applied_position().position;
+        AppliedLogSummary { leaderships: &settings.record().leaderships, position }
+            .continuity_with(local)
     }
 }
 
 impl DiscardedTransactions {
-    fn add(&mut self, continuity: Continuity, transactions: impl IntoIterator<Item = Transaction>) {
-        if continuity == Continuity::Proven {
+    fn add(
+        &mut self,
+        continuity: LogContinuity,
+        transactions: impl IntoIterator<Item = Transaction>,
+    ) {
+        if continuity == LogContinuity::Proven {
             self.proven.extend(transactions);
         } else {
             self.unproven.extend(transactions);
@@ -133,7 +147,7 @@ impl DiscardedTransactions {
     /// A proof cannot tell apart two logs that have joined the leaders of a reused term at
     /// different indexes. A proven transaction is therefore saved too, if nothing has taken its
     /// nonce.
-    fn missing_in(
+    fn into_missing(
         self,
         pool: &[Transaction],
         next_nonce: impl Fn(Address) -> u64,
@@ -170,13 +184,13 @@ mod tests {
         let local = [0, 1, 2, 3, 4].map(|nonce| transaction(nonce, 1));
         let pool = [local[2].clone(), transaction(3, 2)];
         for (continuity, expected) in [
-            (Continuity::Proven, &[4][..]),
-            (Continuity::Unknown, &[0, 3, 4]),
-            (Continuity::Broken, &[0, 3, 4]),
+            (LogContinuity::Proven, &[4][..]),
+            (LogContinuity::Unknown, &[0, 3, 4]),
+            (LogContinuity::Broken, &[0, 3, 4]),
         ] {
             let mut discarded = DiscardedTransactions::default();
             discarded.add(continuity, local.clone());
-            let missing = discarded.missing_in(&pool, |_| 2, |hash| hash == local[1].tx_hash());
+            let missing = discarded.into_missing(&pool, |_| 2, |hash| hash == local[1].tx_hash());
             let nonces: Vec<u64> = missing.iter().map(|tx| tx.nonce()).collect();
             assert_eq!(nonces, expected, "{continuity:?}");
         }

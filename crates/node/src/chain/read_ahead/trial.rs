@@ -1,35 +1,39 @@
 //! Trial runs of calls in the pool, which find the slots that the calls will need. Their results
 //! are discarded.
 
-use super::Job;
+use super::ReadAheadJob;
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_execution::{BlockAttributes, execute_transaction, next_header};
-use blockraft_primitives::{Account, StateError, StateReader, Transaction};
+use blockraft_execution::{BlockAttributes, execute_transaction, next_block_header};
+use blockraft_primitives::{Account, StateReadError, StateReader, Transaction};
 use blockraft_storage::{StateView, Store};
 use parking_lot::Mutex;
 
 /// The highest gas limit of a call that gets a trial run. It bounds the time and the memory of one
 /// run.
-pub(super) const GAS_LIMIT_MAX: u64 = 1 << 25;
+pub(super) const TRIAL_RUN_GAS_LIMIT_MAX: u64 = 1 << 25;
 
 /// How a trial run reads slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pass {
+pub(super) enum TrialRunMode {
     /// Assumes that every slot is zero without waiting for the disk, so that all of them can be
     /// read at once afterwards.
-    Guess,
+    AssumeZeroSlots,
     /// Reads the stored values, which finds the slots that depend on other slots.
-    Read,
+    ReadStoredSlots,
 }
 
 /// Runs a call on the head's state. Returns the follow-up jobs, and the gas to
 /// charge for the call's runs, which is zero until the last one.
-pub(super) fn run(store: &Store, tx: &Transaction, mode: Pass) -> (Vec<Job>, u64) {
+pub(super) fn execute_trial_run(
+    store: &Store,
+    tx: &Transaction,
+    mode: TrialRunMode,
+) -> (Vec<ReadAheadJob>, u64) {
     let head = store.head();
     let settings = store.settings();
     // A fork has its own trial runs, which fetch from the other chain.
-    let view = store.view(head.number).ok().filter(|view| view.forked_hash().is_none());
+    let view = store.state_view(head.number).ok().filter(|view| view.fork_block_hash().is_none());
     let is_pending = |view: &StateView| {
         view.account(tx.signer()).is_ok_and(|sender| sender.unwrap_or_default().nonce <= tx.nonce())
     };
@@ -37,25 +41,32 @@ pub(super) fn run(store: &Store, tx: &Transaction, mode: Pass) -> (Vec<Job>, u64
     let attributes = BlockAttributes {
         timestamp: head.timestamp.saturating_add(1),
         gas_limit: head.gas_limit.max(tx.gas_limit()),
-        exact_gas_limit: true,
+        use_exact_gas_limit: true,
         base_fee: Some(0),
         ..BlockAttributes::default()
     };
-    let header = next_header(settings.spec(), &head, &attributes);
-    let state = TrialState { view, tx, guessed: (mode == Pass::Guess).then(Mutex::default) };
+    let header = next_block_header(settings.spec(), &head, &attributes);
+    let state = TrialRunStateReader {
+        view,
+        tx,
+        deferred_reads: (mode == TrialRunMode::AssumeZeroSlots).then(Mutex::default),
+    };
     let Ok((receipt, diff)) = execute_transaction(settings.spec(), &state, &header, tx) else {
         return (Vec::new(), tx.gas_limit());
     };
     let gas = receipt.cumulative_gas_used;
-    match state.guessed.map(Mutex::into_inner) {
+    match state.deferred_reads.map(Mutex::into_inner) {
         Some(reads) if reads.is_empty() => (reads, gas),
         Some(mut reads) => {
-            reads.push(Job::Trial(tx.clone(), Pass::Read));
+            reads.push(ReadAheadJob::TrialRun(tx.clone(), TrialRunMode::ReadStoredSlots));
             (reads, 0)
         }
         None => {
             let written = diff.accounts.iter().flat_map(|account| {
-                account.storage.iter().map(|change| Job::TrieNodes(account.address, change.slot))
+                account
+                    .storage
+                    .iter()
+                    .map(|change| ReadAheadJob::ReadTrieNodes(account.address, change.slot))
             });
             (written.collect(), 2 * gas)
         }
@@ -63,15 +74,15 @@ pub(super) fn run(store: &Store, tx: &Transaction, mode: Pass) -> (Vec<Job>, u64
 }
 
 /// The head's state for a trial run, with the sender's nonce set to that of the call.
-struct TrialState<'a> {
+struct TrialRunStateReader<'a> {
     view: StateView,
     tx: &'a Transaction,
     /// A read job for each slot that was assumed to be zero; `None` if stored slots are read.
-    guessed: Option<Mutex<Vec<Job>>>,
+    deferred_reads: Option<Mutex<Vec<ReadAheadJob>>>,
 }
 
-impl StateReader for TrialState<'_> {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl StateReader for TrialRunStateReader<'_> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         let account = self.view.account(address)?;
         if address != self.tx.signer() {
             return Ok(account);
@@ -79,21 +90,23 @@ impl StateReader for TrialState<'_> {
         Ok(Some(Account { nonce: self.tx.nonce(), ..account.unwrap_or_default() }))
     }
 
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
-        let Some(deferred_reads) = &self.guessed else { return self.view.storage(address, slot) };
-        deferred_reads.lock().push(Job::Read((address, Some(slot))));
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
+        let Some(deferred_reads) = &self.deferred_reads else {
+            return self.view.storage(address, slot);
+        };
+        deferred_reads.lock().push(ReadAheadJob::ReadKey((address, Some(slot))));
         Ok(U256::ZERO)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         self.view.has_storage(address)
     }
 
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.view.code(code_hash)
     }
 
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         self.view.block_hash(number)
     }
 }
@@ -103,8 +116,8 @@ pub(super) mod tests {
     use super::*;
     use alloy_consensus::{SignableTransaction, TxEip1559, transaction::Recovered};
     use alloy_primitives::Signature;
-    use blockraft_primitives::{ClusterGenesis, network};
-    use blockraft_storage::Identity;
+    use blockraft_primitives::{ClusterGenesis, fixture_network_config};
+    use blockraft_storage::NodeIdentity;
     use std::sync::Arc;
 
     const SENDER: Address = Address::repeat_byte(0x51);
@@ -112,10 +125,10 @@ pub(super) mod tests {
 
     /// Opens a chain whose contract reads slot 1, and adds one to the slot whose number is in
     /// slot 2.
-    pub(crate) fn store(dir: &tempfile::TempDir) -> Store {
+    pub(crate) fn store_with_contract(dir: &tempfile::TempDir) -> Store {
         let word = |number| B256::with_last_byte(number).to_string();
         let genesis = serde_json::json!({
-            "config": network("Shanghai", 7).unwrap(), "gasLimit": "0x1c9c380", "difficulty": "0x0",
+            "config": fixture_network_config("Shanghai", 7).unwrap(), "gasLimit": "0x1c9c380", "difficulty": "0x0",
             "alloc": {
                 SENDER.to_string(): { "balance": "0xffffffffffff", "nonce": "0x3" },
                 CONTRACT.to_string(): {
@@ -126,12 +139,12 @@ pub(super) mod tests {
             },
         });
         let genesis = ClusterGenesis::new(serde_json::from_value(genesis).unwrap()).unwrap();
-        let identity = Identity { cluster_id: B256::ZERO, node_id: 1 };
-        blockraft_storage::init(dir.path(), &genesis, &identity).unwrap();
+        let identity = NodeIdentity { cluster_id: B256::ZERO, node_id: 1 };
+        blockraft_storage::init_datadir(dir.path(), &genesis, &identity).unwrap();
         Store::open(dir.path()).unwrap()
     }
 
-    pub(crate) fn call(nonce: u64, gas_limit: u64) -> Transaction {
+    pub(crate) fn contract_call(nonce: u64, gas_limit: u64) -> Transaction {
         let to = CONTRACT.into();
         let tx = TxEip1559 { chain_id: 7, nonce, gas_limit, to, ..Default::default() };
         let tx = tx.into_signed(Signature::test_signature());
@@ -141,17 +154,32 @@ pub(super) mod tests {
     #[test]
     fn prewarming_a_call_twice_finds_dependent_storage_slots_without_changing_state() {
         let dir = tempfile::tempdir().unwrap();
-        let store = store(&dir);
-        let read = |slot: u64| Job::Read((CONTRACT, Some(U256::from(slot))));
+        let store = store_with_contract(&dir);
+        let read = |slot: u64| ReadAheadJob::ReadKey((CONTRACT, Some(U256::from(slot))));
         // The second call waits behind others of its sender.
-        for tx in [call(3, 100_000), call(8, 100_000)] {
-            let expected = vec![read(1), read(2), read(0), Job::Trial(tx.clone(), Pass::Read)];
-            assert_eq!(run(&store, &tx, Pass::Guess), (expected, 0));
-            let (jobs, gas) = run(&store, &tx, Pass::Read);
-            assert_eq!(jobs, [Job::TrieNodes(CONTRACT, U256::from(9))]);
+        for tx in [contract_call(3, 100_000), contract_call(8, 100_000)] {
+            let expected = vec![
+                read(1),
+                read(2),
+                read(0),
+                ReadAheadJob::TrialRun(tx.clone(), TrialRunMode::ReadStoredSlots),
+            ];
+            assert_eq!(
+                execute_trial_run(&store, &tx, TrialRunMode::AssumeZeroSlots),
+                (expected, 0)
+            );
+            let (jobs, gas) = execute_trial_run(&store, &tx, TrialRunMode::ReadStoredSlots);
+            assert_eq!(jobs, [ReadAheadJob::ReadTrieNodes(CONTRACT, U256::from(9))]);
             assert!((80_000..200_000).contains(&gas), "{gas}");
         }
-        assert_eq!(store.view(0).unwrap().storage(CONTRACT, U256::from(9)).unwrap(), U256::ZERO);
-        assert_eq!(run(&store, &call(2, 100_000), Pass::Guess), (Vec::new(), 0), "it is included");
+        assert_eq!(
+            store.state_view(0).unwrap().storage(CONTRACT, U256::from(9)).unwrap(),
+            U256::ZERO
+        );
+        assert_eq!(
+            execute_trial_run(&store, &contract_call(2, 100_000), TrialRunMode::AssumeZeroSlots),
+            (Vec::new(), 0),
+            "it is included"
+        );
     }
 }

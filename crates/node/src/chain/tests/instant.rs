@@ -6,45 +6,62 @@ use alloy_consensus::Transaction as _;
 use blockraft_primitives::{InstantBlockEntry, LogEntry};
 use blockraft_replica::{ChainView, ReplicaError};
 
-fn transfers(world: &mut World, count: usize) -> Vec<Transaction> {
-    (0..count).map(|_| world.sign(bystander(0), 1, Vec::new())).collect()
+fn transfers(world: &mut ChainTestHarness, count: usize) -> Vec<Transaction> {
+    (0..count).map(|_| world.sign_transaction(recipient_address(0), 1, Vec::new())).collect()
 }
 
-fn build(world: &World, batch: &[Transaction]) -> Result<InstantBlockEntry, NodeError> {
-    let order = BuildOrder { batch: Some(batch.to_vec()), ..order_on(&world.chain, &[], 1) };
-    let mut block = *world.builder.build(&order)?.0.content;
+fn build_instant_block(
+    world: &ChainTestHarness,
+    batch: &[Transaction],
+) -> Result<InstantBlockEntry, NodeError> {
+    let order = BlockBuildRequest {
+        instant_batch: Some(batch.to_vec()),
+        ..build_order_on(&world.chain, &[], 1)
+    };
+    let mut block = *world.builder.build(&order)?.0.block_entry;
     block.transactions.clear();
-    Ok(InstantBlockEntry { batch: AdmitBatch { transactions: batch.to_vec() }, block })
+    Ok(InstantBlockEntry { batch: AdmissionBatch { transactions: batch.to_vec() }, block })
 }
 
-fn apply(world: &mut World, entry: InstantBlockEntry) -> EntryResult {
+fn apply_instant_block(
+    world: &mut ChainTestHarness,
+    entry: InstantBlockEntry,
+) -> AppliedEntryResult {
     let position = world.next_position();
-    world.chain.apply(position, &LogEntry::InstantBlock(Box::new(entry)).encode()).unwrap()
+    world
+        .chain
+        .apply_log_entry(position, &LogEntry::InstantBlock(Box::new(entry)).encode())
+        .unwrap()
 }
 
 #[test]
 fn automined_block_matches_the_block_built_from_the_pool() {
     let dir = tempfile::tempdir().unwrap();
     let [mut world, mut pooled] =
-        ["a", "b"].map(|name| World::new(&dir.path().join(name), &[("shanghai", 0)], 1));
+        ["a", "b"].map(|name| ChainTestHarness::new(&dir.path().join(name), &[("shanghai", 0)], 1));
     // The trie measures its memory after the first block, so that block is never applied in place.
     for member in [&mut world, &mut pooled] {
         let empty = member.build();
-        member.apply_block(&empty.entry);
+        member.apply_block(&empty.encoded_entry);
     }
     let batch = transfers(&mut world, 8);
-    let mut pending = world.chain.pending.subscribe();
-    let entry = build(&world, &batch).unwrap();
+    let mut pending = world.chain.pending_transactions.subscribe();
+    let entry = build_instant_block(&world, &batch).unwrap();
     let diff = entry.block.diff.clone();
-    assert!(world.chain.trie.holds_next(&diff) && !pooled.chain.trie.holds_next(&diff));
-    assert!(apply(&mut world, entry).is_accepted());
+    assert!(
+        world.chain.trie.is_ready_to_apply(&diff) && !pooled.chain.trie.is_ready_to_apply(&diff)
+    );
+    assert!(apply_instant_block(&mut world, entry).is_accepted());
     assert_eq!(pending.try_recv().unwrap()[..], batch[..]);
     assert!(world.chain.pool().is_empty());
 
     let position = pooled.next_position();
-    pooled.chain.apply(position, &AdmitBatch { transactions: batch }.encode_entry()).unwrap();
+    pooled
+        .chain
+        .apply_log_entry(position, &AdmissionBatch { transactions: batch }.encode_entry())
+        .unwrap();
     let proposal = pooled.build();
-    pooled.apply_block(&proposal.entry);
+    pooled.apply_block(&proposal.encoded_entry);
     let [instant, ordinary] = [&world, &pooled].map(|it| it.chain.store.block(2).unwrap().unwrap());
     assert_eq!(
         (&instant.header, &instant.transactions),
@@ -62,36 +79,39 @@ fn transactions_of_a_rejected_automined_block_enter_the_pool() {
     ];
     for (row, edit) in edits.into_iter().enumerate() {
         let dir = tempfile::tempdir().unwrap();
-        let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
+        let mut world = ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
         let batch = transfers(&mut world, 2);
-        let mut entry = build(&world, &batch).unwrap();
+        let mut entry = build_instant_block(&world, &batch).unwrap();
         edit(&mut entry);
-        let result = apply(&mut world, entry);
-        let EntryResult::AdmittedWithoutBlock { verdicts, .. } = result else {
+        let result = apply_instant_block(&mut world, entry);
+        let AppliedEntryResult::AdmittedWithoutBlock { verdicts, .. } = result else {
             panic!("row {row}: {result:?}")
         };
         assert_eq!((verdicts, world.chain.store.head_number()), (vec![Ok(()); 2], 0), "row {row}");
         let proposal = world.build();
         assert_eq!(proposal.block.transactions.len(), 2, "row {row}");
-        world.apply_block(&proposal.entry);
+        world.apply_block(&proposal.encoded_entry);
     }
 }
 
 #[test]
 fn automine_does_not_bypass_the_pool_for_batches_with_nonce_gaps_or_duplicates() {
     let dir = tempfile::tempdir().unwrap();
-    let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
+    let mut world = ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
     world.keys.truncate(1);
     let batch = transfers(&mut world, 3);
-    let needs_pool = |world: &World, batch: &[Transaction]| {
-        matches!(build(world, batch), Err(NodeError::Replica(ReplicaError::BatchNeedsPool)))
+    let needs_pool = |world: &ChainTestHarness, batch: &[Transaction]| {
+        matches!(
+            build_instant_block(world, batch),
+            Err(NodeError::Replica(ReplicaError::BatchNeedsPool))
+        )
     };
     assert!(needs_pool(&world, &batch[1..]), "behind a nonce gap");
     assert!(needs_pool(&world, &[batch[0].clone(), batch[0].clone()]), "a nonce twice");
 
     let position = world.next_position();
-    let gapped = AdmitBatch { transactions: vec![batch[1].clone()] };
-    world.chain.apply(position, &gapped.encode_entry()).unwrap();
+    let gapped = AdmissionBatch { transactions: vec![batch[1].clone()] };
+    world.chain.apply_log_entry(position, &gapped.encode_entry()).unwrap();
     assert_eq!(batch[0].nonce(), 0);
     assert!(needs_pool(&world, &batch[..1]), "it closes a gap in the pool");
 }

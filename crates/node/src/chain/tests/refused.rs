@@ -2,17 +2,17 @@
 
 use super::*;
 use blockraft_primitives::{
-    AdmissionId, BlockEntry, ClusterVersion, LogEntry, SettingsChange, SettingsContent,
-    SettingsEntry,
+    AdmissionId, BlockEntry, ClusterVersion, LogEntry, SettingsChange, SettingsEntry,
+    SettingsEntryContent,
 };
-use blockraft_replica::{BlockFault, Rejection};
+use blockraft_replica::{EntryRejection, InvalidBlockReason};
 
-fn is_accepted(world: &mut World, entry: &[u8]) -> bool {
+fn is_accepted(world: &mut ChainTestHarness, entry: &[u8]) -> bool {
     let position = world.next_position();
-    world.chain.apply(position, entry).unwrap().is_accepted()
+    world.chain.apply_log_entry(position, entry).unwrap().is_accepted()
 }
 
-fn set(world: &mut World, content: SettingsContent) {
+fn apply_settings(world: &mut ChainTestHarness, content: SettingsEntryContent) {
     let after = world.chain.store.settings().record().index;
     let entry = LogEntry::Settings(Box::new(SettingsEntry { after, content }));
     assert!(is_accepted(world, &entry.encode()));
@@ -21,17 +21,18 @@ fn set(world: &mut World, content: SettingsContent) {
 #[test]
 fn block_violating_settings_or_hardfork_rules_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0), ("cancun", 0)], 1);
-    set(&mut world, SettingsContent::Version(ClusterVersion::V2));
-    let options = world.chain.store.genesis().agreed_options();
-    set(&mut world, SettingsContent::Genesis(options));
+    let mut world =
+        ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0), ("cancun", 0)], 1);
+    apply_settings(&mut world, SettingsEntryContent::Version(ClusterVersion::V2));
+    let options = world.chain.store.genesis().replicated_options();
+    apply_settings(&mut world, SettingsEntryContent::Genesis(options));
     let gas_limit = Some(90_000_000);
     let fee_recipient = Some(Address::repeat_byte(3));
     let change = SettingsChange { gas_limit, fee_recipient, ..SettingsChange::default() };
-    set(&mut world, SettingsContent::Change(change));
-    world.admit_some();
+    apply_settings(&mut world, SettingsEntryContent::Change(change));
+    world.admit_random_transactions();
     let first = world.build();
-    world.apply_block(&first.entry);
+    world.apply_block(&first.encoded_entry);
 
     let proposal = world.build();
     let edits: [fn(&mut BlockEntry); 8] = [
@@ -45,25 +46,32 @@ fn block_violating_settings_or_hardfork_rules_is_rejected() {
         |block| block.transactions.push(AdmissionId(1 << 20)),
     ];
     for (row, edit) in edits.into_iter().enumerate() {
-        let mut block = BlockEntry::clone(&proposal.content);
+        let mut block = BlockEntry::clone(&proposal.block_entry);
         edit(&mut block);
         let position = world.next_position();
-        let result = world.chain.apply(position, &block.encode_entry()).unwrap();
-        let EntryResult::Rejected(Rejection::Invalid { fault, .. }) = result else {
+        let result = world.chain.apply_log_entry(position, &block.encode_entry()).unwrap();
+        let AppliedEntryResult::Rejected(EntryRejection::InvalidBlock { fault, .. }) = result
+        else {
             panic!("row {row}: {result:?}")
         };
-        assert!(matches!(fault, BlockFault::Header(_) | BlockFault::Pool(_)), "row {row}: {fault}");
+        assert!(
+            matches!(
+                fault,
+                InvalidBlockReason::InvalidHeaderField(_) | InvalidBlockReason::PoolMismatch(_)
+            ),
+            "row {row}: {fault}"
+        );
     }
-    assert!(!is_accepted(&mut world, &proposal.entry[..proposal.entry.len() / 2]));
-    world.apply_block(&proposal.entry);
+    assert!(!is_accepted(&mut world, &proposal.encoded_entry[..proposal.encoded_entry.len() / 2]));
+    world.apply_block(&proposal.encoded_entry);
     assert_eq!(world.chain.store.head().number, 2);
 }
 
 #[test]
 fn block_whose_diff_mismatches_its_state_root_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
-    world.admit_some();
+    let mut world = ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
+    world.admit_random_transactions();
     let proposal = world.build();
     let edits: [fn(&mut BlockEntry); 2] = [
         |block| block.header.state_root = B256::ZERO,
@@ -73,23 +81,23 @@ fn block_whose_diff_mismatches_its_state_root_is_rejected() {
         },
     ];
     for edit in edits {
-        let mut block = BlockEntry::clone(&proposal.content);
+        let mut block = BlockEntry::clone(&proposal.block_entry);
         edit(&mut block);
         assert!(!is_accepted(&mut world, &block.encode_entry()));
         assert_eq!(*world.chain.divergence.subscribe().borrow(), None);
     }
-    world.apply_block(&proposal.entry);
+    world.apply_block(&proposal.encoded_entry);
     assert_eq!(world.chain.store.head().number, 1);
 }
 
 #[test]
 fn legacy_subtrie_roots_in_a_raft_block_entry_are_ignored_on_apply() {
     let dir = tempfile::tempdir().unwrap();
-    let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
-    world.admit_some();
-    let mut block = BlockEntry::clone(&world.build().content);
-    world.chain.trie.abandon(block.header.hash_slow()).unwrap();
-    block.subtrie_roots = Bytes::from_static(b"written by an earlier release");
+    let mut world = ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
+    world.admit_random_transactions();
+    let mut block = BlockEntry::clone(&world.build().block_entry);
+    world.chain.trie.abandon_block(block.header.hash_slow()).unwrap();
+    block.legacy_subtrie_roots = Bytes::from_static(b"written by an earlier release");
     world.apply_block(&block.encode_entry());
     assert_eq!(world.chain.store.head().hash(), block.header.hash_slow());
 }
@@ -97,11 +105,11 @@ fn legacy_subtrie_roots_in_a_raft_block_entry_are_ignored_on_apply() {
 #[test]
 fn log_entry_from_a_newer_release_is_never_skipped() {
     let dir = tempfile::tempdir().unwrap();
-    let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
+    let mut world = ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
     let setting = b"\x04\x05{\"after\":0,\"content\":{\"change\":{\"later\":1}}}";
     for entry in [&[99, 1][..], &[4, 99], setting] {
         let position = world.next_position();
-        let error = world.chain.apply(position, entry).unwrap_err().to_string();
+        let error = world.chain.apply_log_entry(position, entry).unwrap_err().to_string();
         assert!(error.contains("may need a newer release"), "{error}");
     }
 }

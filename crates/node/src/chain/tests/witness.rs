@@ -1,9 +1,9 @@
 //! Witnesses of random blocks that create and remove accounts and slots.
 
-use super::World;
+use super::ChainTestHarness;
 use blockraft_execution::execute_block;
 use blockraft_trie::WitnessKeys;
-use blockraft_upstream::WitnessState;
+use blockraft_upstream::ExecutionWitnessState;
 use std::collections::BTreeMap;
 
 #[test]
@@ -14,21 +14,27 @@ fn a_witness_suffices_to_execute_its_block_and_to_compute_the_root() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         let hardforks = [("shanghai", 0)];
-        let mut world =
-            World::with_crowd(&path, &hardforks, seed, recipient_count, trie_memory_bytes);
+        let mut world = ChainTestHarness::with_recipients(
+            &path,
+            &hardforks,
+            seed,
+            recipient_count,
+            trie_memory_bytes,
+        );
         let chain = world.chain.clone();
         for number in 1..=60 {
-            world.admit_some();
+            world.admit_random_transactions();
             let proposal = world.build();
-            world.apply_block(&proposal.entry);
+            world.apply_block(&proposal.encoded_entry);
             let block = chain.store.block(number).unwrap().unwrap();
-            let witness = chain.witness(&block, &|| false).unwrap();
+            let witness = chain.execution_witness(&block, &|| false).unwrap();
             let settings = chain.store.settings();
             let spec = settings.spec();
             let header = &block.header;
             let preimages = witness.state.iter().chain(&witness.codes);
             let state =
-                WitnessState::new(spec, preimages, &witness.headers, header.parent_hash).unwrap();
+                ExecutionWitnessState::new(spec, preimages, &witness.headers, header.parent_hash)
+                    .unwrap();
             let withdrawals = block.withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
             let executed = execute_block(
                 spec,
@@ -38,15 +44,15 @@ fn a_witness_suffices_to_execute_its_block_and_to_compute_the_root() {
                 &block.ommers,
                 withdrawals,
             );
-            let root = state.root_after(&executed.unwrap().diff).unwrap();
+            let root = state.state_root_after(&executed.unwrap().diff).unwrap();
             assert_eq!(root, block.header.state_root, "seed {seed}, block {number}");
 
-            let keys = WitnessKeys::new(&BTreeMap::new(), &proposal.content.diff);
+            let keys = WitnessKeys::new(&BTreeMap::new(), &proposal.block_entry.diff);
             assert_eq!(
                 chain
                     .trie
-                    .with_past_trie(number - 1, &|| false, |trie| keys
-                        .nodes(|key| trie.path_to(key)))
+                    .with_historical_trie(number - 1, &|| false, |trie| keys
+                        .collect_nodes(|key| trie.proof_nodes(key)))
                     .unwrap(),
                 chain.trie.witness_nodes(number - 1, &keys, &|| false).unwrap(),
                 "seed {seed}, block {number}"

@@ -1,10 +1,10 @@
 //! Runs cancellable reads on the trie of a historical block. They use their own threads, so block
 //! production does not wait for them.
 
-use super::{head::HeadTrie, past::PastTrie, source::cancelled};
+use super::{head::HeadStateTrie, past::HistoricalTrie, source::request_cancelled_error};
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
-use blockraft_primitives::StateError;
+use blockraft_primitives::StateReadError;
 use blockraft_storage::{TrieStore, TrieTableLock};
 use blockraft_trie::{StateTrie, TrieError};
 use std::{
@@ -24,14 +24,14 @@ const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A callback that returns whether a request was cancelled. It is called on the request's thread
 /// only.
-pub(crate) type IsCancelled<'a> = &'a dyn Fn() -> bool;
+pub(crate) type CancellationCheck<'a> = &'a dyn Fn() -> bool;
 
-impl HeadTrie {
+impl HeadStateTrie {
     /// Runs `read` on a temporary trie of a historical block. Only one such read runs at a time.
-    pub(crate) fn with_past_trie<T: Send>(
+    pub(crate) fn with_historical_trie<T: Send>(
         &self,
         number: u64,
-        is_cancelled: IsCancelled<'_>,
+        is_cancelled: CancellationCheck<'_>,
         read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError> + Send,
     ) -> Result<T, NodeError> {
         // No unwind is half done while the head's trie is locked.
@@ -39,59 +39,65 @@ impl HeadTrie {
         let unwind_count = self.store.unwind_count();
         drop(cell);
         self.persist_up_to(number)?;
-        let block = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
-        let result = self.read_past(&block, unwind_count, is_cancelled, read);
+        let block = self.store.header(number)?.ok_or(StateReadError::UnknownBlock(number))?;
+        let result = self.read_historical_trie(&block, unwind_count, is_cancelled, read);
         // If the block was unwound meanwhile, report that instead of the failure that it caused.
-        if result.is_err() && self.store.unwound_since(unwind_count).is_some_and(|to| to < number) {
-            Err(StateError::UnknownBlock(number).into())
+        if result.is_err()
+            && self.store.lowest_unwind_target_since(unwind_count).is_some_and(|to| to < number)
+        {
+            Err(StateReadError::UnknownBlock(number).into())
         } else {
             result
         }
     }
 
-    fn read_past<T: Send>(
+    fn read_historical_trie<T: Send>(
         &self,
         block: &Sealed<Header>,
         unwind_count: usize,
-        is_cancelled: IsCancelled<'_>,
+        is_cancelled: CancellationCheck<'_>,
         read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError> + Send,
     ) -> Result<T, NodeError> {
-        let is_of_block = |historical: &PastTrie| {
-            let unwound = self.store.unwound_since(historical.unwind_count);
-            historical.block == block.hash() && unwound.is_none_or(|to| to >= block.number)
+        let is_of_block = |historical: &HistoricalTrie| {
+            let unwound = self.store.lowest_unwind_target_since(historical.unwind_count);
+            historical.block_hash == block.hash() && unwound.is_none_or(|to| to >= block.number)
         };
-        let is_cached = self.past.last.lock().as_ref().is_some_and(is_of_block);
+        let is_cached = self.historical_tries.last_trie.lock().as_ref().is_some_and(is_of_block);
         if !is_cached {
-            self.flush_beyond(UNFLUSHED_KEY_COUNT_MAX)?;
+            self.flush_if_unflushed_exceeds(UNFLUSHED_KEY_COUNT_MAX)?;
         }
         // Half of the cores are left for the head.
-        let pool = self.past.pool.get("past-trie", rayon::current_num_threads().div_ceil(2))?;
-        let trie_store = self.store.trie();
+        let pool = self
+            .historical_tries
+            .thread_pool
+            .get_or_start("past-trie", rayon::current_num_threads().div_ceil(2))?;
+        let trie_store = self.store.trie_store();
         run_cancellable(is_cancelled, |is_stopped| {
-            let table = lock_table(&trie_store, is_stopped)?;
-            let last = self.past.last.lock().take().filter(is_of_block);
+            let table = lock_table_unless_cancelled(&trie_store, is_stopped)?;
+            let last = self.historical_tries.last_trie.lock().take().filter(is_of_block);
             if last.is_none() {
-                table.write_queued()?;
+                table.write_queued_flushes()?;
             }
-            let mut historical = last.unwrap_or_else(|| PastTrie::new(block.hash(), unwind_count));
+            let mut historical =
+                last.unwrap_or_else(|| HistoricalTrie::new(block.hash(), unwind_count));
             let version = table.version();
             let opened = pool.install(|| historical.open(&trie_store, block, version, is_stopped));
-            *self.past.last.lock() = Some(historical);
+            *self.historical_tries.last_trie.lock() = Some(historical);
             let (mut trie, source) = opened?;
-            pool.install(|| read(&mut trie)).map_err(|error| source.explain(error))
+            pool.install(|| read(&mut trie)).map_err(|error| source.to_node_error(error))
         })
     }
 
     /// Persists blocks until block `number` is on disk, or the head if that is lower.
     pub(super) fn persist_up_to(&self, number: u64) -> Result<(), NodeError> {
-        while self.store.persisted_head() < number.min(self.store.head_number()) {
+        while self.store.persisted_head_number() < number.min(self.store.head_number()) {
             self.store.persist()?;
         }
         Ok(())
     }
 }
 
-fn lock_table<'a>(
+fn lock_table_unless_cancelled<'a>(
     trie_store: &'a TrieStore,
     is_stopped: &AtomicBool,
 ) -> Result<TrieTableLock<'a>, NodeError> {
@@ -100,13 +106,13 @@ fn lock_table<'a>(
             return Ok(table);
         }
     }
-    Err(cancelled().into())
+    Err(request_cancelled_error().into())
 }
 
 /// Runs `work` on a new thread, and sets the flag passed to it once the request is cancelled. The
 /// request's thread holds no lock, because `is_cancelled` may wait for other requests.
 fn run_cancellable<T: Send>(
-    is_cancelled: IsCancelled<'_>,
+    is_cancelled: CancellationCheck<'_>,
     work: impl FnOnce(&Arc<AtomicBool>) -> Result<T, NodeError> + Send,
 ) -> Result<T, NodeError> {
     let is_stopped = &Arc::new(AtomicBool::new(is_cancelled()));
@@ -117,7 +123,7 @@ fn run_cancellable<T: Send>(
             work(is_stopped)
         };
         let worker = thread::Builder::new().name("past-trie".to_owned()).spawn_scoped(scope, run);
-        let worker = worker.map_err(NodeError::Thread)?;
+        let worker = worker.map_err(NodeError::ThreadSpawn)?;
         while ended.recv_timeout(CANCEL_CHECK_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
             is_stopped.fetch_or(is_cancelled(), Ordering::Relaxed);
         }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 /// A thread pool that starts at its first use.
 #[derive(Debug, Default)]
-pub(super) struct LazyPool(Mutex<Option<Arc<ThreadPool>>>);
+pub(super) struct LazyThreadPool(Mutex<Option<Arc<ThreadPool>>>);
 
-impl LazyPool {
-    pub(super) fn get(
+impl LazyThreadPool {
+    pub(super) fn get_or_start(
         &self,
         name: &'static str,
         threads: usize,
@@ -23,7 +23,7 @@ impl LazyPool {
             .num_threads(threads)
             .thread_name(move |index| format!("{name}-{index}"))
             .build()
-            .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
+            .map_err(|error| NodeError::ThreadSpawn(std::io::Error::other(error)))?;
         Ok(pool.insert(Arc::new(started)).clone())
     }
 }

@@ -3,13 +3,13 @@
 
 use super::{
     maintenance::TrieMaintenance,
-    source::{RecordWriter, StoredSource},
+    source::{StoredTrieSource, TrieRecordWriter},
 };
 use crate::{clock::Stopwatch, error::NodeError};
 use alloy_consensus::{Header, Sealed};
 use blockraft_primitives::PartitionSet;
 use blockraft_storage::{Store, TrieStore, TrieTableLock, memory_limit_bytes};
-use blockraft_trie::{MemoryBudget, StateTrie};
+use blockraft_trie::{StateTrie, TrieMemoryBudget};
 use rayon::prelude::*;
 use std::{
     sync::{
@@ -20,32 +20,32 @@ use std::{
 };
 
 /// The trie's default memory limit is the available memory divided by this.
-const MEMORY_DIVISOR: u64 = 4;
+const DEFAULT_TRIE_MEMORY_DIVISOR: u64 = 4;
 /// Maximum number of stale keys when the trie is opened, which equals several rounds of flushes.
 /// Above it, the partitions with the most stale keys are rebuilt from the flat state.
 const STALE_KEY_COUNT_MAX: usize = 1_000_000;
 /// Duration after which a load starts to report its progress.
-const QUIET_TIME: Duration = Duration::from_secs(2);
+const PROGRESS_REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns the trie's default memory limit, a fraction of the machine's or the container's memory.
-pub(crate) fn default_memory_bytes() -> usize {
-    memory_limit_bytes().map_or(usize::MAX, |bytes| (bytes / MEMORY_DIVISOR) as usize)
+pub(crate) fn default_trie_memory_bytes() -> usize {
+    memory_limit_bytes().map_or(usize::MAX, |bytes| (bytes / DEFAULT_TRIE_MEMORY_DIVISOR) as usize)
 }
 
 /// Opens the trie of the store's head, which must be on disk, on the rayon pool of the caller.
 /// Brings the table to that block and checks the root.
-pub(crate) fn open(
+pub(crate) fn open_state_trie(
     store: &Store,
     memory_bytes_max: usize,
 ) -> Result<(StateTrie, TrieMaintenance), NodeError> {
-    let trie_store = store.trie();
+    let trie_store = store.trie_store();
     let head = store.head();
     let table = trie_store.lock();
-    table.clear_queue();
+    table.clear_flush_queue();
     let budget_bytes = memory_bytes_max / 2;
-    let mut suspect = PartitionSet::NONE;
+    let mut suspect = PartitionSet::EMPTY;
     loop {
-        let mut trie = load(&trie_store, &table, &head, budget_bytes, &suspect)?;
+        let mut trie = load_all_partitions(&trie_store, &table, &head, budget_bytes, &suspect)?;
         let number = head.number;
         let got = trie.root();
         let expected = head.state_root;
@@ -53,10 +53,10 @@ pub(crate) fn open(
             return Ok((trie, TrieMaintenance::new(trie_store.clone(), number, memory_bytes_max)));
         }
         if suspect == PartitionSet::ALL {
-            return Err(NodeError::WrongRoot { number, got, expected });
+            return Err(NodeError::StateRootMismatch { number, got, expected });
         }
         let damaged: PartitionSet = (0..=u8::MAX)
-            .filter(|prefix| !trie_store.is_intact(*prefix).unwrap_or(false))
+            .filter(|prefix| !trie_store.is_partition_intact(*prefix).unwrap_or(false))
             .collect();
         let is_explained = suspect.is_empty() && !damaged.is_empty();
         suspect = if is_explained { damaged } else { PartitionSet::ALL };
@@ -70,11 +70,11 @@ pub(crate) fn open(
 
 /// Verifies the state root of a newly filled store and writes its trie table. Uses almost no
 /// memory, because the node's own trie may be at its limit.
-pub(crate) fn build_table(store: &Store) -> Result<(), NodeError> {
-    open(store, 0).map(drop)
+pub(crate) fn build_trie_table(store: &Store) -> Result<(), NodeError> {
+    open_state_trie(store, 0).map(drop)
 }
 
-fn load(
+fn load_all_partitions(
     trie_store: &TrieStore,
     table: &TrieTableLock<'_>,
     head: &Sealed<Header>,
@@ -84,15 +84,16 @@ fn load(
     let mut stale = trie_store.stale_keys(head.number, STALE_KEY_COUNT_MAX, &|| false)?;
     suspect.iter().for_each(|prefix| stale[usize::from(prefix)] = None);
     let rebuilt = stale.iter().filter(|keys| keys.is_none()).count();
-    let source = StoredSource::at(trie_store, head.number, Arc::new(stale));
-    let budget = MemoryBudget::new(budget_bytes);
-    let writer = RecordWriter::new(table);
+    let source = StoredTrieSource::at_block(trie_store, head.number, Arc::new(stale));
+    let budget = TrieMemoryBudget::new(budget_bytes);
+    let writer = TrieRecordWriter::new(table);
     let stopwatch = Stopwatch::start();
     let done = AtomicUsize::new(0);
     let load = |prefix| {
-        let built = source.load_and_write(prefix, head.hash(), &budget, &writer)?;
+        let built =
+            source.load_partition_and_write_records(prefix, head.hash(), &budget, &writer)?;
         let done = done.fetch_add(1, Ordering::Relaxed) + 1;
-        if done.is_multiple_of(16) && stopwatch.elapsed() > QUIET_TIME {
+        if done.is_multiple_of(16) && stopwatch.elapsed() > PROGRESS_REPORT_DELAY {
             tracing::info!("building the state trie: {done} of 256 partitions");
         }
         Ok(built)
@@ -106,5 +107,5 @@ fn load(
         reads = trie_store.read_count(),
         "state trie loaded"
     );
-    Ok(StateTrie::open(partitions, Arc::new(StoredSource::newest(trie_store))))
+    Ok(StateTrie::open(partitions, Arc::new(StoredTrieSource::latest_persisted(trie_store))))
 }

@@ -1,43 +1,43 @@
 //! Proofs at the head and at earlier blocks, and state roots of simulated blocks.
 
 use super::{
-    head::HeadTrie,
-    historical_reads::IsCancelled,
-    undo::{loses_unnamed_storage, values_at},
+    head::HeadStateTrie,
+    historical_reads::CancellationCheck,
+    undo::{account_diff_wipes_storage, compute_undo_diff},
 };
 use crate::error::NodeError;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_primitives::{
-    AccountProof, PartitionSet, StateDiff, StateError, StateReader,
-    limits::RPC_PROOF_REWIND_KEY_COUNT_MAX,
+    AccountProof, PartitionSet, StateDiff, StateReadError, StateReader,
+    limits::RPC_PROOF_UNWIND_KEY_COUNT_MAX,
 };
 use blockraft_trie::{BuiltSubtrie, StateTrie, TrieError, WitnessKeys};
 use std::collections::BTreeSet;
 
-impl HeadTrie {
+impl HeadStateTrie {
     /// Proves an account and some of its slots at a block (EIP-1186), with `edits` on top of it.
-    pub(crate) fn prove(
+    pub(crate) fn prove_account(
         &self,
         number: u64,
         edits: Option<&StateDiff>,
         address: Address,
         slots: &[U256],
-        is_cancelled: IsCancelled<'_>,
+        is_cancelled: CancellationCheck<'_>,
     ) -> Result<AccountProof, NodeError> {
         let no_edits = StateDiff::default();
-        self.read_at(number, edits.unwrap_or(&no_edits), is_cancelled, |trie| {
+        self.read_at_block(number, edits.unwrap_or(&no_edits), is_cancelled, |trie| {
             trie.prove(address, slots)
         })
     }
 
     /// Returns the state root that results from applying `changes` to the state of block `number`.
-    pub(crate) fn simulated_root(
+    pub(crate) fn simulated_state_root(
         &self,
         number: u64,
         changes: &StateDiff,
-        is_cancelled: IsCancelled<'_>,
+        is_cancelled: CancellationCheck<'_>,
     ) -> Result<B256, NodeError> {
-        self.read_at(number, changes, is_cancelled, |trie| Ok(trie.root()))
+        self.read_at_block(number, changes, is_cancelled, |trie| Ok(trie.root()))
     }
 
     /// Returns the trie nodes that a witness needs for `keys`, from the state after block `number`.
@@ -45,33 +45,33 @@ impl HeadTrie {
         &self,
         number: u64,
         keys: &WitnessKeys,
-        is_cancelled: IsCancelled<'_>,
+        is_cancelled: CancellationCheck<'_>,
     ) -> Result<BTreeSet<Bytes>, NodeError> {
-        let collect = |trie: &mut StateTrie| keys.nodes(|key| trie.path_to(key));
-        self.read_at(number, &StateDiff::default(), is_cancelled, collect)
+        let collect = |trie: &mut StateTrie| keys.collect_nodes(|key| trie.proof_nodes(key));
+        self.read_at_block(number, &StateDiff::default(), is_cancelled, collect)
     }
 
     /// Runs `read` on the trie of a block with `changes` on top. Uses the head's trie if little has
     /// changed since that block, and a temporary historical trie otherwise.
-    fn read_at<T: Send>(
+    fn read_at_block<T: Send>(
         &self,
         number: u64,
         changes: &StateDiff,
-        is_cancelled: IsCancelled<'_>,
+        is_cancelled: CancellationCheck<'_>,
         read: impl Fn(&mut StateTrie) -> Result<T, TrieError> + Sync,
     ) -> Result<T, NodeError> {
-        if let Some(result) = self.with_trie_at(number, changes, &read)? {
+        if let Some(result) = self.try_read_on_head_trie(number, changes, &read)? {
             return Ok(result);
         }
-        self.with_past_trie(number, is_cancelled, |trie| {
-            trie.push(changes)?;
+        self.with_historical_trie(number, is_cancelled, |trie| {
+            trie.try_update(changes)?;
             read(trie)
         })
     }
 
     /// Runs `read` on the head's trie, moved back to an earlier block with `changes` on top.
     /// Returns `None` if too much has changed since that block.
-    fn with_trie_at<T>(
+    fn try_read_on_head_trie<T>(
         &self,
         number: u64,
         changes: &StateDiff,
@@ -81,25 +81,28 @@ impl HeadTrie {
         let head = self.store.head().number;
         // This drops unapplied blocks from the trie. If one is committed, its changes are written
         // again, as on any other member.
-        self.revert_pending(&mut cell)?;
+        self.revert_unapplied_blocks(&mut cell)?;
         let unwind_diff = if number == head {
             Ok(StateDiff::default())
         } else {
-            self.store.changes_since(number, RPC_PROOF_REWIND_KEY_COUNT_MAX)
+            self.store.reverse_diff_since(number, RPC_PROOF_UNWIND_KEY_COUNT_MAX)
         };
         let unwind_diff = match unwind_diff {
-            Err(StateError::Pruned { .. }) if number >= self.store.oldest_state() => {
+            Err(StateReadError::Pruned { .. }) if number >= self.store.oldest_state_block() => {
                 return Ok(None);
             }
             unwind_diff => unwind_diff?,
         };
-        let head_state = self.store.view_with(head, None)?.without_base();
-        let undo_diffs = [values_at(&head_state, &unwind_diff)?, values_at(&head_state, changes)?];
+        let head_state = self.store.state_view_with_edits(head, None)?.without_fork_base();
+        let undo_diffs = [
+            compute_undo_diff(&head_state, &unwind_diff)?,
+            compute_undo_diff(&head_state, changes)?,
+        ];
         let wiped_partitions = partitions_that_lose_storage(&head_state, changes)?;
         let trie = cell.trie()?;
         let saved_subtries: Vec<BuiltSubtrie> =
             wiped_partitions.iter().map(|p| trie.copy_subtrie(p)).collect();
-        let result = read_with(trie, [&unwind_diff, changes], read, &undo_diffs);
+        let result = read_with_temporary_diffs(trie, [&unwind_diff, changes], read, &undo_diffs);
         if result.is_err() {
             cell.invalidate();
         } else {
@@ -112,15 +115,15 @@ impl HeadTrie {
 
 /// Applies `diffs` to the trie, runs `read`, and reverts them with `undo_diffs`. After an
 /// outer error the trie's content is unknown.
-fn read_with<T>(
+fn read_with_temporary_diffs<T>(
     trie: &mut StateTrie,
     diffs: [&StateDiff; 2],
     read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError>,
     undo_diffs: &[StateDiff; 2],
 ) -> Result<Result<T, TrieError>, TrieError> {
-    diffs.into_iter().try_for_each(|diff| trie.push(diff))?;
+    diffs.into_iter().try_for_each(|diff| trie.try_update(diff))?;
     let result = read(trie);
-    undo_diffs.iter().try_for_each(|diff| trie.push(diff))?;
+    undo_diffs.iter().try_for_each(|diff| trie.try_update(diff))?;
     Ok(result)
 }
 
@@ -129,10 +132,10 @@ fn read_with<T>(
 fn partitions_that_lose_storage(
     head_state: &impl StateReader,
     diff: &StateDiff,
-) -> Result<PartitionSet, StateError> {
-    let mut partitions = PartitionSet::NONE;
+) -> Result<PartitionSet, StateReadError> {
+    let mut partitions = PartitionSet::EMPTY;
     for account in &diff.accounts {
-        if loses_unnamed_storage(head_state, account)? {
+        if account_diff_wipes_storage(head_state, account)? {
             partitions.insert(keccak256(account.address)[0]);
         }
     }

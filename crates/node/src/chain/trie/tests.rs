@@ -1,47 +1,47 @@
 //! Compares the head's trie on a real store with a complete in-memory trie, across evictions,
 //! flushes, unwinds, crashes and damage. Costs are counted in records read.
 
-use super::{HeadTrie, TrieUpdate, source::StoredSource};
+use super::{HeadStateTrie, TrieBlockUpdate, source::StoredTrieSource};
 use alloy_consensus::{Header, Sealable};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, ClusterGenesis, CommittedBlock, SealedBlock, SlotChange,
-    StateDiff, network,
+    StateDiff, fixture_network_config,
 };
-use blockraft_storage::{AppliedStep, Identity, Store, StoreOptions};
-use blockraft_trie::{BuiltSubtrie, MemoryBudget, StateTrie};
+use blockraft_storage::{NodeIdentity, StateMachineStep, Store, StoreOptions};
+use blockraft_trie::{BuiltSubtrie, StateTrie, TrieMemoryBudget};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, fs, ops::Range, os::unix::fs::FileExt, sync::Arc};
 use tempfile::TempDir;
 
 /// A store and its head trie, for blocks that consist only of state diffs.
-struct Fixture {
+struct HeadTrieFixture {
     /// `None` only while the directory is closed.
-    head: Option<HeadTrie>,
+    head: Option<HeadStateTrie>,
     /// A complete in-memory trie of the state after each block.
-    wholes: Vec<StateTrie>,
+    reference_tries: Vec<StateTrie>,
     options: StoreOptions,
     memory_bytes_max: usize,
     dir: TempDir,
 }
 
-impl Fixture {
+impl HeadTrieFixture {
     fn new(memory_bytes_max: usize, history_blocks: u64) -> Self {
-        let mut config = serde_json::to_value(network("Paris", 7).unwrap()).unwrap();
+        let mut config = serde_json::to_value(fixture_network_config("Paris", 7).unwrap()).unwrap();
         config["blockraft"] = serde_json::json!({ "shards": 2 });
         let file = serde_json::json!({ "config": config, "gasLimit": "0x3938700", "difficulty": "0x0", "alloc": {} });
         let genesis = ClusterGenesis::new(serde_json::from_value(file).unwrap()).unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let identity = Identity { cluster_id: B256::ZERO, node_id: 1 };
-        blockraft_storage::init(dir.path(), &genesis, &identity).unwrap();
+        let identity = NodeIdentity { cluster_id: B256::ZERO, node_id: 1 };
+        blockraft_storage::init_datadir(dir.path(), &genesis, &identity).unwrap();
         let options = StoreOptions { history_blocks, ..StoreOptions::default() };
-        let wholes = vec![StateTrie::new()];
-        let mut fixture = Self { head: None, wholes, options, memory_bytes_max, dir };
-        fixture.crash();
+        let reference_tries = vec![StateTrie::new()];
+        let mut fixture = Self { head: None, reference_tries, options, memory_bytes_max, dir };
+        fixture.crash_and_reopen();
         fixture
     }
 
-    fn head(&self) -> &HeadTrie {
+    fn head(&self) -> &HeadStateTrie {
         self.head.as_ref().unwrap()
     }
 
@@ -51,31 +51,31 @@ impl Fixture {
 
     /// Simulates a crash by reopening the directory, which loses unwritten data. Returns the number
     /// of records read at startup.
-    fn crash(&mut self) -> u64 {
+    fn crash_and_reopen(&mut self) -> u64 {
         self.head = None;
-        let store = Store::open_with(self.dir.path(), self.options).unwrap();
-        self.wholes.truncate(store.head_number() as usize + 1);
+        let store = Store::open_with_options(self.dir.path(), self.options).unwrap();
+        self.reference_tries.truncate(store.head_number() as usize + 1);
         let workers = Arc::new(rayon::ThreadPoolBuilder::new().num_threads(2).build().unwrap());
-        self.head = Some(HeadTrie::open(store, workers, self.memory_bytes_max).unwrap());
-        self.store().trie().read_count()
+        self.head = Some(HeadStateTrie::open(store, workers, self.memory_bytes_max).unwrap());
+        self.store().trie_store().read_count()
     }
 
     /// Stops cleanly and starts again. Returns the number of records read at startup.
     fn restart(&mut self) -> u64 {
         self.store().persist().unwrap();
         self.head().flush().unwrap();
-        self.crash()
+        self.crash_and_reopen()
     }
 
     /// Returns the number of records that `action` reads.
-    fn reads_of(&mut self, action: impl FnOnce(&mut Self)) -> u64 {
-        let before = self.store().trie().read_count();
+    fn count_record_reads(&mut self, action: impl FnOnce(&mut Self)) -> u64 {
+        let before = self.store().trie_store().read_count();
         action(self);
-        self.store().trie().read_count() - before
+        self.store().trie_store().read_count() - before
     }
 
     fn apply(&mut self, diff: StateDiff) {
-        let mut reference = self.wholes.last().unwrap().clone();
+        let mut reference = self.reference_tries.last().unwrap().clone();
         reference.update(&diff);
         let parent = self.store().head();
         let number = parent.number + 1;
@@ -83,9 +83,9 @@ impl Fixture {
         let header =
             Header { number, parent_hash, state_root: reference.root(), ..parent.unseal() };
         let header = header.seal_slow();
-        self.wholes.push(reference);
-        let update = TrieUpdate { hash: header.hash(), header: &header, diff: &diff };
-        let slot = self.head().apply(update).unwrap();
+        self.reference_tries.push(reference);
+        let update = TrieBlockUpdate { hash: header.hash(), header: &header, diff: &diff };
+        let slot = self.head().apply_block(update).unwrap();
         let block = Arc::new(SealedBlock {
             header,
             transactions: Default::default(),
@@ -94,32 +94,40 @@ impl Fixture {
             withdrawals: None,
         });
         let block = Some(CommittedBlock { block, diff: Arc::new(diff), access_list: None });
-        self.store().apply(AppliedStep { block, ..AppliedStep::blank(self.store().applied()) });
+        self.store().apply(StateMachineStep {
+            block,
+            ..StateMachineStep::position_only(self.store().applied_position())
+        });
         drop(slot);
-        self.head().after_block().unwrap();
+        self.head().maintain_after_block().unwrap();
     }
 
     fn unwind(&mut self, to: u64) {
-        self.wholes.truncate(to as usize + 1);
+        self.reference_tries.truncate(to as usize + 1);
         let target = self.store().header(to).unwrap().unwrap();
         let mut slot = self.head().lock();
         assert!(self.head().unwind(&mut slot, &target).unwrap(), "the trie is not reopened");
-        self.store().unwind(to, AppliedStep::blank(self.store().applied())).unwrap();
+        self.store()
+            .unwind(to, StateMachineStep::position_only(self.store().applied_position()))
+            .unwrap();
     }
 
     /// Checks a proof from the head's trie, where that is used, and one from a historical trie.
     fn check_proof(&mut self, number: u64, account: u64, slot: u64) {
         let address = address(account);
         let slots = [U256::from(slot)];
-        let expected = self.wholes[number as usize].prove(address, &slots).unwrap();
-        assert_eq!(self.head().prove(number, None, address, &slots, &|| false).unwrap(), expected);
+        let expected = self.reference_tries[number as usize].prove(address, &slots).unwrap();
+        assert_eq!(
+            self.head().prove_account(number, None, address, &slots, &|| false).unwrap(),
+            expected
+        );
         let historical =
-            self.head().with_past_trie(number, &|| false, |trie| trie.prove(address, &slots));
+            self.head().with_historical_trie(number, &|| false, |trie| trie.prove(address, &slots));
         assert_eq!(historical.unwrap(), expected);
     }
 
     /// Flips a bit of every copy of some bytes in the shards' files.
-    fn flip(&self, bytes: &[u8]) {
+    fn corrupt_on_disk(&self, bytes: &[u8]) {
         for shard in ["state-00", "state-01"] {
             let path = self.dir.path().join(shard).join("mdbx.dat");
             let content = fs::read(&path).unwrap();
@@ -137,7 +145,11 @@ fn address(number: u64) -> Address {
     Address::left_padding_from(&number.to_be_bytes())
 }
 
-fn change(number: u64, value: u64, slots: impl IntoIterator<Item = (u64, u64)>) -> AccountDiff {
+fn account_diff(
+    number: u64,
+    value: u64,
+    slots: impl IntoIterator<Item = (u64, u64)>,
+) -> AccountDiff {
     let account = Account { balance: U256::from(value), nonce: 1, ..Account::default() };
     let slot = |(slot, value)| SlotChange { slot: U256::from(slot), value: U256::from(value) };
     let storage = slots.into_iter().map(slot).collect();
@@ -151,8 +163,9 @@ fn change(number: u64, value: u64, slots: impl IntoIterator<Item = (u64, u64)>) 
 
 /// Sets slots of account 0, and other accounts.
 fn diff(slots: Range<u64>, accounts: Range<u64>, value: u64) -> StateDiff {
-    let contract = change(0, value, slots.map(|slot| (slot, value)));
-    let accounts = [contract].into_iter().chain(accounts.map(|number| change(number, value, [])));
+    let contract = account_diff(0, value, slots.map(|slot| (slot, value)));
+    let accounts =
+        [contract].into_iter().chain(accounts.map(|number| account_diff(number, value, [])));
     StateDiff { accounts: accounts.collect(), codes: Vec::new() }
 }
 
@@ -166,7 +179,7 @@ fn random_diff(rng: &mut SmallRng) -> StateDiff {
         let slots: BTreeMap<u64, u64> = (0..count)
             .map(|_| (rng.random_range(0..75 * (number % 8 + 1)), rng.random_range(0..3)))
             .collect();
-        let mut account = change(number, rng.random_range(0..9), slots);
+        let mut account = account_diff(number, rng.random_range(0..9), slots);
         account.storage_wiped = rng.random_bool(0.06);
         if account.storage_wiped && rng.random_bool(0.5) {
             account.change = AccountChange::Deleted;
@@ -184,16 +197,17 @@ fn state_roots_match_a_full_trie_across_flushes_unwinds_and_crashes() {
     {
         println!("seed {seed}");
         let rng = &mut SmallRng::seed_from_u64(seed);
-        let mut chain = Fixture::new(memory_bytes_max, history_blocks);
+        let mut chain = HeadTrieFixture::new(memory_bytes_max, history_blocks);
         for _ in 0..70 {
             chain.apply(random_diff(rng));
             let head = chain.store().head_number();
-            let earlier =
-                rng.random_range(chain.store().oldest_state().max(head.saturating_sub(2))..=head);
+            let earlier = rng.random_range(
+                chain.store().oldest_state_block().max(head.saturating_sub(2))..=head,
+            );
             match rng.random_range(0..12) {
                 0 | 1 => chain.unwind(earlier),
-                2 => _ = chain.crash(),
-                3 => chain.head().flush_beyond(0).unwrap(),
+                2 => _ = chain.crash_and_reopen(),
+                3 => chain.head().flush_if_unflushed_exceeds(0).unwrap(),
                 4 | 5 => {
                     chain.check_proof(earlier, rng.random_range(0..12), rng.random_range(0..75))
                 }
@@ -201,80 +215,84 @@ fn state_roots_match_a_full_trie_across_flushes_unwinds_and_crashes() {
                 _ => {}
             }
             // The table alone gives the root: no fallback hides a missing stale key.
-            let disk = chain.store().trie();
-            let number = chain.store().persisted_head();
+            let disk = chain.store().trie_store();
+            let number = chain.store().persisted_head_number();
             let stale = Arc::new(disk.stale_keys(number, usize::MAX, &|| false).unwrap());
             assert!(
-                stale.iter().all(Option::is_some) && (0..=255).all(|p| disk.is_intact(p).unwrap())
+                stale.iter().all(Option::is_some)
+                    && (0..=255).all(|p| disk.is_partition_intact(p).unwrap())
             );
-            let source = StoredSource::at(&disk, number, stale);
-            let budget = &MemoryBudget::new(0);
+            let source = StoredTrieSource::at_block(&disk, number, stale);
+            let budget = &TrieMemoryBudget::new(0);
             let load = |prefix| BuiltSubtrie::load(prefix, &source, budget, None).unwrap();
             let root = StateTrie::from_subtries((0..=255).map(load)).root();
-            assert_eq!(root, chain.wholes[number as usize].root(), "block {number}");
+            assert_eq!(root, chain.reference_tries[number as usize].root(), "block {number}");
         }
     }
 }
 
 #[test]
 fn startup_proofs_and_unwinds_read_only_changed_state() {
-    let mut chain = Fixture::new(2 << 20, 100);
+    let mut chain = HeadTrieFixture::new(2 << 20, 100);
     chain.apply(diff(0..10_000, 1..28_000, 1));
     assert_eq!(chain.restart(), 256);
 
     (0..3).for_each(|block| chain.apply(diff(block * 5..block * 5 + 5, 1..6, 2 + block)));
     chain.store().persist().unwrap();
     let changed = 15 + 6;
-    let reads = chain.crash();
+    let reads = chain.crash_and_reopen();
     assert!(reads < 256 + changed * 64, "a start after a crash read {reads}");
-    let reads = chain.reads_of(|chain| chain.check_proof(1, 0, 9_999));
+    let reads = chain.count_record_reads(|chain| chain.check_proof(1, 0, 9_999));
     assert!(reads < 256 + 2 * changed * 64, "two proofs read {reads}");
     chain.restart();
-    let reads = chain.reads_of(|chain| chain.unwind(1));
+    let reads = chain.count_record_reads(|chain| chain.unwind(1));
     assert!(reads < changed * 64, "an unwind read {reads}");
-    let reads = chain.crash();
+    let reads = chain.crash_and_reopen();
     assert!(reads < 256 + changed * 64, "a start after an unwind and a crash read {reads}");
 
-    let cancelled = chain.head().with_past_trie(1, &|| true, |trie| Ok(trie.root()));
+    let cancelled = chain.head().with_historical_trie(1, &|| true, |trie| Ok(trie.root()));
     assert_eq!(cancelled.unwrap_err().to_string(), "the request was cancelled");
 }
 
 #[test]
 fn growing_contract_stays_within_the_trie_memory_limit() {
-    let mut chain = Fixture::new(1 << 20, 100);
+    let mut chain = HeadTrieFixture::new(1 << 20, 100);
     for block in 0..20 {
         chain.apply(diff(block * 1_000..(block + 1) * 1_000, 1..1, 1));
         let bytes = chain.head().lock().trie().unwrap().memory_bytes();
         assert!(bytes <= 1 << 20, "block {block}: {bytes} bytes");
     }
-    assert!(chain.wholes[20].memory_bytes() > 2 << 20);
+    assert!(chain.reference_tries[20].memory_bytes() > 2 << 20);
     chain.store().persist().unwrap();
-    chain.crash();
+    chain.crash_and_reopen();
     assert!(chain.head().lock().trie().unwrap().memory_bytes() <= 1 << 20);
 }
 
 #[test]
 fn corrupt_trie_table_is_rebuilt_by_scrub_and_at_startup() {
-    let mut chain = Fixture::new(1 << 20, 100);
+    let mut chain = HeadTrieFixture::new(1 << 20, 100);
     chain.apply(diff(0..2_000, 1..1, 1));
     chain.restart();
     let key = keccak256(address(0));
     let prefix = keccak256(address(0))[0];
     let path: Vec<u8> = key.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]).collect();
-    let record = |chain: &Fixture| chain.store().trie().first_record(&path).unwrap().unwrap().1;
+    let record = |chain: &HeadTrieFixture| {
+        chain.store().trie_store().first_record_with_prefix(&path).unwrap().unwrap().1
+    };
     let intact = record(&chain);
 
-    chain.flip(&intact[5..37]);
+    chain.corrupt_on_disk(&intact[5..37]);
     assert_ne!(record(&chain), intact);
     chain.check_proof(1, 0, 7);
-    let repaired = (0..=u8::MAX).filter(|prefix| chain.head().repair_table(*prefix).unwrap());
+    let repaired =
+        (0..=u8::MAX).filter(|prefix| chain.head().repair_partition_records(*prefix).unwrap());
     assert_eq!(repaired.collect::<Vec<_>>(), [prefix]);
     assert_eq!(record(&chain), intact);
 
-    chain.flip(&intact[5..37]);
-    assert!(chain.crash() >= 2_000);
+    chain.corrupt_on_disk(&intact[5..37]);
+    assert!(chain.crash_and_reopen() >= 2_000);
     assert_eq!(record(&chain), intact);
-    assert!(chain.crash() < 100);
-    chain.head().distrust(prefix).unwrap();
-    assert!(chain.crash() >= 2_000);
+    assert!(chain.crash_and_reopen() < 100);
+    chain.head().invalidate_partition_marker(prefix).unwrap();
+    assert!(chain.crash_and_reopen() >= 2_000);
 }

@@ -1,20 +1,23 @@
 //! Computes the diff that reverts another diff in the trie.
 
 use blockraft_primitives::{
-    AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader,
+    AccountChange, AccountDiff, SlotChange, StateDiff, StateReadError, StateReader,
 };
 
 /// Returns the diff that undoes `diff`, made of the values that its keys have in `state`. It does
 /// not restore slots that `diff` wipes without listing them.
-pub(crate) fn values_at(
+pub(crate) fn compute_undo_diff(
     state: &impl StateReader,
     diff: &StateDiff,
-) -> Result<StateDiff, StateError> {
-    let accounts = diff.accounts.iter().map(|account| account_at(state, account));
+) -> Result<StateDiff, StateReadError> {
+    let accounts = diff.accounts.iter().map(|account| compute_account_undo_diff(state, account));
     Ok(StateDiff { accounts: accounts.collect::<Result<_, _>>()?, codes: Vec::new() })
 }
 
-fn account_at(state: &impl StateReader, account: &AccountDiff) -> Result<AccountDiff, StateError> {
+fn compute_account_undo_diff(
+    state: &impl StateReader,
+    account: &AccountDiff,
+) -> Result<AccountDiff, StateReadError> {
     let address = account.address;
     let Some(current) = state.account(address)? else {
         let change = AccountChange::Deleted;
@@ -27,17 +30,17 @@ fn account_at(state: &impl StateReader, account: &AccountDiff) -> Result<Account
         address,
         change: AccountChange::Set(current),
         storage_wiped: false,
-        storage: storage.collect::<Result<_, StateError>>()?,
+        storage: storage.collect::<Result<_, StateReadError>>()?,
     })
 }
 
 /// Returns whether `diff` removes storage of `state` without listing its slots.
-pub(super) fn removes_unnamed_storage(
+pub(super) fn diff_wipes_storage(
     state: &impl StateReader,
     diff: &StateDiff,
-) -> Result<bool, StateError> {
+) -> Result<bool, StateReadError> {
     for account in &diff.accounts {
-        if loses_unnamed_storage(state, account)? {
+        if account_diff_wipes_storage(state, account)? {
             return Ok(true);
         }
     }
@@ -46,10 +49,10 @@ pub(super) fn removes_unnamed_storage(
 
 /// Returns whether an account loses slots that its diff does not list. That happens by a
 /// self-destruct before Cancun, or in a simulation.
-pub(super) fn loses_unnamed_storage(
+pub(super) fn account_diff_wipes_storage(
     state: &impl StateReader,
     account: &AccountDiff,
-) -> Result<bool, StateError> {
+) -> Result<bool, StateReadError> {
     let removes = account.storage_wiped || account.change == AccountChange::Deleted;
     Ok(removes && state.account(account.address)?.is_some_and(|before| before.has_code()))
 }

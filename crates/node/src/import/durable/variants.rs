@@ -1,21 +1,23 @@
 //! Finds and stores the client variant under which an imported block is valid.
 
-use super::{ChainRules, ImportError, PreparedBlock, StoredChain};
-use blockraft_primitives::{AppliedStep, ForeignRules, Settings, SettingsRecord};
+use super::{BlockImportError, BlockImportRules, DataDirChainImporter, PreparedImportBlock};
+use blockraft_primitives::{
+    RecordedPoaRules, ReplicatedSettings, SettingsRecord, StateMachineStep,
+};
 use std::sync::Arc;
 
-impl StoredChain {
+impl DataDirChainImporter {
     /// Imports a child of the head, trying other clients' variants of the rules if execution under
     /// the current one does not match the header. If none matches, the error is that of the current
     /// variant.
     pub(super) fn extend_under_any_variant(
         &mut self,
-        mut block: PreparedBlock,
-        mut next: Option<&mut PreparedBlock>,
-    ) -> Result<(), ImportError> {
-        let Err(error) = self.extend(&mut block, next.as_deref_mut()) else { return Ok(()) };
-        let variants = self.rules.spec().other_variants(&block.header);
-        if variants.is_empty() || !error.is_of_execution() {
+        mut block: PreparedImportBlock,
+        mut next: Option<&mut PreparedImportBlock>,
+    ) -> Result<(), BlockImportError> {
+        let Err(error) = self.extend_head(&mut block, next.as_deref_mut()) else { return Ok(()) };
+        let variants = self.rules.spec().alternative_poa_variants(&block.header);
+        if variants.is_empty() || !error.is_execution_mismatch() {
             return Err(error);
         }
         // The next block may have been executed on the rejected state.
@@ -29,8 +31,8 @@ impl StoredChain {
             // The record is written first, so that no crash leaves the block without it.
             self.store_foreign_rules(foreign)?;
             block.reset(self.rules.spec());
-            match self.extend(&mut block, None) {
-                Err(error) if error.is_of_execution() => {}
+            match self.extend_head(&mut block, None) {
+                Err(error) if error.is_execution_mismatch() => {}
                 result => return result,
             }
         }
@@ -38,19 +40,24 @@ impl StoredChain {
         Err(error)
     }
 
-    fn store_foreign_rules(&mut self, foreign: ForeignRules) -> Result<(), ImportError> {
+    fn store_foreign_rules(&mut self, foreign: RecordedPoaRules) -> Result<(), BlockImportError> {
         if let Some(pending) = &mut self.pending_settings {
             pending.foreign = foreign.clone();
         }
         let record = SettingsRecord { foreign, ..self.store.settings().record().clone() };
         let genesis = self.store.genesis();
-        let settings =
-            Settings::new(&genesis, self.pending_settings.as_ref().unwrap_or(&record).clone())?;
-        self.rules = ChainRules::with_settings(&genesis, Some(Arc::new(settings)))?;
+        let settings = ReplicatedSettings::new(
+            &genesis,
+            self.pending_settings.as_ref().unwrap_or(&record).clone(),
+        )?;
+        self.rules = BlockImportRules::with_settings(&genesis, Some(Arc::new(settings)))?;
         // The log does not have this record, so new members must pull the state.
-        self.store.set_unlogged()?;
+        self.store.mark_state_not_in_log()?;
         let settings = Some(Arc::new(record));
-        self.store.apply(AppliedStep { settings, ..AppliedStep::blank(self.store.applied()) });
+        self.store.apply(StateMachineStep {
+            settings,
+            ..StateMachineStep::position_only(self.store.applied_position())
+        });
         Ok(())
     }
 }

@@ -1,87 +1,95 @@
 //! Reports on recent blocks: stage durations, execution by member, and the gap in block production
 //! at each leader change.
 
-use super::{Arrival, BlockTimes, Micros, Timelines};
-use crate::observe::dispatch::{Dispatch, PlannedMap};
+use super::{BlockTimeline, TimelineMicros, TimelineRecorder, TxArrival};
+use crate::observe::dispatch::{BlockExecutionRecord, PlannedPartitionMap};
 use alloy_primitives::B256;
-use blockraft_api::{BlockReport, BuildReport, ElectionReport, PartitionMapReport, StageReport};
+use blockraft_api::{
+    BlockBuildReport, BlockReport, ElectionReport, PartitionMapReport, StageLatencyReport,
+};
 use blockraft_primitives::{
-    limits::{ELECTION_COUNT_MAX, REPORT_SAMPLE_COUNT_MAX, TIMELINE_BLOCK_COUNT_MAX},
+    limits::{ELECTION_HISTORY_LEN_MAX, REPORT_SAMPLED_TX_COUNT_MAX, TIMELINE_BLOCK_COUNT_MAX},
     node_number,
 };
 use blockraft_raft::LeaderChange;
 use std::{collections::VecDeque, sync::atomic::Ordering};
 
 /// Window of recent blocks over which stage durations are reported, in microseconds.
-const STAGE_WINDOW_US: Micros = 10_000_000;
+const STAGE_REPORT_WINDOW_US: TimelineMicros = 10_000_000;
 /// Time after a report during which changed partitions are recorded, in microseconds.
-const WATCH_US: Micros = 10_000_000;
+const PARTITION_RECORDING_PERIOD_US: TimelineMicros = 10_000_000;
 
 /// The most recent leader changes.
 #[derive(Debug, Default)]
-pub(super) struct Elections(VecDeque<Election>);
+pub(super) struct LeaderChangeHistory(VecDeque<LeaderChangeRecord>);
 
 /// A leader change, and the gap in block production around it.
 #[derive(Debug)]
-struct Election {
+struct LeaderChangeRecord {
     change: LeaderChange,
-    at: Micros,
+    changed_at: TimelineMicros,
     /// The number of the last block before the leader change, with the time when it became visible.
-    last_block: Option<(u64, Micros)>,
+    last_block: Option<(u64, TimelineMicros)>,
     /// The time at which the first block after the leader change became visible.
-    resumed: Option<Micros>,
+    resumed_at: Option<TimelineMicros>,
 }
 
-impl Elections {
+impl LeaderChangeHistory {
     /// Returns whether no block has been applied since the last leader change.
     pub(super) fn is_awaiting_block(&self) -> bool {
-        self.0.back().is_some_and(|election| election.resumed.is_none())
+        self.0.back().is_some_and(|election| election.resumed_at.is_none())
     }
 
     /// Finds the last block before and the first block after the latest leader change.
-    pub(super) fn find_gap(&mut self, blocks: &VecDeque<BlockTimes>) {
-        let Some(election) = self.0.back_mut().filter(|election| election.resumed.is_none()) else {
+    pub(super) fn measure_block_gap(&mut self, blocks: &VecDeque<BlockTimeline>) {
+        let Some(election) = self.0.back_mut().filter(|election| election.resumed_at.is_none())
+        else {
             return;
         };
-        let is_after = |block: &BlockTimes| match block.term {
+        let is_after = |block: &BlockTimeline| match block.term {
             Some(term) => term >= election.change.term,
-            None => block.applied >= election.at,
+            None => block.applied_at >= election.changed_at,
         };
         let count = blocks.iter().rev().take_while(|block| is_after(block)).count();
         let first = blocks.len() - count;
-        election.resumed = blocks.get(first).map(|block| block.applied);
+        election.resumed_at = blocks.get(first).map(|block| block.applied_at);
         if let Some(before) = first.checked_sub(1).and_then(|last| blocks.get(last)) {
-            election.last_block = Some((before.number, before.applied));
+            election.last_block = Some((before.number, before.applied_at));
         }
     }
 }
 
-impl Timelines {
+impl TimelineRecorder {
     /// Records a leader change.
     pub(crate) fn record_election(&self, change: LeaderChange) {
-        let at = self.now();
+        let changed_at = self.now();
         let blocks = self.blocks.lock();
         let mut elections = self.elections.lock();
-        if elections.0.len() >= ELECTION_COUNT_MAX {
+        if elections.0.len() >= ELECTION_HISTORY_LEN_MAX {
             elections.0.pop_front();
         }
-        elections.0.push_back(Election { change, at, last_block: None, resumed: None });
-        elections.find_gap(&blocks);
+        elections.0.push_back(LeaderChangeRecord {
+            change,
+            changed_at,
+            last_block: None,
+            resumed_at: None,
+        });
+        elections.measure_block_gap(&blocks);
     }
 
     /// Returns the most recent leader changes, oldest first.
     pub(crate) fn elections(&self) -> Vec<ElectionReport> {
-        let report = |election: &Election| {
-            let Election { change, at, last_block, resumed } = election;
+        let report = |election: &LeaderChangeRecord| {
+            let LeaderChangeRecord { change, changed_at, last_block, resumed_at } = election;
             ElectionReport {
                 term: change.term,
-                from: change.from.map(node_number),
-                to: node_number(change.to),
-                unix_ms: self.clock.unix_micros(*at) / 1000,
-                silence_ms: change.silence.as_millis() as u64,
+                from: change.previous_leader.map(node_number),
+                to: node_number(change.new_leader),
+                unix_ms: self.clock.unix_micros(*changed_at) / 1000,
+                silence_ms: change.leaderless_duration.as_millis() as u64,
                 last_block: last_block.map(|(number, _)| number),
                 block_gap_ms: last_block
-                    .zip(*resumed)
+                    .zip(*resumed_at)
                     .map(|((_, last), first)| first.saturating_sub(last) / 1000),
             }
         };
@@ -90,18 +98,19 @@ impl Timelines {
 
     /// Returns the partition map of the last block that this node planned.
     pub(crate) fn partition_map(&self) -> Option<PartitionMapReport> {
-        self.partition_map.lock().as_ref().map(PlannedMap::report)
+        self.partition_map.lock().as_ref().map(PlannedPartitionMap::report)
     }
 
     /// Returns the retained blocks that became visible after the one with this sequence number.
     pub(crate) fn blocks_after(&self, sequence: u64) -> Vec<BlockReport> {
-        self.watched_until.store(self.now() + WATCH_US, Ordering::Relaxed);
+        self.record_partitions_until
+            .store(self.now() + PARTITION_RECORDING_PERIOD_US, Ordering::Relaxed);
         let blocks = self.blocks.lock();
         let first = blocks.partition_point(|block| block.sequence <= sequence);
         // Older blocks are not consecutive, because the empty ones among them are evicted.
         let first = first.max(blocks.len().saturating_sub(TIMELINE_BLOCK_COUNT_MAX));
-        let report = |block: &BlockTimes| BlockReport {
-            changed_partitions: block.changed.iter().collect(),
+        let report = |block: &BlockTimeline| BlockReport {
+            changed_partitions: block.changed_partitions.iter().collect(),
             ..self.block_report(block)
         };
         blocks.range(first..).map(report).collect()
@@ -119,83 +128,98 @@ impl Timelines {
         reports
     }
 
-    fn block_report(&self, block: &BlockTimes) -> BlockReport {
+    fn block_report(&self, block: &BlockTimeline) -> BlockReport {
         BlockReport {
             sequence: block.sequence,
             number: block.number,
             hash: block.hash,
             timestamp: block.timestamp,
-            applied_unix_ms: self.clock.unix_micros(block.applied) / 1000,
+            applied_unix_ms: self.clock.unix_micros(block.applied_at) / 1000,
             transaction_count: block.arrivals.len() as u64,
             gas_used: block.gas_used,
             gas_limit: block.gas_limit,
-            builder_id: block.builder,
+            builder_id: block.builder_id,
             build: None,
             changed_partitions: Vec::new(),
         }
     }
 
     /// Returns the build reports of this node's retained blocks from `number` on.
-    pub(crate) fn builds_from(&self, number: u64) -> Vec<(B256, BuildReport)> {
+    pub(crate) fn build_reports_from(&self, number: u64) -> Vec<(B256, BlockBuildReport)> {
         let blocks = self.blocks.lock();
-        let built = blocks.iter().filter(|block| block.number >= number && block.build.begun != 0);
+        let built =
+            blocks.iter().filter(|block| block.number >= number && block.build.started_at != 0);
         built.map(|block| (block.hash, build_report(block))).collect()
     }
 
     /// Returns the stage durations of the last few seconds.
-    pub(crate) fn stages(&self) -> Vec<StageReport> {
-        let since = self.now().saturating_sub(STAGE_WINDOW_US);
+    pub(crate) fn stage_reports(&self) -> Vec<StageLatencyReport> {
+        let since = self.now().saturating_sub(STAGE_REPORT_WINDOW_US);
         let blocks = self.blocks.lock();
-        let recent = || blocks.iter().rev().take_while(move |block| block.applied >= since);
+        let recent = || blocks.iter().rev().take_while(move |block| block.applied_at >= since);
         let count: usize = recent().map(|block| block.arrivals.len()).sum();
-        let step = count.div_ceil(REPORT_SAMPLE_COUNT_MAX).max(1);
-        let transaction_stage = |stage, span: fn(&BlockTimes, &Arrival) -> Option<Micros>| {
-            let all = recent().flat_map(|block| block.arrivals.iter().map(move |tx| (block, tx)));
-            let sample = all.step_by(step).filter_map(|(block, arrival)| span(block, arrival));
-            stage_report(stage, sample.collect(), step)
-        };
-        let block_stage = |stage, span: fn(&BlockTimes) -> Option<Micros>| {
+        let step = count.div_ceil(REPORT_SAMPLED_TX_COUNT_MAX).max(1);
+        let transaction_stage =
+            |stage, span: fn(&BlockTimeline, &TxArrival) -> Option<TimelineMicros>| {
+                let all =
+                    recent().flat_map(|block| block.arrivals.iter().map(move |tx| (block, tx)));
+                let sample = all.step_by(step).filter_map(|(block, arrival)| span(block, arrival));
+                stage_report(stage, sample.collect(), step)
+            };
+        let block_stage = |stage, span: fn(&BlockTimeline) -> Option<TimelineMicros>| {
             stage_report(stage, recent().filter_map(span).collect(), 1)
         };
         let stages = [
-            transaction_stage("gateway", |_, tx| between(tx.received, tx.admitted)),
-            transaction_stage("pool", |block, tx| between(tx.admitted, block.build.cut)),
-            block_stage("cut", |block| between(block.build.begun, block.build.cut)),
-            block_stage("execute", |block| between(block.build.cut, block.build.executed)),
-            block_stage("root", |block| between(block.build.executed, block.build.rooted)),
-            block_stage("propose", |block| between(block.build.rooted, block.build.proposed)),
-            block_stage("replicate", |block| between(block.build.proposed, block.committed)),
-            block_stage("apply", |block| between(block.committed, block.applied)),
+            transaction_stage("gateway", |_, tx| time_between(tx.received_at, tx.admitted_at)),
+            transaction_stage("pool", |block, tx| time_between(tx.admitted_at, block.build.cut_at)),
+            block_stage("cut", |block| time_between(block.build.started_at, block.build.cut_at)),
+            block_stage("execute", |block| {
+                time_between(block.build.cut_at, block.build.executed_at)
+            }),
+            block_stage("root", |block| {
+                time_between(block.build.executed_at, block.build.root_computed_at)
+            }),
+            block_stage("propose", |block| {
+                time_between(block.build.root_computed_at, block.build.proposed_at)
+            }),
+            block_stage("replicate", |block| {
+                time_between(block.build.proposed_at, block.committed_at)
+            }),
+            block_stage("apply", |block| time_between(block.committed_at, block.applied_at)),
         ];
         stages.into_iter().flatten().collect()
     }
 }
 
 /// Returns the time between two events, or `None` if one of them was not recorded.
-fn between(from: Micros, to: Micros) -> Option<Micros> {
+fn time_between(from: TimelineMicros, to: TimelineMicros) -> Option<TimelineMicros> {
     (from != 0 && to != 0).then(|| to.saturating_sub(from))
 }
 
-fn stage_report(stage: &str, mut times: Vec<Micros>, step: usize) -> Option<StageReport> {
+fn stage_report(
+    stage: &str,
+    mut times: Vec<TimelineMicros>,
+    step: usize,
+) -> Option<StageLatencyReport> {
     times.sort_unstable();
     let at = |percent: usize| times.get((times.len() * percent).div_ceil(100).saturating_sub(1));
     let p50_us = *at(50)?;
     let p99_us = *at(99)?;
     let count = (times.len() * step) as u64;
-    Some(StageReport { stage: stage.to_owned(), count, p50_us, p99_us })
+    Some(StageLatencyReport { stage: stage.to_owned(), count, p50_us, p99_us })
 }
 
-fn build_report(block: &BlockTimes) -> BuildReport {
+fn build_report(block: &BlockTimeline) -> BlockBuildReport {
     let build = &block.build;
-    let duration = |from, to| between(from, to).unwrap_or_default();
-    BuildReport {
-        cut_us: duration(build.begun, build.cut),
-        execute_us: duration(build.cut, build.executed),
-        root_us: duration(build.executed, build.rooted),
-        propose_us: duration(build.rooted, build.proposed),
-        replicate_us: duration(build.proposed, block.committed),
-        parts: block.dispatch.as_ref().map(Dispatch::report).unwrap_or_default(),
-        local_reason: block.dispatch.as_ref().and_then(|dispatch| dispatch.local_reason),
+    let duration = |from, to| time_between(from, to).unwrap_or_default();
+    BlockBuildReport {
+        cut_us: duration(build.started_at, build.cut_at),
+        execute_us: duration(build.cut_at, build.executed_at),
+        root_us: duration(build.executed_at, build.root_computed_at),
+        propose_us: duration(build.root_computed_at, build.proposed_at),
+        replicate_us: duration(build.proposed_at, block.committed_at),
+        parts: block.execution.as_ref().map(BlockExecutionRecord::report).unwrap_or_default(),
+        local_reason: block.execution.as_ref().and_then(|dispatch| dispatch.local_reason),
     }
 }
 
@@ -208,17 +232,26 @@ mod tests {
     use blockraft_primitives::NodeId;
     use std::time::Duration;
 
-    fn change(term: u64, from: Option<NodeId>, to: NodeId) -> LeaderChange {
-        LeaderChange { term, from, to, silence: Duration::from_millis(420) }
+    fn leader_change(
+        term: u64,
+        previous_leader: Option<NodeId>,
+        new_leader: NodeId,
+    ) -> LeaderChange {
+        LeaderChange {
+            term,
+            previous_leader,
+            new_leader,
+            leaderless_duration: Duration::from_millis(420),
+        }
     }
 
     #[test]
     fn failover_gap_is_measured_between_blocks_of_consecutive_leaders() {
-        let timelines = Timelines::new();
+        let timelines = TimelineRecorder::new();
         let apply = |number, term| apply(&timelines, &block(number, Some(term), Vec::new()));
-        timelines.record_election(change(1, None, 1));
+        timelines.record_election(leader_change(1, None, 1));
         (1..=3).for_each(|number| apply(number, 1));
-        timelines.record_election(change(2, Some(1), 3));
+        timelines.record_election(leader_change(2, Some(1), 3));
         // The old leader's last block may be applied late.
         apply(4, 1);
         let elections = timelines.elections();

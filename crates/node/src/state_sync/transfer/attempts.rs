@@ -2,16 +2,16 @@
 //! local data.
 
 use blockraft_primitives::NodeId;
-use blockraft_storage::transfer::{Reuse, Summary};
+use blockraft_storage::transfer::{LocalDataReuse, SourceChainSummary};
 use std::collections::BTreeMap;
 
 /// Number of refusals after which a donor is skipped. A donor of release 0.2.0 responds even while
 /// it waits for state itself.
-const REFUSAL_COUNT_MAX: u32 = 3;
+const DONOR_REFUSAL_COUNT_MAX: u32 = 3;
 
 /// The outcomes of the earlier attempts of one state transfer.
 #[derive(Debug, Default)]
-pub(super) struct Attempts {
+pub(super) struct TransferAttemptHistory {
     /// The number of failed attempts for each donor.
     pub(super) failures: BTreeMap<NodeId, u32>,
     /// For each donor, the number of attempts in which it was too far behind or could not be
@@ -24,21 +24,24 @@ pub(super) struct Attempts {
     pub(super) is_disk_full: bool,
 }
 
-impl Attempts {
+impl TransferAttemptHistory {
     /// Returns how much of this member's database the next download may reuse.
-    pub(super) fn reuse_limit(&self) -> Reuse {
+    pub(super) fn reuse_limit(&self) -> LocalDataReuse {
         match self.corrupt_count {
-            0..2 => Reuse::State,
-            2..4 => Reuse::Blocks,
-            _ => Reuse::Nothing,
+            0..2 => LocalDataReuse::State,
+            2..4 => LocalDataReuse::Blocks,
+            _ => LocalDataReuse::Nothing,
         }
     }
 
     /// Returns the donors in the order in which they are tried. Those that keep refusing are left
     /// out while others remain.
-    pub(super) fn rank(&mut self, donors: &[(NodeId, Summary)]) -> Vec<(NodeId, Summary)> {
+    pub(super) fn rank_donors(
+        &mut self,
+        donors: &[(NodeId, SourceChainSummary)],
+    ) -> Vec<(NodeId, SourceChainSummary)> {
         let mut ranked = donors.to_vec();
-        ranked.retain(|(id, _)| self.refusals.get(id).is_none_or(|n| *n < REFUSAL_COUNT_MAX));
+        ranked.retain(|(id, _)| self.refusals.get(id).is_none_or(|n| *n < DONOR_REFUSAL_COUNT_MAX));
         if ranked.is_empty() {
             self.refusals.clear();
             ranked = donors.to_vec();
@@ -49,12 +52,12 @@ impl Attempts {
 
     /// Records a wrong root in a pulled history. The cause is the donor, or damage in the data that
     /// this member reused.
-    pub(super) fn note_wrong_root(&mut self, donor: NodeId) {
-        self.refusals.insert(donor, REFUSAL_COUNT_MAX);
+    pub(super) fn record_wrong_root(&mut self, donor: NodeId) {
+        self.refusals.insert(donor, DONOR_REFUSAL_COUNT_MAX);
         self.corrupt_count += 1;
     }
 
-    pub(super) fn note_refusal(&mut self, donor: NodeId) {
+    pub(super) fn record_refusal(&mut self, donor: NodeId) {
         *self.refusals.entry(donor).or_default() += 1;
     }
 }
@@ -65,29 +68,36 @@ mod tests {
 
     #[test]
     fn state_sync_stops_reusing_local_state_after_repeated_state_root_mismatches() {
-        let mut attempts = Attempts::default();
-        attempts.note_wrong_root(1);
-        assert_eq!(attempts.reuse_limit(), Reuse::State);
-        attempts.note_wrong_root(2);
-        assert_eq!(attempts.reuse_limit(), Reuse::Blocks);
+        let mut attempts = TransferAttemptHistory::default();
+        attempts.record_wrong_root(1);
+        assert_eq!(attempts.reuse_limit(), LocalDataReuse::State);
+        attempts.record_wrong_root(2);
+        assert_eq!(attempts.reuse_limit(), LocalDataReuse::Blocks);
     }
 
     #[test]
     fn state_sync_skips_a_peer_that_repeatedly_refuses_if_another_is_available() {
-        let summary = Summary {
+        let summary = SourceChainSummary {
             genesis: Default::default(),
             head: 9,
             oldest_state: 0,
             first_block: 1,
             keys: 0,
         };
-        let rank = |attempts: &mut Attempts| -> Vec<NodeId> {
-            attempts.rank(&[2, 3, 1].map(|id| (id, summary))).iter().map(|(id, _)| *id).collect()
+        let rank = |attempts: &mut TransferAttemptHistory| -> Vec<NodeId> {
+            attempts
+                .rank_donors(&[2, 3, 1].map(|id| (id, summary)))
+                .iter()
+                .map(|(id, _)| *id)
+                .collect()
         };
-        let mut attempts = Attempts { failures: [(2, 1)].into(), ..Attempts::default() };
+        let mut attempts = TransferAttemptHistory {
+            failures: [(2, 1)].into(),
+            ..TransferAttemptHistory::default()
+        };
         assert_eq!(rank(&mut attempts), [3, 1, 2]);
         for (donor, expected) in [(3, &[1, 2][..]), (1, &[2]), (2, &[3, 1, 2])] {
-            (0..REFUSAL_COUNT_MAX).for_each(|_| attempts.note_refusal(donor));
+            (0..DONOR_REFUSAL_COUNT_MAX).for_each(|_| attempts.record_refusal(donor));
             assert_eq!(rank(&mut attempts), expected);
         }
     }

@@ -1,34 +1,34 @@
 //! Measures the progress of a state transfer.
 
-use blockraft_raft::TransferStatus;
-use blockraft_storage::transfer::Progress;
+use blockraft_raft::RaftStateTransferStatus;
+use blockraft_storage::transfer::StateTransferProgress;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Interval between progress messages in the log.
-const LOG_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Estimates a state transfer's remaining time from its rate so far, and logs it periodically.
 #[derive(Debug, Default)]
-pub(super) struct Meter {
+pub(super) struct StateTransferProgressMeter {
     /// The time and the progress of the first measurement.
-    first: Option<(Instant, u64)>,
+    first_sample: Option<(Instant, u64)>,
     logged_at: Option<Instant>,
     /// The progress at the last measurement, in percent.
     pub(super) percent: u8,
 }
 
-impl Meter {
-    pub(super) fn measure(&mut self, progress: Progress) -> TransferStatus {
+impl StateTransferProgressMeter {
+    pub(super) fn measure(&mut self, progress: StateTransferProgress) -> RaftStateTransferStatus {
         let now = Instant::now();
-        let (started_at, initially_done) = *self.first.get_or_insert((now, progress.done));
+        let (started_at, initially_done) = *self.first_sample.get_or_insert((now, progress.done));
         let percent = progress.percent();
         let seconds_left = progress.seconds_left(initially_done, now - started_at);
         self.percent = percent;
-        if now - *self.logged_at.get_or_insert(now) >= LOG_INTERVAL {
+        if now - *self.logged_at.get_or_insert(now) >= PROGRESS_LOG_INTERVAL {
             self.logged_at = Some(now);
             tracing::info!(percent, seconds_left, "pulling the state from another member");
         }
-        TransferStatus::Running { percent, seconds_left }
+        RaftStateTransferStatus::Running { percent, seconds_left }
     }
 }

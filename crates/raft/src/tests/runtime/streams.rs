@@ -4,7 +4,7 @@ use crate::{
     runtime::system,
     tests::sim::{
         executor::is_simulated,
-        network::{Listener, Socket},
+        network::{SimTcpListener, SimTcpSocket},
     },
 };
 use std::{
@@ -16,14 +16,15 @@ use std::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::either::Either::{self, Left, Right};
 
-/// A simulated or real TCP listener. It is public because [`crate::Transport::bind`] returns it.
+/// A simulated or real TCP listener. It is public because [`crate::PeerTransport::bind`] returns
+/// it.
 #[derive(Debug)]
-pub struct TcpListener(Either<Listener, system::TcpListener>);
+pub struct TcpListener(Either<SimTcpListener, system::TcpListener>);
 
 impl TcpListener {
     pub(crate) async fn bind(address: &str) -> io::Result<Self> {
         Ok(Self(if is_simulated() {
-            Left(Listener::bind(address))
+            Left(SimTcpListener::bind(address))
         } else {
             Right(system::TcpListener::bind(address).await?)
         }))
@@ -51,19 +52,19 @@ impl TcpListener {
 }
 
 #[derive(Debug)]
-pub(crate) struct TcpStream(Either<Socket, system::TcpStream>);
+pub(crate) struct TcpStream(Either<SimTcpSocket, system::TcpStream>);
 
-pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn configure_peer_socket(stream: &TcpStream) -> io::Result<()> {
     match &stream.0 {
         Left(_) => Ok(()),
-        Right(stream) => system::configure(stream),
+        Right(stream) => system::configure_peer_socket(stream),
     }
 }
 
 impl TcpStream {
     pub(crate) async fn connect(address: &str) -> io::Result<Self> {
         Ok(Self(if is_simulated() {
-            Left(Socket::connect(address).await?)
+            Left(SimTcpSocket::connect(address).await?)
         } else {
             Right(system::TcpStream::connect(address).await?)
         }))

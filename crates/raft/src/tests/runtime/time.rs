@@ -2,7 +2,7 @@
 
 use crate::{
     runtime::system,
-    tests::sim::executor::{self, Timer, is_simulated},
+    tests::sim::executor::{self, SimTimer, is_simulated},
 };
 use futures::{FutureExt, future::Either};
 use std::{
@@ -15,14 +15,18 @@ use std::{
 };
 
 /// The instant at which every simulation begins.
-static EPOCH: LazyLock<system::Instant> = LazyLock::new(system::Instant::now);
+static SIMULATION_EPOCH: LazyLock<system::Instant> = LazyLock::new(system::Instant::now);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Instant(system::Instant);
 
 impl Instant {
     pub(crate) fn now() -> Self {
-        Self(if is_simulated() { *EPOCH + executor::now() } else { system::Instant::now() })
+        Self(if is_simulated() {
+            *SIMULATION_EPOCH + executor::now()
+        } else {
+            system::Instant::now()
+        })
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
@@ -80,30 +84,30 @@ impl Sub for Instant {
     }
 }
 
-pub(crate) type Sleep = Either<Timer, Pin<Box<tokio::time::Sleep>>>;
+pub(crate) type SleepFuture = Either<SimTimer, Pin<Box<tokio::time::Sleep>>>;
 
-pub(crate) fn sleep(duration: Duration) -> Sleep {
+pub(crate) fn sleep(duration: Duration) -> SleepFuture {
     if is_simulated() {
-        Either::Left(Timer::at(executor::now() + duration))
+        Either::Left(SimTimer::at(executor::now() + duration))
     } else {
         Either::Right(Box::pin(system::sleep(duration)))
     }
 }
 
-pub(crate) struct Timeout<F> {
+pub(crate) struct TimeoutFuture<F> {
     future: Pin<Box<F>>,
-    deadline: Sleep,
+    deadline: SleepFuture,
 }
 
-pub(crate) fn timeout<F: Future>(duration: Duration, future: F) -> Timeout<F> {
-    Timeout { future: Box::pin(future), deadline: sleep(duration) }
+pub(crate) fn timeout<F: Future>(duration: Duration, future: F) -> TimeoutFuture<F> {
+    TimeoutFuture { future: Box::pin(future), deadline: sleep(duration) }
 }
 
-pub(crate) fn timeout_at<F: Future>(deadline: Instant, future: F) -> Timeout<F> {
+pub(crate) fn timeout_at<F: Future>(deadline: Instant, future: F) -> TimeoutFuture<F> {
     timeout(deadline - Instant::now(), future)
 }
 
-impl<F: Future> Future for Timeout<F> {
+impl<F: Future> Future for TimeoutFuture<F> {
     type Output = io::Result<F::Output>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

@@ -2,14 +2,15 @@
 //! members can pull in ranges.
 
 use super::{
-    Host,
-    disk::Log,
-    history::{self, Item},
+    SimHostId,
+    disk::SimLogDevice,
+    history::{self, SimAppliedEntry},
     rng,
 };
 use crate::{
-    Application, ApplicationError, AppliedEntry, HandlerError, Output, Payload,
-    codec::{decode, encode},
+    ApplyResponse, CommittedEntry, CommittedPayload, PeerHandlerError, RaftApplication,
+    StateMachineError,
+    codec::{decode_postcard, encode_postcard},
 };
 use blockraft_primitives::{AppliedPosition, NodeId};
 use bytes::{Buf, Bytes};
@@ -18,48 +19,55 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The maximum number of items in one state transfer response.
-const RANGE_LEN: usize = 8;
+const PULL_ITEM_COUNT_MAX: usize = 8;
 
 /// The simulated state machine, and the log that its entries come from.
-pub(super) struct Ledger(Mutex<Store>, Arc<Log>);
+pub(super) struct SimStateMachine(Mutex<SimStateStore>, Arc<SimLogDevice>);
 
 #[derive(Default)]
-struct Store {
-    live: State,
-    durable: State,
+struct SimStateStore {
+    live: SimAppliedState,
+    durable: SimAppliedState,
     /// The items that a state transfer has pulled. They survive a crash.
-    download: Vec<Item>,
-    donor: Option<Host>,
+    downloaded_items: Vec<SimAppliedEntry>,
+    donor: Option<SimHostId>,
 }
 
 #[derive(Clone, Default)]
-pub(super) struct State {
+pub(super) struct SimAppliedState {
     pub(super) applied: AppliedPosition,
     /// The applied entries, by log index.
-    pub(super) items: Vec<Item>,
+    pub(super) items: Vec<SimAppliedEntry>,
 }
 
 /// A request of a simulated state transfer.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Pull {
+pub(super) enum StatePullRequest {
     Position,
     Items(usize),
 }
 
-impl Ledger {
-    pub(super) fn new(log: Arc<Log>) -> Self {
+impl SimStateMachine {
+    pub(super) fn new(log: Arc<SimLogDevice>) -> Self {
         Self(Mutex::default(), log)
     }
 
     /// Returns a copy of the persisted state, on top of a copy of the log.
-    pub(super) fn image(&self, log: Arc<Log>) -> Self {
+    pub(super) fn durable_copy(&self, log: Arc<SimLogDevice>) -> Self {
         let durable = self.0.lock().durable.clone();
-        Self(Mutex::new(Store { live: durable.clone(), durable, ..Store::default() }), log)
+        Self(
+            Mutex::new(SimStateStore {
+                live: durable.clone(),
+                durable,
+                ..SimStateStore::default()
+            }),
+            log,
+        )
     }
 
     /// Persists `live`, unless its last entry is not durable in the log yet.
-    fn persist(&self, live: &State, durable: &mut State) {
-        if live.applied.position.is_some_and(|position| self.1.reaches(position.index)) {
+    fn persist(&self, live: &SimAppliedState, durable: &mut SimAppliedState) {
+        if live.applied.position.is_some_and(|position| self.1.is_durable_up_to(position.index)) {
             *durable = live.clone();
         }
     }
@@ -80,55 +88,55 @@ impl Ledger {
     }
 
     /// Returns the donor of the running state transfer, if there is one.
-    pub(super) fn donor(&self) -> Option<Host> {
+    pub(super) fn donor(&self) -> Option<SimHostId> {
         self.0.lock().donor
     }
 
-    pub(super) fn set_donor(&self, donor: Option<Host>) {
+    pub(super) fn set_donor(&self, donor: Option<SimHostId>) {
         self.0.lock().donor = donor;
     }
 
-    pub(super) fn downloaded(&self) -> usize {
-        self.0.lock().download.len()
+    pub(super) fn downloaded_len(&self) -> usize {
+        self.0.lock().downloaded_items.len()
     }
 
-    pub(super) fn download(&self, range: Vec<Item>) {
-        self.0.lock().download.extend(range);
+    pub(super) fn append_downloaded(&self, range: Vec<SimAppliedEntry>) {
+        self.0.lock().downloaded_items.extend(range);
     }
 
-    pub(super) fn download_prefix(&self, len: usize) -> Vec<Item> {
-        self.0.lock().download[..len].to_vec()
+    pub(super) fn downloaded_prefix(&self, len: usize) -> Vec<SimAppliedEntry> {
+        self.0.lock().downloaded_items[..len].to_vec()
     }
 
-    pub(super) fn install(&self, state: State) {
-        history::event("transfer installed", state.items.len());
+    pub(super) fn install(&self, state: SimAppliedState) {
+        history::record_event("transfer installed", state.items.len());
         for (index, item) in state.items.iter().enumerate() {
             history::check_entry(index, *item);
         }
         let mut store = self.0.lock();
         assert!(state.items.len() >= store.live.items.len(), "the state does not go back");
-        *store = Store { live: state.clone(), durable: state, ..Store::default() };
+        *store = SimStateStore { live: state.clone(), durable: state, ..SimStateStore::default() };
     }
 }
 
-impl Application for Ledger {
-    fn applied(&self) -> AppliedPosition {
+impl RaftApplication for SimStateMachine {
+    fn applied_position(&self) -> AppliedPosition {
         self.0.lock().live.applied.clone()
     }
 
-    fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<Output>, ApplicationError> {
-        let Store { live, durable, .. } = &mut *self.0.lock();
-        let responses = entries.iter().map(|_| Output::default()).collect();
-        for AppliedEntry { position, payload } in entries {
+    fn apply(&self, entries: Vec<CommittedEntry>) -> Result<Vec<ApplyResponse>, StateMachineError> {
+        let SimStateStore { live, durable, .. } = &mut *self.0.lock();
+        let responses = entries.iter().map(|_| ApplyResponse::default()).collect();
+        for CommittedEntry { position, payload } in entries {
             assert_eq!(position.index, live.items.len() as u64, "entries are contiguous");
-            let mut item = Item { term: position.term, write: None };
+            let mut item = SimAppliedEntry { term: position.term, write: None };
             match payload {
-                Payload::Blank => {}
-                Payload::Membership(bytes) => {
-                    history::check_membership(decode(&bytes).unwrap());
+                CommittedPayload::Blank => {}
+                CommittedPayload::Membership(bytes) => {
+                    history::check_membership(decode_postcard(&bytes).unwrap());
                     live.applied.membership = bytes;
                 }
-                Payload::Entry(mut bytes) => item.write = Some(bytes.get_u64()),
+                CommittedPayload::ApplicationData(mut bytes) => item.write = Some(bytes.get_u64()),
             }
             history::check_entry(live.items.len(), item);
             live.applied.position = Some(position);
@@ -141,25 +149,32 @@ impl Application for Ledger {
     }
 
     /// Defers the commit of even writes.
-    fn may_defer_commit(&self, mut entry: &[u8]) -> bool {
+    fn may_defer_commit_notification(&self, mut entry: &[u8]) -> bool {
         entry.get_u64().is_multiple_of(2)
     }
 
-    fn persisted(&self) -> AppliedPosition {
+    fn persisted_position(&self) -> AppliedPosition {
         self.0.lock().durable.applied.clone()
     }
 
-    fn serve_transfer(&self, _peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
-        let Store { live, durable, .. } = &mut *self.0.lock();
-        Ok(match decode(request).unwrap() {
-            Pull::Position => {
+    fn serve_state_transfer(
+        &self,
+        _peer: NodeId,
+        request: &[u8],
+    ) -> Result<Bytes, PeerHandlerError> {
+        let SimStateStore { live, durable, .. } = &mut *self.0.lock();
+        Ok(match decode_postcard(request).unwrap() {
+            StatePullRequest::Position => {
                 self.persist(live, durable);
-                encode(&durable.applied).into()
+                encode_postcard(&durable.applied).into()
             }
-            Pull::Items(from) if from < durable.items.len() => {
-                encode(&durable.items[from..].iter().take(RANGE_LEN).collect::<Vec<_>>()).into()
+            StatePullRequest::Items(from) if from < durable.items.len() => encode_postcard(
+                &durable.items[from..].iter().take(PULL_ITEM_COUNT_MAX).collect::<Vec<_>>(),
+            )
+            .into(),
+            StatePullRequest::Items(from) => {
+                return Err(PeerHandlerError(format!("item {from} is not there")));
             }
-            Pull::Items(from) => return Err(HandlerError(format!("item {from} is not there"))),
         })
     }
 }

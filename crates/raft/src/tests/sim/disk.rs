@@ -2,12 +2,12 @@
 //! [`LogDevice`] requires.
 
 use super::{
-    Host,
+    SimHostId,
     executor::{self, now},
     history, rng,
 };
 use crate::{LogDevice, tests::memory};
-use blockraft_storage::{LogBounds, LogRecord, StorageError};
+use blockraft_storage::{RaftLogBounds, RaftLogRecord, StorageError};
 use parking_lot::Mutex;
 use std::{
     cell::{Cell, RefCell},
@@ -18,60 +18,60 @@ use std::{
 
 thread_local! {
     static STALL_PERMILLE: Cell<u64> = const { Cell::new(0) };
-    static DISKS: RefCell<BTreeMap<Host, Disk>> = RefCell::default();
+    static DISKS: RefCell<BTreeMap<SimHostId, SimDiskFaults>> = RefCell::default();
 }
 
 /// Sets how many operations of a thousand stall.
-pub(super) fn set_stalls(permille: u64) {
+pub(super) fn set_stall_permille(permille: u64) {
     STALL_PERMILLE.set(permille);
 }
 
 /// The faults of one machine's disk.
 #[derive(Default)]
-struct Disk {
+struct SimDiskFaults {
     slow_end: Duration,
-    /// The time until which each worker hangs, indexed by [`Worker`].
+    /// The time until which each worker hangs, indexed by [`RaftWorkerKind`].
     hang_ends: [Duration; 2],
     worker_count: usize,
 }
 
 /// The worker threads of a process, in the order in which it starts them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Worker {
+pub(crate) enum RaftWorkerKind {
     LogWriter,
     StateMachine,
 }
 
-fn with_disk<T>(host: Host, visit: impl FnOnce(&mut Disk) -> T) -> T {
+fn with_disk<T>(host: SimHostId, visit: impl FnOnce(&mut SimDiskFaults) -> T) -> T {
     DISKS.with_borrow_mut(|disks| visit(disks.entry(host).or_default()))
 }
 
 /// Makes every operation on `host` take up to 150 ms.
-pub(super) fn slow_down(host: Host, duration: Duration) {
+pub(super) fn slow_down(host: SimHostId, duration: Duration) {
     with_disk(host, |disk| disk.slow_end = now() + duration);
 }
 
 /// Makes the jobs of a worker on `host` wait.
-pub(super) fn hang(host: Host, worker: Worker, duration: Duration) {
+pub(super) fn hang(host: SimHostId, worker: RaftWorkerKind, duration: Duration) {
     with_disk(host, |disk| disk.hang_ends[worker as usize] = now() + duration);
 }
 
 /// Returns the remaining time for which this machine's `worker` hangs.
-pub(crate) fn hang_of(worker: Worker) -> Duration {
+pub(crate) fn remaining_hang(worker: RaftWorkerKind) -> Duration {
     with_disk(executor::host(), |disk| disk.hang_ends[worker as usize].saturating_sub(now()))
 }
 
 /// Counts a newly started worker thread of this machine, and returns its kind.
-pub(crate) fn next_worker() -> Worker {
+pub(crate) fn next_worker() -> RaftWorkerKind {
     let count = with_disk(executor::host(), |disk| {
         disk.worker_count += 1;
         disk.worker_count
     });
-    if count == 1 { Worker::LogWriter } else { Worker::StateMachine }
+    if count == 1 { RaftWorkerKind::LogWriter } else { RaftWorkerKind::StateMachine }
 }
 
 /// Resets the count of this machine's worker threads, when a new process starts.
-pub(super) fn forget_workers() {
+pub(super) fn reset_worker_count() {
     with_disk(executor::host(), |disk| disk.worker_count = 0);
 }
 
@@ -83,42 +83,43 @@ pub(crate) fn latency() -> Duration {
 
 /// The simulated log device of one machine.
 #[derive(Default)]
-pub(super) struct Log(Mutex<LogState>);
+pub(super) struct SimLogDevice(Mutex<SimLogState>);
 
 #[derive(Default)]
-struct LogState {
-    content: Content,
+struct SimLogState {
+    content: DurableLogContent,
     /// The commit mark that the next append or vote writes.
     committed: Option<Vec<u8>>,
     /// The number of writes before the one during which the power fails.
-    writes_left: Option<u64>,
+    writes_before_power_failure: Option<u64>,
     /// The log's content at the moment of the power failure.
-    remains: Option<Content>,
+    content_at_power_failure: Option<DurableLogContent>,
 }
 
 #[derive(Clone, Default)]
-struct Content {
-    records: Vec<LogRecord>,
+struct DurableLogContent {
+    records: Vec<RaftLogRecord>,
     vote: Option<Vec<u8>>,
     committed: Option<Vec<u8>>,
     purged: Option<(u64, Vec<u8>)>,
-    needed: Option<u64>,
-    installing: Option<u64>,
+    catch_up_index: Option<u64>,
+    installing_snapshot_index: Option<u64>,
     is_quarantined: bool,
 }
 
-impl Log {
+impl SimLogDevice {
     /// Stops the machine in the write that follows `write_count` others. The caller then ends its
     /// process.
-    pub(super) fn fail_after(&self, write_count: u64) {
-        self.0.lock().writes_left = Some(write_count);
+    pub(super) fn fail_power_after(&self, write_count: u64) {
+        self.0.lock().writes_before_power_failure = Some(write_count);
     }
 
     /// Discards unsynced writes.
     pub(super) fn crash(&self) {
         let mut log = self.0.lock();
-        let content = log.remains.take().unwrap_or_else(|| log.content.clone());
-        *log = LogState { committed: content.committed.clone(), content, ..LogState::default() };
+        let content = log.content_at_power_failure.take().unwrap_or_else(|| log.content.clone());
+        *log =
+            SimLogState { committed: content.committed.clone(), content, ..SimLogState::default() };
     }
 
     /// Drops the last records, although they were synced.
@@ -136,40 +137,42 @@ impl Log {
     }
 
     /// Returns a copy of the synced content.
-    pub(super) fn image(&self) -> Self {
+    pub(super) fn durable_copy(&self) -> Self {
         let content = self.0.lock().content.clone();
-        Self(Mutex::new(LogState {
+        Self(Mutex::new(SimLogState {
             committed: content.committed.clone(),
             content,
-            ..LogState::default()
+            ..SimLogState::default()
         }))
     }
 
     /// Whether the log is durable up to `index`.
-    pub(super) fn reaches(&self, index: u64) -> bool {
+    pub(super) fn is_durable_up_to(&self, index: u64) -> bool {
         let log = &self.0.lock().content;
         let purged = log.purged.as_ref().map(|(index, _)| *index);
         log.records.last().map(|record| record.index).or(purged) >= Some(index)
     }
 
-    fn write(&self, change: impl FnOnce(&mut Content)) -> Result<(), StorageError> {
+    fn write(&self, change: impl FnOnce(&mut DurableLogContent)) -> Result<(), StorageError> {
         let mut log = self.0.lock();
-        let before = (log.writes_left == Some(0)).then(|| log.content.clone());
-        log.writes_left = log.writes_left.and_then(|count| count.checked_sub(1));
+        let before = (log.writes_before_power_failure == Some(0)).then(|| log.content.clone());
+        log.writes_before_power_failure =
+            log.writes_before_power_failure.and_then(|count| count.checked_sub(1));
         change(&mut log.content);
         if let Some(mut torn) = before {
             let appended = log.content.records.get(torn.records.len()..).unwrap_or_default();
             torn.records.extend_from_slice(&appended[..rng::index(appended.len() + 1)]);
-            log.remains = Some(if rng::chance(300) { log.content.clone() } else { torn });
-            history::event("write torn", "");
+            log.content_at_power_failure =
+                Some(if rng::chance(300) { log.content.clone() } else { torn });
+            history::record_event("write torn", "");
             executor::pause(executor::host(), Duration::from_secs(3600));
         }
         Ok(())
     }
 }
 
-impl LogDevice for Log {
-    fn append(&self, records: &[LogRecord]) -> Result<(), StorageError> {
+impl LogDevice for SimLogDevice {
+    fn append(&self, records: &[RaftLogRecord]) -> Result<(), StorageError> {
         let committed = self.read_committed();
         self.write(|log| {
             let purged = log.purged.as_ref().map(|(index, _)| *index);
@@ -182,40 +185,44 @@ impl LogDevice for Log {
         })
     }
 
-    fn read(&self, range: Range<u64>, _bytes_max: usize) -> Result<Vec<LogRecord>, StorageError> {
+    fn read(
+        &self,
+        range: Range<u64>,
+        _bytes_max: usize,
+    ) -> Result<Vec<RaftLogRecord>, StorageError> {
         let records = &self.0.lock().content.records;
         Ok(records.iter().filter(|record| range.contains(&record.index)).cloned().collect())
     }
 
-    fn bounds(&self) -> Result<LogBounds, StorageError> {
+    fn bounds(&self) -> Result<RaftLogBounds, StorageError> {
         let records = &self.0.lock().content.records;
-        let index = |record: &LogRecord| record.index;
-        Ok(LogBounds { first: records.first().map(index), last: records.last().map(index) })
+        let index = |record: &RaftLogRecord| record.index;
+        Ok(RaftLogBounds { first: records.first().map(index), last: records.last().map(index) })
     }
 
     fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
-        history::event("log truncated", index);
+        history::record_event("log truncated", index);
         self.write(|log| log.records.retain(|record| record.index < index))
     }
 
     fn purge_to(&self, index: u64, mark: &[u8]) -> Result<(), StorageError> {
-        history::event("log purged", index);
+        history::record_event("log purged", index);
         self.write(|log| {
             log.records.retain(|record| record.index > index);
             log.purged = log.purged.take().max(Some((index, mark.to_vec())));
-            log.installing.take_if(|installing| *installing <= index);
+            log.installing_snapshot_index.take_if(|installing| *installing <= index);
         })
     }
 
     fn size_bytes(&self) -> u64 {
-        memory::size_bytes(&self.0.lock().content.records)
+        memory::total_record_bytes(&self.0.lock().content.records)
     }
 
-    fn start_of_last(&self, bytes: u64) -> Option<u64> {
-        memory::start_of_last(&self.0.lock().content.records, bytes)
+    fn first_index_within_bytes(&self, bytes: u64) -> Option<u64> {
+        memory::first_index_within_bytes(&self.0.lock().content.records, bytes)
     }
 
-    fn purged(&self) -> Option<Vec<u8>> {
+    fn last_purged_id(&self) -> Option<Vec<u8>> {
         self.0.lock().content.purged.clone().map(|(_, mark)| mark)
     }
 
@@ -240,24 +247,24 @@ impl LogDevice for Log {
         self.0.lock().committed.clone()
     }
 
-    fn save_needed(&self, index: u64) -> Result<(), StorageError> {
-        self.write(|log| log.needed = Some(index))
+    fn save_catch_up_index(&self, index: u64) -> Result<(), StorageError> {
+        self.write(|log| log.catch_up_index = Some(index))
     }
 
-    fn read_needed(&self) -> Option<u64> {
-        self.0.lock().content.needed
+    fn read_catch_up_index(&self) -> Option<u64> {
+        self.0.lock().content.catch_up_index
     }
 
-    fn begin_install(&self, index: u64) -> Result<(), StorageError> {
-        self.write(|log| log.installing = Some(index))
+    fn start_snapshot_install(&self, index: u64) -> Result<(), StorageError> {
+        self.write(|log| log.installing_snapshot_index = Some(index))
     }
 
-    fn installing(&self) -> Option<u64> {
-        self.0.lock().content.installing
+    fn installing_snapshot_index(&self) -> Option<u64> {
+        self.0.lock().content.installing_snapshot_index
     }
 
     fn set_quarantined(&self, is_quarantined: bool) -> Result<(), StorageError> {
-        history::event("quarantine stored", is_quarantined);
+        history::record_event("quarantine stored", is_quarantined);
         self.write(|log| log.is_quarantined = is_quarantined)
     }
 

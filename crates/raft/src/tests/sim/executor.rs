@@ -4,7 +4,7 @@
 //! The seed picks the next task among the ready ones, whatever order they were woken in: tokio's
 //! `watch` wakes in a random one.
 
-use super::{Host, rng};
+use super::{SimHostId, rng};
 use futures::{FutureExt, future::LocalBoxFuture};
 use std::{
     cell::{Cell, RefCell},
@@ -22,26 +22,26 @@ thread_local! {
     /// The time since the start; `None` on a thread without a simulation.
     static NOW: Cell<Option<Duration>> = const { Cell::new(None) };
     /// The host of the running task; 0 for the schedule itself.
-    static HOST: Cell<Host> = const { Cell::new(0) };
-    static EXECUTOR: RefCell<Executor> = RefCell::default();
+    static HOST: Cell<SimHostId> = const { Cell::new(0) };
+    static EXECUTOR: RefCell<SimExecutor> = RefCell::default();
 }
 
 /// A timer's deadline and its sequence number.
 type TimerKey = (Duration, u64);
 
 #[derive(Default)]
-struct Executor {
+struct SimExecutor {
     /// The tasks by id; `None` while a task is polled, and after its end.
-    tasks: Vec<Option<Task>>,
+    tasks: Vec<Option<SimTask>>,
     /// The ids of the runnable tasks, sorted.
     ready: Vec<usize>,
     timers: BTreeMap<TimerKey, Waker>,
     timer_count: u64,
-    pause_ends: BTreeMap<Host, Duration>,
+    pause_ends: BTreeMap<SimHostId, Duration>,
 }
 
-struct Task {
-    host: Host,
+struct SimTask {
+    host: SimHostId,
     future: LocalBoxFuture<'static, ()>,
     waker: Waker,
 }
@@ -73,7 +73,7 @@ pub(crate) fn now() -> Duration {
     NOW.get().expect("this is a simulator's thread")
 }
 
-pub(super) fn host() -> Host {
+pub(super) fn host() -> SimHostId {
     HOST.get()
 }
 
@@ -81,17 +81,17 @@ pub(crate) fn spawn(future: impl Future<Output = ()> + 'static) {
     spawn_on(host(), future);
 }
 
-pub(super) fn spawn_on(host: Host, future: impl Future<Output = ()> + 'static) {
+pub(super) fn spawn_on(host: SimHostId, future: impl Future<Output = ()> + 'static) {
     EXECUTOR.with_borrow_mut(|executor| {
         let id = executor.tasks.len();
         let waker = Arc::new(TaskWaker(id)).into();
-        executor.tasks.push(Some(Task { host, future: future.boxed_local(), waker }));
+        executor.tasks.push(Some(SimTask { host, future: future.boxed_local(), waker }));
         executor.ready.push(id);
     });
 }
 
 /// Runs no task of `host` for at least this long.
-pub(super) fn pause(host: Host, duration: Duration) {
+pub(super) fn pause(host: SimHostId, duration: Duration) {
     EXECUTOR.with_borrow_mut(|executor| {
         let end = executor.pause_ends.entry(host).or_default();
         *end = (now() + duration).max(*end);
@@ -99,10 +99,10 @@ pub(super) fn pause(host: Host, duration: Duration) {
 }
 
 /// Drops the tasks of `host`, and those that their destructors spawn.
-pub(super) fn kill(host: Host) {
+pub(super) fn kill(host: SimHostId) {
     let caller = HOST.replace(host);
     loop {
-        let tasks: Vec<Task> = EXECUTOR.with_borrow_mut(|executor| {
+        let tasks: Vec<SimTask> = EXECUTOR.with_borrow_mut(|executor| {
             executor.pause_ends.remove(&host);
             executor
                 .tasks
@@ -118,10 +118,10 @@ pub(super) fn kill(host: Host) {
 
 /// Fires one timer or polls one task.
 pub(super) fn step() {
-    if let Some(waker) = EXECUTOR.with_borrow_mut(Executor::next_timer) {
+    if let Some(waker) = EXECUTOR.with_borrow_mut(SimExecutor::next_timer) {
         return waker.wake();
     }
-    let Some((id, mut task)) = EXECUTOR.with_borrow_mut(Executor::next_task) else { return };
+    let Some((id, mut task)) = EXECUTOR.with_borrow_mut(SimExecutor::next_task) else { return };
     HOST.set(task.host);
     NOW.set(Some(now() + POLL_TIME));
     if task.future.as_mut().poll(&mut Context::from_waker(&task.waker)).is_pending() {
@@ -133,7 +133,7 @@ pub(super) fn wake_at(at: Duration, waker: Waker) {
     EXECUTOR.with_borrow_mut(|executor| executor.add_timer(at, waker));
 }
 
-impl Executor {
+impl SimExecutor {
     fn next_timer(&mut self) -> Option<Waker> {
         let timer = self.timers.first_entry()?;
         let at = timer.key().0;
@@ -146,7 +146,7 @@ impl Executor {
         Some(timer.remove())
     }
 
-    fn next_task(&mut self) -> Option<(usize, Task)> {
+    fn next_task(&mut self) -> Option<(usize, SimTask)> {
         let id = self.ready.remove(rng::index(self.ready.len()));
         let task = self.tasks[id].as_ref()?;
         let pause_end = self.pause_ends.get(&task.host).copied().filter(|end| *end > now());
@@ -167,18 +167,18 @@ impl Executor {
 }
 
 /// A future that completes at a simulated time.
-pub(crate) struct Timer {
+pub(crate) struct SimTimer {
     at: Duration,
     key: Option<TimerKey>,
 }
 
-impl Timer {
+impl SimTimer {
     pub(crate) fn at(at: Duration) -> Self {
         Self { at, key: None }
     }
 }
 
-impl Future for Timer {
+impl Future for SimTimer {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -194,7 +194,7 @@ impl Future for Timer {
     }
 }
 
-impl Drop for Timer {
+impl Drop for SimTimer {
     fn drop(&mut self) {
         if let Some(key) = self.key {
             EXECUTOR.with_borrow_mut(|executor| executor.timers.remove(&key));

@@ -2,22 +2,25 @@
 //! timers.
 
 use super::{
-    Host,
-    cluster::Cluster,
-    disk::{self, Worker},
-    history, network, rng, run,
+    SimHostId,
+    cluster::RaftSimCluster,
+    disk::{self, RaftWorkerKind},
+    history, network, rng, run_simulation,
 };
-use crate::{RaftConfig, Stall, TransferError, runtime::sleep};
+use crate::{LeadershipTransferError, RaftConfig, WorkerStall, runtime::sleep};
 use std::{rc::Rc, time::Duration};
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG_FAULT_DURATION: Duration = Duration::from_secs(60);
 
 /// Runs a scenario with a working cluster of three or five, its leader, and a follower.
-fn check<F: Future<Output = ()> + 'static>(scenario: fn(Rc<Cluster>, Host, Host) -> F) {
+fn check<F: Future<Output = ()> + 'static>(
+    scenario: fn(Rc<RaftSimCluster>, SimHostId, SimHostId) -> F,
+) {
     for seed in 0..6 {
-        let outcome = run(seed, || async move {
+        let outcome = run_simulation(seed, || async move {
             network::set_latency(2);
-            let cluster = Cluster::found(rng::pick(&[3, 5]), RaftConfig::default(), None).await;
+            let cluster =
+                RaftSimCluster::bootstrap(rng::pick(&[3, 5]), RaftConfig::default(), None).await;
             sleep(rng::millis(600..=1100)).await;
             let leader = cluster.leader();
             scenario(cluster, leader, leader % 3 + 1).await;
@@ -26,39 +29,39 @@ fn check<F: Future<Output = ()> + 'static>(scenario: fn(Rc<Cluster>, Host, Host)
     }
 }
 
-async fn check_writes_go_on() {
+async fn check_writes_continue() {
     let before = history::acked_len();
     sleep(Duration::from_secs(2)).await;
     assert!(history::acked_len() > before, "no write is acknowledged");
 }
 
-async fn check_replaced_within(cluster: &Cluster, leader: Host, seconds: u64) {
+async fn check_replaced_within(cluster: &RaftSimCluster, leader: SimHostId, seconds: u64) {
     sleep(Duration::from_secs(seconds)).await;
     let successor = history::last_leader();
     assert_ne!(cluster.leader(), leader);
-    check_writes_go_on().await;
+    check_writes_continue().await;
     assert_eq!(history::last_leader(), successor);
 }
 
-fn stall(cluster: &Cluster, host: Host) -> Option<Stall> {
+fn reported_stall(cluster: &RaftSimCluster, host: SimHostId) -> Option<WorkerStall> {
     cluster.raft(host).unwrap().status().borrow().stall
 }
 
 #[test]
 fn leader_with_hung_log_io_transfers_leadership() {
     check(|cluster, leader, _| async move {
-        disk::hang(leader, Worker::LogWriter, LONG);
+        disk::hang(leader, RaftWorkerKind::LogWriter, LONG_FAULT_DURATION);
         check_replaced_within(&cluster, leader, 5).await;
-        assert_eq!(stall(&cluster, leader), Some(Stall::Log));
+        assert_eq!(reported_stall(&cluster, leader), Some(WorkerStall::LogWriter));
     });
 }
 
 #[test]
 fn leader_with_a_hung_state_machine_transfers_leadership() {
     check(|cluster, leader, _| async move {
-        disk::hang(leader, Worker::StateMachine, LONG);
+        disk::hang(leader, RaftWorkerKind::StateMachine, LONG_FAULT_DURATION);
         check_replaced_within(&cluster, leader, 7).await;
-        assert_eq!(stall(&cluster, leader), Some(Stall::Apply));
+        assert_eq!(reported_stall(&cluster, leader), Some(WorkerStall::StateMachine));
     });
 }
 
@@ -66,10 +69,10 @@ fn leader_with_a_hung_state_machine_transfers_leadership() {
 fn leader_keeps_leadership_when_all_members_apply_slowly() {
     check(|cluster, _, _| async move {
         let before = history::last_leader();
-        let hang = |host| disk::hang(host, Worker::StateMachine, Duration::from_secs(8));
+        let hang = |host| disk::hang(host, RaftWorkerKind::StateMachine, Duration::from_secs(8));
         cluster.hosts().into_iter().for_each(hang);
         sleep(Duration::from_secs(8)).await;
-        check_writes_go_on().await;
+        check_writes_continue().await;
         assert_eq!(history::last_leader(), before);
     });
 }
@@ -78,21 +81,21 @@ fn leader_keeps_leadership_when_all_members_apply_slowly() {
 fn follower_with_a_hung_disk_reports_it_and_is_not_made_leader() {
     check(|cluster, leader, follower| async move {
         let before = history::last_leader();
-        disk::hang(follower, Worker::LogWriter, Duration::from_secs(6));
+        disk::hang(follower, RaftWorkerKind::LogWriter, Duration::from_secs(6));
         sleep(Duration::from_secs(5)).await;
-        assert_eq!(stall(&cluster, follower), Some(Stall::Log));
+        assert_eq!(reported_stall(&cluster, follower), Some(WorkerStall::LogWriter));
         let id = cluster.machine(follower).id.unwrap();
         let refused = cluster.raft(leader).unwrap().transfer_leadership(Some(id)).await;
-        assert_eq!(refused, Err(TransferError::Unresponsive(id)));
+        assert_eq!(refused, Err(LeadershipTransferError::Unresponsive(id)));
         sleep(Duration::from_secs(3)).await;
-        assert_eq!((stall(&cluster, follower), history::last_leader()), (None, before));
+        assert_eq!((reported_stall(&cluster, follower), history::last_leader()), (None, before));
     });
 }
 
 #[test]
 fn leader_unreachable_by_peers_transfers_leadership() {
     check(|cluster, leader, _| async move {
-        network::refuse_callers(leader, LONG);
+        network::refuse_inbound_connections(leader, LONG_FAULT_DURATION);
         check_replaced_within(&cluster, leader, 6).await;
     });
 }
@@ -103,10 +106,10 @@ fn unreachable_leader_keeps_leadership_if_no_successor_is_electable() {
         let before = history::last_leader();
         let hosts = cluster.hosts();
         let others = hosts.iter().filter(|host| **host != leader);
-        others.take(hosts.len() / 2).for_each(|host| cluster.restart(*host, LONG));
-        network::refuse_callers(leader, LONG);
+        others.take(hosts.len() / 2).for_each(|host| cluster.restart(*host, LONG_FAULT_DURATION));
+        network::refuse_inbound_connections(leader, LONG_FAULT_DURATION);
         sleep(Duration::from_secs(5)).await;
-        check_writes_go_on().await;
+        check_writes_continue().await;
         assert_eq!(history::last_leader(), before);
     });
 }
@@ -114,7 +117,7 @@ fn unreachable_leader_keeps_leadership_if_no_successor_is_electable() {
 #[test]
 fn leadership_transfer_skips_a_member_that_just_crashed() {
     check(|cluster, leader, follower| async move {
-        cluster.cut_power(follower, LONG);
+        cluster.cut_power(follower, LONG_FAULT_DURATION);
         let raft = cluster.raft(leader).unwrap();
         let started_at = super::executor::now();
         assert!(raft.transfer_leadership(None).await.is_ok());
@@ -126,17 +129,17 @@ fn leadership_transfer_skips_a_member_that_just_crashed() {
 fn round_trips_of_150_ms_cause_no_election_or_rejected_request() {
     check(|cluster, leader, _| async move {
         let before = history::last_leader();
-        network::set_distance(Duration::from_millis(75), LONG);
+        network::add_latency(Duration::from_millis(75), LONG_FAULT_DURATION);
         let raft = cluster.raft(leader).unwrap();
         for write in 0..20_u64 {
-            assert_eq!(raft.barrier().await.err(), None);
+            assert_eq!(raft.read_barrier().await.err(), None);
             assert_eq!(raft.propose(write.to_be_bytes().to_vec().into()).await.err(), None);
         }
         assert_eq!(history::last_leader(), before);
         assert!(raft.transfer_leadership(None).await.is_ok());
-        check_writes_go_on().await;
+        check_writes_continue().await;
         let leader = cluster.leader();
-        cluster.restart(leader, LONG);
+        cluster.restart(leader, LONG_FAULT_DURATION);
         check_replaced_within(&cluster, leader, 2).await;
     });
 }

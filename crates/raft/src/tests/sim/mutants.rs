@@ -1,25 +1,25 @@
 //! Planted bugs are found within 200 seeds, by the harm that they do to clients.
 
 use super::{
-    Mutant,
-    faults::schedule,
+    RaftMutant,
+    faults::run_fault_schedule,
     lost_entries::{rolled_back_disk, shortened_log},
-    run,
+    run_simulation,
 };
 
 const SEED_COUNT: u64 = 200;
 
-fn check(mutant: Mutant, expected: &str) {
-    check_in(schedule, mutant, expected);
+fn check(mutant: RaftMutant, expected: &str) {
+    check_in_scenario(run_fault_schedule, mutant, expected);
 }
 
-fn check_in<F: Future<Output = ()> + 'static>(
-    scenario: fn(Option<Mutant>) -> F,
-    mutant: Mutant,
+fn check_in_scenario<F: Future<Output = ()> + 'static>(
+    scenario: fn(Option<RaftMutant>) -> F,
+    mutant: RaftMutant,
     expected: &str,
 ) {
     let found = (0..SEED_COUNT).find_map(|seed| {
-        let (invariant, problem) = run(seed, || scenario(Some(mutant))).violation?;
+        let (invariant, problem) = run_simulation(seed, || scenario(Some(mutant))).violation?;
         (invariant == expected).then_some((seed, problem))
     });
     let (seed, problem) =
@@ -29,35 +29,35 @@ fn check_in<F: Future<Output = ()> + 'static>(
 
 #[test]
 fn simulator_detects_a_wiped_member_voting_under_its_old_id() {
-    check(Mutant::OldIdWithoutLog, "no_acked_write_lost");
+    check(RaftMutant::OldIdWithoutLog, "no_acked_write_lost");
 }
 
 #[test]
 fn simulator_detects_a_wiped_member_leading_while_catching_up() {
-    check(Mutant::OldIdLeadsInReplay, "no_acked_write_lost");
+    check(RaftMutant::OldIdLeadsInReplay, "no_acked_write_lost");
 }
 
 #[test]
 fn simulator_detects_a_missing_log_fsync() {
-    check(Mutant::TailLostAfterAck, "no_acked_write_lost");
+    check(RaftMutant::TailLostAfterAck, "no_acked_write_lost");
 }
 
 #[test]
 fn simulator_detects_a_leader_ignoring_the_read_barrier() {
-    check(Mutant::NoBarrier, "reads_are_linearizable");
+    check(RaftMutant::NoBarrier, "reads_are_linearizable");
 }
 
 #[test]
 fn simulator_detects_log_compaction_during_a_state_transfer() {
-    check(Mutant::HoldsIgnored, "progress");
+    check(RaftMutant::HoldsIgnored, "progress");
 }
 
 #[test]
 fn simulator_detects_a_truncated_log_keeping_its_raft_id() {
-    check_in(shortened_log, Mutant::ShortenedLogKeepsId, "no_acked_write_lost");
+    check_in_scenario(shortened_log, RaftMutant::ShortenedLogKeepsId, "no_acked_write_lost");
 }
 
 #[test]
 fn simulator_detects_an_append_after_conflicting_entries() {
-    check_in(rolled_back_disk, Mutant::ContradictionSpliced, "no_spliced_log");
+    check_in_scenario(rolled_back_disk, RaftMutant::ContradictionSpliced, "no_spliced_log");
 }

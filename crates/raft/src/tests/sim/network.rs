@@ -3,8 +3,8 @@
 //! connection only when it is written to afterwards.
 
 use super::{
-    HOSTS, Host,
-    executor::{self, Timer, now},
+    HOSTS, SimHostId,
+    executor::{self, SimTimer, now},
     rng,
 };
 use bytes::Bytes;
@@ -21,20 +21,20 @@ use std::{
 use tokio::{io::ReadBuf, sync::mpsc};
 
 thread_local! {
-    static NETWORK: RefCell<Network> = RefCell::default();
+    static NETWORK: RefCell<RaftSimNetwork> = RefCell::default();
 }
 
 #[derive(Default)]
-struct Network {
+struct RaftSimNetwork {
     latency_max_ms: u64,
-    routes: BTreeMap<(Host, Host), Route>,
-    listeners: BTreeMap<Host, mpsc::Sender<Socket>>,
-    pipes: Vec<Weak<Mutex<Pipe>>>,
+    routes: BTreeMap<(SimHostId, SimHostId), RouteFaults>,
+    listeners: BTreeMap<SimHostId, mpsc::Sender<SimTcpSocket>>,
+    pipes: Vec<Weak<Mutex<SimTcpPipe>>>,
 }
 
 /// The times at which the faults of one direction between two machines end.
 #[derive(Default)]
-struct Route {
+struct RouteFaults {
     partition_end: Duration,
     congestion_end: Duration,
     rejection_end: Duration,
@@ -47,20 +47,20 @@ struct Route {
 
 /// One direction of a connection.
 #[derive(Debug, Default)]
-struct Pipe {
-    from: Host,
-    to: Host,
+struct SimTcpPipe {
+    from: SimHostId,
+    to: SimHostId,
     /// The segments in flight, with their arrival times. An empty segment ends the stream.
     segments: VecDeque<(Duration, Bytes)>,
     reader: Option<Waker>,
     /// Whether the writing machine has lost power since it connected.
-    is_orphan: bool,
+    has_writer_lost_power: bool,
     /// The machine that accepted the connection.
-    acceptor: Host,
+    acceptor: SimHostId,
 }
 
 /// Returns the simulated address of `host`. No real socket is opened.
-pub(super) fn address(host: Host) -> SocketAddr {
+pub(super) fn address(host: SimHostId) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, host as u16).into()
 }
 
@@ -69,20 +69,20 @@ pub(super) fn set_latency(max_ms: u64) {
 }
 
 /// Holds back what `from` sends to `to`.
-pub(super) fn partition(from: Host, to: Host, duration: Duration) {
+pub(super) fn partition(from: SimHostId, to: SimHostId, duration: Duration) {
     with_route(from, to, |route| route.partition_end = route.partition_end.max(now() + duration));
 }
 
 /// Delays what `from` sends to `to` by up to several heartbeats.
-pub(super) fn congest(from: Host, to: Host, duration: Duration) {
+pub(super) fn congest(from: SimHostId, to: SimHostId, duration: Duration) {
     with_route(from, to, |route| route.congestion_end = now() + duration);
 }
 
 /// Resets the connections between two machines and refuses new ones, as a firewall does.
-pub(super) fn reject(one: Host, other: Host, duration: Duration) {
+pub(super) fn reject(one: SimHostId, other: SimHostId, duration: Duration) {
     for (from, to) in [(one, other), (other, one)] {
         with_route(from, to, |route| route.rejection_end = now() + duration);
-        for_pipes_of(from, |pipe| {
+        for_each_pipe_from(from, |pipe| {
             if pipe.to == to {
                 pipe.segments.truncate(rng::index(pipe.segments.len() + 1));
                 pipe.push(now(), Bytes::new());
@@ -92,7 +92,7 @@ pub(super) fn reject(one: Host, other: Host, duration: Duration) {
 }
 
 /// Delays all segments between all machines by `one_way`.
-pub(super) fn set_distance(one_way: Duration, duration: Duration) {
+pub(super) fn add_latency(one_way: Duration, duration: Duration) {
     for (from, to) in HOSTS.flat_map(|from| HOSTS.map(move |to| (from, to))) {
         with_route(from, to, |route| {
             route.extra_delay = one_way;
@@ -102,10 +102,10 @@ pub(super) fn set_distance(one_way: Duration, duration: Duration) {
 }
 
 /// Resets the connections that `host` has accepted and refuses new ones. Those that it dials work.
-pub(super) fn refuse_callers(host: Host, duration: Duration) {
+pub(super) fn refuse_inbound_connections(host: SimHostId, duration: Duration) {
     for other in HOSTS {
         with_route(other, host, |route| route.dial_ban_end = now() + duration);
-        for_pipes_of(other, |pipe| {
+        for_each_pipe_from(other, |pipe| {
             if pipe.acceptor == host {
                 pipe.push(now(), Bytes::new());
             }
@@ -114,15 +114,15 @@ pub(super) fn refuse_callers(host: Host, duration: Duration) {
 }
 
 /// Makes `host` forget its connections without closing them.
-pub(super) fn forget_connections(host: Host) {
-    for_pipes_of(host, |pipe| pipe.is_orphan = true);
+pub(super) fn forget_connections(host: SimHostId) {
+    for_each_pipe_from(host, |pipe| pipe.has_writer_lost_power = true);
 }
 
-fn with_route<T>(from: Host, to: Host, visit: impl FnOnce(&mut Route) -> T) -> T {
+fn with_route<T>(from: SimHostId, to: SimHostId, visit: impl FnOnce(&mut RouteFaults) -> T) -> T {
     NETWORK.with_borrow_mut(|network| visit(network.routes.entry((from, to)).or_default()))
 }
 
-fn for_pipes_of(from: Host, visit: impl Fn(&mut Pipe)) {
+fn for_each_pipe_from(from: SimHostId, visit: impl Fn(&mut SimTcpPipe)) {
     NETWORK.with_borrow(|network| {
         for pipe in network.pipes.iter().filter_map(Weak::upgrade) {
             let mut pipe = pipe.lock();
@@ -134,7 +134,7 @@ fn for_pipes_of(from: Host, visit: impl Fn(&mut Pipe)) {
 }
 
 /// Returns the arrival time of a segment that is sent now.
-fn arrival(from: Host, to: Host) -> Duration {
+fn arrival_time(from: SimHostId, to: SimHostId) -> Duration {
     let usual_ms = NETWORK.with_borrow(|network| network.latency_max_ms);
     with_route(from, to, |route| {
         let max_ms = if route.congestion_end > now() { 300 } else { usual_ms };
@@ -143,8 +143,8 @@ fn arrival(from: Host, to: Host) -> Duration {
     })
 }
 
-impl Pipe {
-    fn open(from: Host, to: Host, acceptor: Host) -> Arc<Mutex<Self>> {
+impl SimTcpPipe {
+    fn open(from: SimHostId, to: SimHostId, acceptor: SimHostId) -> Arc<Mutex<Self>> {
         let pipe = Arc::new(Mutex::new(Self { from, to, acceptor, ..Self::default() }));
         NETWORK.with_borrow_mut(|network| network.pipes.push(Arc::downgrade(&pipe)));
         pipe
@@ -159,19 +159,19 @@ impl Pipe {
 }
 
 #[derive(Debug)]
-pub(crate) struct Listener {
+pub(crate) struct SimTcpListener {
     pub(crate) address: SocketAddr,
-    backlog: tokio::sync::Mutex<mpsc::Receiver<Socket>>,
+    backlog: tokio::sync::Mutex<mpsc::Receiver<SimTcpSocket>>,
 }
 
-impl Listener {
+impl SimTcpListener {
     pub(crate) fn bind(address: &str) -> Self {
         let (sender, backlog) = mpsc::channel(128);
         NETWORK.with_borrow_mut(|network| network.listeners.insert(executor::host(), sender));
         Self { address: address.parse().unwrap(), backlog: backlog.into() }
     }
 
-    pub(crate) async fn accept(&self) -> (Socket, SocketAddr) {
+    pub(crate) async fn accept(&self) -> (SimTcpSocket, SocketAddr) {
         let socket = self.backlog.lock().await.recv().await.unwrap();
         let from = socket.input.lock().from;
         (socket, address(from))
@@ -179,25 +179,25 @@ impl Listener {
 }
 
 #[derive(Debug)]
-pub(crate) struct Socket {
-    input: Arc<Mutex<Pipe>>,
-    output: Arc<Mutex<Pipe>>,
+pub(crate) struct SimTcpSocket {
+    input: Arc<Mutex<SimTcpPipe>>,
+    output: Arc<Mutex<SimTcpPipe>>,
 }
 
-impl Socket {
+impl SimTcpSocket {
     pub(crate) async fn connect(address: &str) -> io::Result<Self> {
         let from = executor::host();
-        let to = Host::from(address.parse::<SocketAddr>().unwrap().port());
-        Timer::at(arrival(from, to)).await;
-        Timer::at(arrival(to, from)).await;
+        let to = SimHostId::from(address.parse::<SocketAddr>().unwrap().port());
+        SimTimer::at(arrival_time(from, to)).await;
+        SimTimer::at(arrival_time(to, from)).await;
         let is_open =
             with_route(from, to, |route| route.rejection_end.max(route.dial_ban_end) <= now());
         let listener = NETWORK.with_borrow(|network| network.listeners.get(&to).cloned());
         let place =
             listener.filter(|_| is_open).and_then(|backlog| backlog.try_reserve_owned().ok());
         let place = place.ok_or(io::ErrorKind::ConnectionRefused)?;
-        let output = Pipe::open(from, to, to);
-        let input = Pipe::open(to, from, to);
+        let output = SimTcpPipe::open(from, to, to);
+        let input = SimTcpPipe::open(to, from, to);
         place.send(Self { input: Arc::clone(&output), output: Arc::clone(&input) });
         Ok(Self { input, output })
     }
@@ -228,20 +228,20 @@ impl Socket {
         let mut input = self.input.lock();
         let mut output = self.output.lock();
         let len = if rng::chance(50) { 1 + rng::index(bytes.len()) } else { bytes.len() };
-        let at = arrival(output.from, output.to);
+        let at = arrival_time(output.from, output.to);
         output.push(at, Bytes::copy_from_slice(&bytes[..len]));
-        if input.is_orphan {
+        if input.has_writer_lost_power {
             input.push(at, Bytes::new());
         }
         len
     }
 }
 
-impl Drop for Socket {
+impl Drop for SimTcpSocket {
     fn drop(&mut self) {
         let mut output = self.output.lock();
-        if !output.is_orphan {
-            let at = arrival(output.from, output.to);
+        if !output.has_writer_lost_power {
+            let at = arrival_time(output.from, output.to);
             output.push(at, Bytes::new());
         }
     }

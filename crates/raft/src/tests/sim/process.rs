@@ -2,24 +2,31 @@
 //! and an operator that adds and removes machines.
 
 use super::{
-    Host, Mutant,
-    application::Ledger,
-    cluster::{Cluster, member},
+    RaftMutant, SimHostId,
+    application::SimStateMachine,
+    cluster::{RaftSimCluster, member_addresses},
     disk, executor, history, rng,
-    transfer::Receiver,
+    transfer::SimStateReceiver,
 };
 use crate::{
-    Application, Handler, HandlerError, MembershipChangeError, Plane, ProposeError, RaftNode,
-    RaftStatus, Spawner, StateRelation, Transport, TransportConfig, needs_new_id,
-    network::{APPEND, HOLD, PRE_VOTE, VOTE, decode_append, encode_append},
+    MembershipChangeError, PeerHandlerError, PeerRequestHandler, PeerStateRelation, PeerTransport,
+    PeerTransportConfig, ProposeError, RaftApplication, RaftNode, RaftStatus, TaskSpawner,
+    TrafficPlane, needs_new_raft_id,
+    network::{
+        APPEND_REQUEST_KIND, LOG_HOLD_KIND, PRE_VOTE_REQUEST_KIND, VOTE_REQUEST_KIND,
+        decode_append_request, encode_append_request,
+    },
     runtime::{sleep, timeout},
-    skip_lost_entries,
-    tests::harness::{CLUSTER, Echo},
-    types::{LogId, log_id},
+    skip_lost_log_entries,
+    tests::harness::{EchoHandler, TEST_CLUSTER_ID},
+    types::{LogId, to_log_id},
 };
-use blockraft_membership::{DueChange, Introduction, Verdict, classify, due_change, has_caught_up};
-use blockraft_primitives::{AppliedPosition, NodeId, node_number, raft_id};
-use blockraft_storage::Identity;
+use blockraft_membership::{
+    AutomaticMembershipChange, NodeIntroduction, RejoinDecision, decide_rejoin,
+    has_learner_caught_up, next_membership_change,
+};
+use blockraft_primitives::{AppliedPosition, NodeId, generate_raft_id, node_number};
+use blockraft_storage::NodeIdentity;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
@@ -31,51 +38,56 @@ use std::{
 };
 
 /// Machines that get their log again under their old id, with the number of entries that they need.
-pub(super) type Replays = Mutex<BTreeMap<Host, usize>>;
+pub(super) type CatchUpTargets = Mutex<BTreeMap<SimHostId, usize>>;
 
-pub(super) async fn run(cluster: Rc<Cluster>, host: Host) {
+pub(super) async fn run(cluster: Rc<RaftSimCluster>, host: SimHostId) {
     let (id, log, ledger) = {
         let mut machine = cluster.machine(host);
-        let keeps_id =
-            matches!(cluster.mutant, Some(Mutant::OldIdWithoutLog | Mutant::OldIdLeadsInReplay));
+        let keeps_id = matches!(
+            cluster.mutant,
+            Some(RaftMutant::OldIdWithoutLog | RaftMutant::OldIdLeadsInReplay)
+        );
         let applied = match cluster.mutant {
-            Some(Mutant::ShortenedLogKeepsId) => AppliedPosition::default(),
-            _ => machine.ledger.applied(),
+            Some(RaftMutant::ShortenedLogKeepsId) => AppliedPosition::default(),
+            _ => machine.state_machine.applied_position(),
         };
         let is_valid =
-            |id: &NodeId| keeps_id || !needs_new_id(&*machine.log, &applied, *id).unwrap();
-        machine.id = machine.id.filter(is_valid).or_else(|| raft_id(host, rng::next()));
-        machine.is_shortened = false;
-        skip_lost_entries(&*machine.log, &applied).unwrap();
-        (machine.id.unwrap(), Arc::clone(&machine.log), Arc::clone(&machine.ledger))
+            |id: &NodeId| keeps_id || !needs_new_raft_id(&*machine.log, &applied, *id).unwrap();
+        machine.id = machine.id.filter(is_valid).or_else(|| generate_raft_id(host, rng::next()));
+        machine.is_log_shortened = false;
+        skip_lost_log_entries(&*machine.log, &applied).unwrap();
+        (machine.id.unwrap(), Arc::clone(&machine.log), Arc::clone(&machine.state_machine))
     };
-    history::event("start", format_args!("as {id:x}"));
-    disk::forget_workers();
-    let spawner = Spawner::default();
-    let identity = Identity { cluster_id: CLUSTER, node_id: id };
-    let transport = Transport::new(identity, TransportConfig::default(), spawner.clone());
-    let listener = Transport::bind(&member(host).raft_addr).await.unwrap();
+    history::record_event("start", format_args!("as {id:x}"));
+    disk::reset_worker_count();
+    let spawner = TaskSpawner::default();
+    let identity = NodeIdentity { cluster_id: TEST_CLUSTER_ID, node_id: id };
+    let transport = PeerTransport::new(identity, PeerTransportConfig::default(), spawner.clone());
+    let listener = PeerTransport::bind(&member_addresses(host).raft_addr).await.unwrap();
     let raft =
         RaftNode::start(cluster.config.clone(), log, ledger.clone(), transport.clone(), spawner);
     let raft = raft.await.expect("a member starts after any crash");
     let handler = MutantHandler {
-        raft: raft.handler(Arc::new(Echo)),
-        replays: Arc::clone(&cluster.replays),
-        ignores_holds: cluster.mutant == Some(Mutant::HoldsIgnored),
-        splices: (cluster.mutant == Some(Mutant::ContradictionSpliced)).then(|| ledger.clone()),
+        raft: raft.request_handler(Arc::new(EchoHandler)),
+        catch_up_targets: Arc::clone(&cluster.catch_up_targets),
+        ignores_holds: cluster.mutant == Some(RaftMutant::HoldsIgnored),
+        splice_target: (cluster.mutant == Some(RaftMutant::ContradictionSpliced))
+            .then(|| ledger.clone()),
     };
     transport.serve(listener, Arc::new(handler)).unwrap();
     cluster.machine(host).raft = Some(raft.clone());
 
     let transfer = raft.state_transfer();
-    executor::spawn(Receiver { transfer, transport, ledger: Arc::clone(&ledger) }.run());
-    executor::spawn(observe(raft.clone(), Arc::clone(&cluster.replays)));
+    executor::spawn(
+        SimStateReceiver { transfer, transport, state_machine: Arc::clone(&ledger) }.run(),
+    );
+    executor::spawn(observe_status(raft.clone(), Arc::clone(&cluster.catch_up_targets)));
     executor::spawn(serve_clients(raft.clone(), ledger, cluster.mutant));
-    executor::spawn(keep_up(raft.clone(), cluster));
-    history::violate("no_member_fails", format!("{:?}", raft.failed().await));
+    executor::spawn(reconcile_membership(raft.clone(), cluster));
+    history::record_violation("no_member_fails", format!("{:?}", raft.wait_for_failure().await));
 }
 
-async fn observe(raft: RaftNode, replays: Arc<Replays>) {
+async fn observe_status(raft: RaftNode, replays: Arc<CatchUpTargets>) {
     let mut changes = raft.status();
     while changes.changed().await.is_ok() {
         let status = changes.borrow_and_update();
@@ -90,7 +102,7 @@ async fn observe(raft: RaftNode, replays: Arc<Replays>) {
 
 /// Issues client writes and reads: often while this member believes that it leads, and occasionally
 /// otherwise.
-async fn serve_clients(raft: RaftNode, ledger: Arc<Ledger>, mutant: Option<Mutant>) {
+async fn serve_clients(raft: RaftNode, ledger: Arc<SimStateMachine>, mutant: Option<RaftMutant>) {
     loop {
         sleep(rng::millis(1..=120)).await;
         let leads = raft.status().borrow().is_leader();
@@ -105,7 +117,8 @@ async fn serve_clients(raft: RaftNode, ledger: Arc<Ledger>, mutant: Option<Mutan
         let ledger = Arc::clone(&ledger);
         let acked_len = history::acked_len();
         executor::spawn(async move {
-            if (leads && mutant == Some(Mutant::NoBarrier)) || raft.barrier().await.is_ok() {
+            if (leads && mutant == Some(RaftMutant::NoBarrier)) || raft.read_barrier().await.is_ok()
+            {
                 history::check_read(acked_len, ledger.entry_count());
             }
         });
@@ -117,55 +130,64 @@ async fn write(raft: RaftNode) {
     match raft.propose(Bytes::copy_from_slice(&write.to_be_bytes())).await {
         Ok(_) => history::check_ack(write),
         Err(ProposeError::NotLeader { .. }) => history::check_refusal(write),
-        Err(ProposeError::Unknown | ProposeError::Fatal) => history::event("write unknown", write),
+        Err(ProposeError::OutcomeUnknown | ProposeError::Fatal) => {
+            history::record_event("write unknown", write)
+        }
     }
 }
 
-async fn keep_up(raft: RaftNode, cluster: Rc<Cluster>) {
+async fn reconcile_membership(raft: RaftNode, cluster: Rc<RaftSimCluster>) {
     loop {
         sleep(rng::millis(50..=300)).await;
         let status = raft.status().borrow().clone();
         // The simulated application compares no states, so log ids alone decide a quarantine.
-        let relations = status.members.iter().map(|member| (member.id, StateRelation::Unknown));
+        let relations = status.members.iter().map(|member| (member.id, PeerStateRelation::Unknown));
         raft.set_state_relations(relations.collect());
         if status.is_leader() {
             // The result is ignored, because the next iteration reads the new status.
-            let _ = timeout(Duration::from_secs(2), approach(&raft, &status, cluster.roster_ids()))
-                .await;
+            let _ = timeout(
+                Duration::from_secs(2),
+                step_towards_membership(&raft, &status, cluster.desired_voter_ids()),
+            )
+            .await;
         }
     }
 }
 
 /// Takes one step towards a membership of `roster`.
-async fn approach(
+async fn step_towards_membership(
     raft: &RaftNode,
     status: &RaftStatus,
     roster: BTreeSet<NodeId>,
 ) -> Result<(), MembershipChangeError> {
-    let view = status.view();
-    match due_change(&view) {
-        Some(DueChange::Completion) => return raft.complete_change().await,
-        Some(DueChange::Return { id, instead_of }) => return raft.promote(id, instead_of).await,
+    let view = status.membership_view();
+    match next_membership_change(&view) {
+        Some(AutomaticMembershipChange::LeaveJointConsensus) => {
+            return raft.complete_membership_change().await;
+        }
+        Some(AutomaticMembershipChange::ReplaceVoter { id, replaces }) => {
+            return raft.promote_learner(id, replaces).await;
+        }
         None => {}
     }
     for id in roster.iter().copied() {
         let host = node_number(id);
-        let found = Introduction { id, ..Introduction::default() };
-        if let Verdict::TakeIn { instead_of } = classify(&view, host, &found) {
-            return raft.add_learner(id, member(host), instead_of).await;
+        let found = NodeIntroduction { id, ..NodeIntroduction::default() };
+        if let RejoinDecision::AddLearner { replaces } = decide_rejoin(&view, host, &found) {
+            return raft.add_learner(id, member_addresses(host), replaces).await;
         }
-        if let Some(learner) = status.members.iter().find(|it| it.id == id && !it.voter) {
+        if let Some(learner) = status.members.iter().find(|it| it.id == id && !it.is_voter) {
             // The operator promotes only new machines.
             let is_new = view.voters().all(|voter| node_number(voter) != host);
-            return if is_new && has_caught_up(&view, learner) {
-                raft.promote(id, BTreeSet::new()).await
+            return if is_new && has_learner_caught_up(&view, learner) {
+                raft.promote_learner(id, BTreeSet::new()).await
             } else {
                 Ok(())
             };
         }
     }
     match status.members.iter().find(|member| !roster.contains(&member.id)) {
-        Some(member) => raft.remove(BTreeSet::from([member.id])).await,
+        Some(member) => raft.remove_members(BTreeSet::from([member.id])).await,
         None => Ok(()),
     }
 }
@@ -175,32 +197,35 @@ async fn approach(
 /// not arrive. For [`Mutant::ContradictionSpliced`], appends are rewritten to follow the applied
 /// entries.
 struct MutantHandler {
-    raft: Arc<dyn Handler>,
-    replays: Arc<Replays>,
+    raft: Arc<dyn PeerRequestHandler>,
+    catch_up_targets: Arc<CatchUpTargets>,
     ignores_holds: bool,
-    splices: Option<Arc<Ledger>>,
+    splice_target: Option<Arc<SimStateMachine>>,
 }
 
-impl Handler for MutantHandler {
+impl PeerRequestHandler for MutantHandler {
     fn handle(
         &self,
         peer: NodeId,
-        plane: Plane,
+        plane: TrafficPlane,
         kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
-        if self.ignores_holds && (plane, kind) == (Plane::Snapshot, HOLD) {
+    ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
+        if self.ignores_holds && (plane, kind) == (TrafficPlane::Snapshot, LOG_HOLD_KIND) {
             return async { Ok(Bytes::new()) }.boxed();
         }
-        let is_vote = plane == Plane::Control && matches!(kind, VOTE | PRE_VOTE);
-        let replays = |host| self.replays.lock().contains_key(&host);
+        let is_vote = plane == TrafficPlane::Control
+            && matches!(kind, VOTE_REQUEST_KIND | PRE_VOTE_REQUEST_KIND);
+        let replays = |host| self.catch_up_targets.lock().contains_key(&host);
         if is_vote && (replays(executor::host()) || replays(node_number(peer))) {
-            return async { Err(HandlerError("the log is not complete".to_owned())) }.boxed();
+            return async { Err(PeerHandlerError("the log is not complete".to_owned())) }.boxed();
         }
-        let is_append = matches!(plane, Plane::Control | Plane::Replication) && kind == APPEND;
-        let applied = self.splices.as_ref().and_then(|ledger| ledger.applied().position);
+        let is_append = matches!(plane, TrafficPlane::Control | TrafficPlane::Replication)
+            && kind == APPEND_REQUEST_KIND;
+        let applied =
+            self.splice_target.as_ref().and_then(|ledger| ledger.applied_position().position);
         let payload = match applied.filter(|_| is_append) {
-            Some(applied) => splice(payload, log_id(&applied)),
+            Some(applied) => splice_append(payload, to_log_id(&applied)),
             None => payload,
         };
         self.raft.handle(peer, plane, kind, payload)
@@ -209,12 +234,12 @@ impl Handler for MutantHandler {
 
 /// Rewrites an append so that it continues after `applied`, regardless of the leader's entries up
 /// to there.
-fn splice(payload: Bytes, applied: LogId) -> Bytes {
-    let mut request = decode_append(payload).unwrap();
+fn splice_append(payload: Bytes, applied: LogId) -> Bytes {
+    let mut request = decode_append_request(payload).unwrap();
     request.leader_commit.take_if(|id| id.index <= applied.index);
     if request.prev_log_id.is_none_or(|id| id.index <= applied.index) {
         request.entries.retain(|entry| entry.log_id.index > applied.index);
         request.prev_log_id = request.entries.first().map(|_| applied);
     }
-    encode_append(&request)
+    encode_append_request(&request)
 }

@@ -2,34 +2,34 @@
 //! `BLOCKRAFT_SIM_FIRST` on; `BLOCKRAFT_SIM_SEED=N` replays one and prints its trace.
 
 use super::{
-    faults::{FAULTS, schedule},
-    run,
+    faults::{FAULTS, run_fault_schedule},
+    run_simulation,
 };
 use std::collections::BTreeMap;
 
-const FIXED_COUNT: u64 = 50;
+const DEFAULT_SEED_COUNT: u64 = 50;
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
 #[test]
 fn every_invariant_holds_in_the_raft_simulator() {
-    if let Some(seed) = number("BLOCKRAFT_SIM_SEED") {
-        let outcome = run(seed, || schedule(None));
+    if let Some(seed) = env_number("BLOCKRAFT_SIM_SEED") {
+        let outcome = run_simulation(seed, || run_fault_schedule(None));
         eprintln!("{}", outcome.trace.join("\n"));
         return assert_eq!(outcome.violation, None);
     }
-    let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
-    let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(FIXED_COUNT);
+    let first = env_number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
+    let count = env_number("BLOCKRAFT_SIM_SEEDS").unwrap_or(DEFAULT_SEED_COUNT);
     let mut totals = BTreeMap::<_, u64>::new();
     for seed in first..first + count {
-        let outcome = run(seed, || schedule(None));
+        let outcome = run_simulation(seed, || run_fault_schedule(None));
         if let Some((invariant, problem)) = outcome.violation {
             eprintln!("seed {seed} violates {invariant}: {problem}");
         }
-        for (kind, events) in outcome.counts {
+        for (kind, events) in outcome.event_counts {
             *totals.entry(kind).or_default() += events;
         }
     }
@@ -64,6 +64,9 @@ fn every_invariant_holds_in_the_raft_simulator() {
 #[test]
 fn raft_simulation_is_deterministic_per_seed() {
     for seed in 0..5 {
-        assert_eq!(run(seed, || schedule(None)), run(seed, || schedule(None)));
+        assert_eq!(
+            run_simulation(seed, || run_fault_schedule(None)),
+            run_simulation(seed, || run_fault_schedule(None))
+        );
     }
 }

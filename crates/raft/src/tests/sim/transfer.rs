@@ -2,86 +2,106 @@
 //! `node` crate pulls the state.
 
 use super::{
-    application::{Ledger, Pull, State},
-    history::{self, Item},
+    application::{SimAppliedState, SimStateMachine, StatePullRequest},
+    history::{self, SimAppliedEntry},
     rng,
 };
 use crate::{
-    PulledState, StateTransfer, Transport,
-    codec::{decode, encode},
-    pull,
+    PeerTransport, PulledState, StateTransferHandle,
+    codec::{decode_postcard, encode_postcard},
+    pull_state_from,
     runtime::{sleep, timeout},
 };
 use blockraft_primitives::{AppliedPosition, LogPosition, NodeId, node_number};
 use serde::de::DeserializeOwned;
 use std::{cell::Cell, sync::Arc, time::Duration};
 
-const RENEWAL_PAUSE: Duration = Duration::from_millis(300);
+const HOLD_RENEWAL_INTERVAL: Duration = Duration::from_millis(300);
 
 thread_local! {
     static CHECK_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 /// Sets how long the verification of pulled state takes. The log may be compacted meanwhile.
-pub(super) fn set_check_time(time: Duration) {
+pub(super) fn set_verification_time(time: Duration) {
     CHECK_TIME.set(time);
 }
 
-pub(super) struct Receiver {
-    pub(super) transfer: StateTransfer,
-    pub(super) transport: Transport,
-    pub(super) ledger: Arc<Ledger>,
+pub(super) struct SimStateReceiver {
+    pub(super) transfer: StateTransferHandle,
+    pub(super) transport: PeerTransport,
+    pub(super) state_machine: Arc<SimStateMachine>,
 }
 
-impl Receiver {
+impl SimStateReceiver {
     pub(super) async fn run(self) {
         loop {
-            self.transfer.needed().await;
-            if self.attempt(rng::pick(&self.transfer.donors())).await.is_none() {
+            self.transfer.wait_until_needed().await;
+            if self.try_transfer_from(rng::pick(&self.transfer.donors())).await.is_none() {
                 sleep(rng::millis(10..=100)).await;
             }
-            self.ledger.set_donor(None);
+            self.state_machine.set_donor(None);
         }
     }
 
-    async fn attempt(&self, donor: NodeId) -> Option<()> {
-        let applied: AppliedPosition = self.ask(donor, Pull::Position).await?;
-        let position = applied.position.filter(|at| self.transfer.is_of_use(*at))?;
-        let kind = if self.ledger.downloaded() > 0 { "transfer resumed" } else { "transfer begun" };
-        history::event(kind, format_args!("up to {} from n{}", position.index, node_number(donor)));
-        self.ledger.set_donor(Some(node_number(donor)));
+    async fn try_transfer_from(&self, donor: NodeId) -> Option<()> {
+        let applied: AppliedPosition = self.request(donor, StatePullRequest::Position).await?;
+        let position = applied.position.filter(|at| self.transfer.is_position_usable(*at))?;
+        let kind = if self.state_machine.downloaded_len() > 0 {
+            "transfer resumed"
+        } else {
+            "transfer begun"
+        };
+        history::record_event(
+            kind,
+            format_args!("up to {} from n{}", position.index, node_number(donor)),
+        );
+        self.state_machine.set_donor(Some(node_number(donor)));
         tokio::select! {
             biased;
-            never = self.renew(position) => never,
+            never = self.renew_log_hold(position) => never,
             done = self.fetch(donor, applied, position.index as usize + 1) => done,
         }
     }
 
-    async fn renew(&self, position: LogPosition) -> Option<()> {
+    async fn renew_log_hold(&self, position: LogPosition) -> Option<()> {
         loop {
-            let _ = timeout(RENEWAL_PAUSE, self.transfer.hold(position)).await;
-            sleep(RENEWAL_PAUSE).await;
+            let _ = timeout(HOLD_RENEWAL_INTERVAL, self.transfer.renew_log_hold(position)).await;
+            sleep(HOLD_RENEWAL_INTERVAL).await;
         }
     }
 
     async fn fetch(&self, donor: NodeId, applied: AppliedPosition, len: usize) -> Option<()> {
-        while self.ledger.downloaded() < len {
-            let range: Vec<Item> = self.ask(donor, Pull::Items(self.ledger.downloaded())).await?;
-            self.ledger.download(range);
+        while self.state_machine.downloaded_len() < len {
+            let range: Vec<SimAppliedEntry> = self
+                .request(donor, StatePullRequest::Items(self.state_machine.downloaded_len()))
+                .await?;
+            self.state_machine.append_downloaded(range);
         }
         sleep(CHECK_TIME.get()).await;
-        let state = State { applied: applied.clone(), items: self.ledger.download_prefix(len) };
-        let ledger = Arc::clone(&self.ledger);
+        let state = SimAppliedState {
+            applied: applied.clone(),
+            items: self.state_machine.downloaded_prefix(len),
+        };
+        let ledger = Arc::clone(&self.state_machine);
         let install = Box::new(move || {
             ledger.install(state);
             Ok(())
         });
-        self.transfer.deliver(PulledState { applied, install }).await.then_some(())
+        self.transfer.deliver_pulled_state(PulledState { applied, install }).await.then_some(())
     }
 
-    async fn ask<T: DeserializeOwned>(&self, donor: NodeId, request: Pull) -> Option<T> {
-        let response =
-            pull(&self.transport, donor, encode(&request).into(), Duration::from_secs(1));
-        Some(decode(&response.await.ok()?).unwrap())
+    async fn request<T: DeserializeOwned>(
+        &self,
+        donor: NodeId,
+        request: StatePullRequest,
+    ) -> Option<T> {
+        let response = pull_state_from(
+            &self.transport,
+            donor,
+            encode_postcard(&request).into(),
+            Duration::from_secs(1),
+        );
+        Some(decode_postcard(&response.await.ok()?).unwrap())
     }
 }

@@ -5,46 +5,48 @@
 //! That equals a new build if they would come last in it, if they fit, and if repeating the block's
 //! system calls changes nothing. Otherwise the block is rebuilt.
 
-use super::Pending;
-use crate::context::api::Api;
+use super::PendingBlock;
+use crate::context::api::RpcApi;
 use alloy_consensus::{Header, Transaction as _};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_evm::block::calc::base_block_reward;
 use alloy_hardforks::EthereumHardforks;
-use blockraft_execution::{BlockAttributes, BuildInput, BuiltBlock, request_contracts};
+use blockraft_execution::{
+    BlockAttributes, BlockBuildInput, BuiltBlock, request_contract_addresses,
+};
 use blockraft_primitives::{
-    AdmissionId, ChainSpec, Development, DiffIndex, Settings, Transaction,
+    AdmissionId, ChainSpec, DevelopmentChainState, ReplicatedSettings, StateDiffIndex, Transaction,
     limits::BLOCK_TX_COUNT_MAX,
 };
-use blockraft_txpool::{Pool, Priority};
+use blockraft_txpool::{BlockCandidateOrder, TransactionPool};
 use std::sync::Arc;
 
 /// The maximum number of times that a pending block is extended before it is rebuilt. Each adds a
 /// layer that every read searches.
-const LAYER_COUNT_MAX: usize = 128;
+const EXTENSION_LAYER_COUNT_MAX: usize = 128;
 /// The maximum size of the transactions in an extended block, safely below the limit of EIP-7934.
-const TX_BYTES_MAX: usize = 7 * 1024 * 1024;
+const EXTENDED_BLOCK_TX_BYTES_MAX: usize = 7 * 1024 * 1024;
 /// The maximum gas that the pool assumes for a transaction when it offers candidates.
-const CANDIDATE_GAS: u64 = 21_000;
+const CANDIDATE_GAS_MAX: u64 = 21_000;
 
 /// The rules and the pool that a pending state was computed from.
 #[derive(Debug)]
-pub(super) struct Basis {
-    settings: Arc<Settings>,
-    development: Arc<Development>,
+pub(super) struct PendingBlockInputs {
+    settings: Arc<ReplicatedSettings>,
+    development: Arc<DevelopmentChainState>,
     unwind_count: usize,
-    next_id: AdmissionId,
+    next_admission_id: AdmissionId,
     /// The numbers of executable and of queued transactions.
-    counts: (usize, usize),
+    pool_counts: (usize, usize),
 }
 
 /// The totals of a pending block that decide whether further transactions can be appended.
 #[derive(Debug)]
-pub(super) struct Extension {
-    basis: Basis,
+pub(super) struct ExtendableBlock {
+    inputs: PendingBlockInputs,
     attributes: BlockAttributes,
     /// The changes on top of the head's state.
-    changes: Arc<DiffIndex>,
+    changes: Arc<StateDiffIndex>,
     layer_count: usize,
     tx_count: usize,
     tx_bytes: usize,
@@ -52,51 +54,52 @@ pub(super) struct Extension {
     /// The lowest priority of any candidate so far.
     priority_min: u128,
     /// Whether every candidate so far was included.
-    is_complete: bool,
+    includes_all_candidates: bool,
     /// Whether the time limit has closed the block.
     has_timed_out: bool,
 }
 
-impl Basis {
+impl PendingBlockInputs {
     /// Returns the fee by which the pool orders a transaction. Equal ones are ordered by age.
     fn priority(&self, header: &Header, tx: &Transaction) -> u128 {
-        match Priority::of(self.settings.spec(), &self.development.controls) {
-            Priority::Age | Priority::Readiness => 0,
-            Priority::Tip => {
+        match BlockCandidateOrder::for_chain(self.settings.spec(), &self.development.controls) {
+            BlockCandidateOrder::Age | BlockCandidateOrder::FirstExecutable => 0,
+            BlockCandidateOrder::Tip => {
                 tx.effective_tip_per_gas(header.base_fee_per_gas.unwrap_or(0)).unwrap_or(0)
             }
-            Priority::FeeCap => tx.max_fee_per_gas(),
+            BlockCandidateOrder::FeeCap => tx.max_fee_per_gas(),
         }
     }
 
     /// Returns the transactions that were admitted since `earlier`; `None` if anything else has
     /// changed.
-    fn arrivals_since(&self, earlier: &Self, pool: &Pool) -> Option<Vec<Transaction>> {
-        let count = self.next_id.0.checked_sub(earlier.next_id.0)? as usize;
+    fn admitted_since(&self, earlier: &Self, pool: &TransactionPool) -> Option<Vec<Transaction>> {
+        let count = self.next_admission_id.0.checked_sub(earlier.next_admission_id.0)? as usize;
         // A replacement, an eviction or a closed nonce gap gives other counts.
         let has_only_grown = Arc::ptr_eq(&self.settings, &earlier.settings)
             && Arc::ptr_eq(&self.development, &earlier.development)
             && self.unwind_count == earlier.unwind_count
-            && self.counts == (earlier.counts.0 + count, earlier.counts.1);
-        let ids = has_only_grown.then_some(earlier.next_id.0..self.next_id.0)?;
-        ids.map(|id| pool.by_id(AdmissionId(id)).cloned()).collect()
+            && self.pool_counts == (earlier.pool_counts.0 + count, earlier.pool_counts.1);
+        let ids =
+            has_only_grown.then_some(earlier.next_admission_id.0..self.next_admission_id.0)?;
+        ids.map(|id| pool.get_by_id(AdmissionId(id)).cloned()).collect()
     }
 }
 
-impl Extension {
+impl ExtendableBlock {
     /// Describes a block that was just built; `None` if it cannot be extended.
     pub(super) fn new(
-        inputs: Basis,
-        input: &BuildInput<'_>,
+        inputs: PendingBlockInputs,
+        input: &BlockBuildInput<'_>,
         built: &BuiltBlock,
         reached_deadline: bool,
-        changes: Arc<DiffIndex>,
+        changes: Arc<StateDiffIndex>,
     ) -> Option<Self> {
         let priorities = input.candidates.iter().map(|tx| inputs.priority(&built.header, tx));
         let priority_min = priorities.min().unwrap_or(u128::MAX);
-        let is_complete = built.included.len() == input.candidates.len();
-        is_repeatable(input.spec, built).then(|| Self {
-            basis: inputs,
+        let includes_all_candidates = built.included_indices.len() == input.candidates.len();
+        has_idempotent_system_steps(input.spec, built).then(|| Self {
+            inputs,
             attributes: input.attributes.clone(),
             changes,
             layer_count: 0,
@@ -104,21 +107,21 @@ impl Extension {
             tx_bytes: encoded_len(&built.transactions),
             gas_left: built.header.gas_limit.saturating_sub(built.gas_used),
             priority_min,
-            is_complete,
-            has_timed_out: reached_deadline && !is_complete,
+            includes_all_candidates,
+            has_timed_out: reached_deadline && !includes_all_candidates,
         })
     }
 
     /// Adds transactions to the totals, and returns whether they certainly fit.
-    fn reserve(&mut self, header: &Header, admitted: &[Transaction]) -> bool {
+    fn try_reserve(&mut self, header: &Header, admitted: &[Transaction]) -> bool {
         self.layer_count += 1;
         self.tx_count += admitted.len();
         self.tx_bytes += encoded_len(admitted);
-        self.is_complete
-            && self.layer_count <= LAYER_COUNT_MAX
+        self.includes_all_candidates
+            && self.layer_count <= EXTENSION_LAYER_COUNT_MAX
             && self.tx_count <= BLOCK_TX_COUNT_MAX
-            && self.tx_count as u64 * CANDIDATE_GAS <= header.gas_limit
-            && self.tx_bytes <= TX_BYTES_MAX
+            && self.tx_count as u64 * CANDIDATE_GAS_MAX <= header.gas_limit
+            && self.tx_bytes <= EXTENDED_BLOCK_TX_BYTES_MAX
             && !admitted.iter().any(|tx| tx.is_eip4844())
             && admitted
                 .iter()
@@ -127,30 +130,30 @@ impl Extension {
     }
 }
 
-impl Api {
+impl RpcApi {
     /// Returns the current inputs of the pending block. The caller holds the pool's lock.
-    pub(super) fn pending_basis(&self, pool: &Pool) -> Basis {
-        Basis {
+    pub(super) fn pending_block_inputs(&self, pool: &TransactionPool) -> PendingBlockInputs {
+        PendingBlockInputs {
             settings: self.store.settings(),
-            development: self.store.development(),
+            development: self.store.development_state(),
             unwind_count: self.store.unwind_count(),
-            next_id: pool.next_id(),
-            counts: pool.status(),
+            next_admission_id: pool.next_id(),
+            pool_counts: pool.executable_and_queued_counts(),
         }
     }
 
     /// Brings the pending state up to date. Returns `None` if it must be rebuilt; the rebuild then
     /// reports any error.
-    pub(super) fn extend_pending(&self, pending: &mut Pending) -> Option<()> {
+    pub(super) fn extend_pending(&self, pending: &mut PendingBlock) -> Option<()> {
         let mut extension = pending.extension.take()?;
-        let spec = self.spec();
-        let watermark = self.progress();
+        let spec = self.chain_spec();
+        let watermark = self.applied_watermark();
         let header = &pending.block.header;
         let pool = self.pool.read();
         let parent =
             Some(self.store.shared_head()).filter(|head| head.hash() == header.parent_hash)?;
-        let inputs = self.pending_basis(&pool);
-        let admitted = inputs.arrivals_since(&extension.basis, &pool)?;
+        let inputs = self.pending_block_inputs(&pool);
+        let admitted = inputs.admitted_since(&extension.inputs, &pool)?;
         drop(pool);
         for tx in &admitted {
             extension.priority_min =
@@ -160,38 +163,43 @@ impl Api {
         let is_full = !spec.is_amsterdam_active_at_timestamp(header.timestamp)
             && admitted.iter().all(|tx| tx.gas_limit() > extension.gas_left);
         if is_full || extension.has_timed_out {
-            extension.is_complete &= admitted.is_empty();
+            extension.includes_all_candidates &= admitted.is_empty();
         } else {
-            extension.reserve(header, &admitted).then_some(())?;
-            let input = BuildInput {
+            extension.try_reserve(header, &admitted).then_some(())?;
+            let input = BlockBuildInput {
                 spec: &spec,
                 parent: &parent,
                 attributes: &extension.attributes,
                 candidates: &admitted,
             };
-            let (built, _) = self.run_pending(&input, pending.view.clone()).ok()?;
-            if built.included.len() < admitted.len() || !is_repeatable(&spec, &built) {
+            let (built, _) = self.execute_pending(&input, pending.view.clone()).ok()?;
+            if built.included_indices.len() < admitted.len()
+                || !has_idempotent_system_steps(&spec, &built)
+            {
                 return None;
             }
             extension.gas_left = extension.gas_left.saturating_sub(built.gas_used);
-            extension.changes = Arc::new(DiffIndex::over(Some(extension.changes), &built.diff));
-            pending.view =
-                self.store.view_with(parent.number, Some(extension.changes.clone())).ok()?;
+            extension.changes =
+                Arc::new(StateDiffIndex::stacked_on(Some(extension.changes), &built.diff));
+            pending.view = self
+                .store
+                .state_view_with_edits(parent.number, Some(extension.changes.clone()))
+                .ok()?;
         }
-        pending.state_progress = watermark;
-        pending.extension = Some(Extension { basis: inputs, ..extension });
+        pending.state_watermark = watermark;
+        pending.extension = Some(ExtendableBlock { inputs, ..extension });
         Some(())
     }
 }
 
 /// Returns whether the steps before and after a block's transactions can run again without effect:
 /// the block pays no reward, installs no contract and dequeues no request.
-fn is_repeatable(spec: &ChainSpec, built: &BuiltBlock) -> bool {
+fn has_idempotent_system_steps(spec: &ChainSpec, built: &BuiltBlock) -> bool {
     let header = &built.header;
-    let reward = spec.fixed_reward(header).or_else(|| base_block_reward(spec, header.number));
-    let request_queues = request_contracts(spec, header.timestamp);
+    let reward = spec.fixed_block_reward(header).or_else(|| base_block_reward(spec, header.number));
+    let request_queues = request_contract_addresses(spec, header.timestamp);
     reward.unwrap_or(0) == 0
-        && !spec.installs_contracts_at(header.number)
+        && !spec.installs_system_contracts_at(header.number)
         && !built.diff.accounts.iter().any(|account| request_queues.contains(&account.address))
 }
 

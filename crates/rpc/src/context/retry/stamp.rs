@@ -4,7 +4,7 @@
 //! probe for as long as it waits for the response, so a slow request succeeds, and an abandoned one
 //! soon becomes unable to write.
 
-use blockraft_api::{Deadline, ProcessTime};
+use blockraft_api::{ProcessClockTime, RequestDeadline};
 use blockraft_primitives::{ClusterVersion, limits::FORWARDER_DEADLINE_MS};
 use blockraft_storage::Store;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -14,17 +14,18 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// The request header with a [`RequestStamp`].
-pub(crate) const STAMP: HeaderName = HeaderName::from_static("x-blockraft-stamp");
+pub(crate) const STAMP_HEADER: HeaderName = HeaderName::from_static("x-blockraft-stamp");
 /// The header of a probe with a [`DeadlineExtension`].
-pub(crate) const EXTENSION: HeaderName = HeaderName::from_static("x-blockraft-extension");
+pub(crate) const DEADLINE_EXTENSION_HEADER: HeaderName =
+    HeaderName::from_static("x-blockraft-extension");
 /// The header of `/readyz` with a [`ClockReport`].
-pub(crate) const CLOCK: HeaderName = HeaderName::from_static("x-blockraft-clock");
+pub(crate) const CLOCK_HEADER: HeaderName = HeaderName::from_static("x-blockraft-clock");
 
 /// How long a request that arrives after its deadline, such as a large one, waits for the next
 /// probe to extend it.
-const EXTENSION_WAIT: Duration = Duration::from_millis(500);
+const DEADLINE_EXTENSION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between checks of whether an expired deadline has been extended.
-const EXTENSION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 tokio::task_local! {
     static REQUEST: RunningRequest;
@@ -32,7 +33,7 @@ tokio::task_local! {
 
 /// Identifies one attempt of a client's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RequestId {
+pub(crate) struct ForwardedRequestId {
     /// A random number that identifies one run of a forwarder.
     pub(crate) forwarder: u64,
     /// The request's number within that run.
@@ -47,9 +48,9 @@ pub(crate) struct RequestId {
 /// The id and deadline that a forwarder attaches to a request.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct RequestStamp {
-    pub(crate) id: RequestId,
+    pub(crate) id: ForwardedRequestId,
     /// The deadline on the member's clock; `None` if the request may be repeated.
-    pub(crate) deadline: Option<ProcessTime>,
+    pub(crate) deadline: Option<ProcessClockTime>,
 }
 
 /// A message that extends the deadlines of the requests for which a forwarder still waits.
@@ -57,34 +58,34 @@ pub(crate) struct RequestStamp {
 pub(crate) struct DeadlineExtension {
     pub(crate) forwarder: u64,
     pub(crate) sequences: Vec<u64>,
-    pub(crate) until: ProcessTime,
+    pub(crate) until: ProcessClockTime,
 }
 
 /// A member's clock, from which a forwarder computes deadlines.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct ClockReport {
-    pub(crate) now: ProcessTime,
+    pub(crate) now: ProcessClockTime,
     /// Whether every member that can become the leader checks deadlines.
     pub(crate) are_deadlines_enforced: bool,
 }
 
 #[derive(Clone, Copy)]
 struct RunningRequest {
-    id: RequestId,
+    id: ForwardedRequestId,
     has_enforced_deadline: bool,
 }
 
 /// The deadlines of a port's running requests, by forwarder and sequence number.
 #[derive(Debug, Default)]
-pub(crate) struct Deadlines(Mutex<BTreeMap<(u64, u64), Deadline>>);
+pub(crate) struct RequestDeadlines(Mutex<BTreeMap<(u64, u64), RequestDeadline>>);
 
-/// Removes a deadline from [`Deadlines`] when it is dropped.
-struct Registration<'a> {
-    deadlines: &'a Deadlines,
+/// Removes a deadline from [`RequestDeadlines`] when it is dropped.
+struct DeadlineRegistration<'a> {
+    deadlines: &'a RequestDeadlines,
     key: (u64, u64),
 }
 
-impl Deadlines {
+impl RequestDeadlines {
     /// Runs the calls of a stamped request, which must not leave this task. Returns `None`, and
     /// runs nothing, if its deadline has passed.
     pub(crate) async fn run<T>(
@@ -96,15 +97,18 @@ impl Deadlines {
         let RequestStamp { id, deadline } = stamp;
         let has_enforced_deadline = deadline.is_some() && are_deadlines_enforced(store);
         let calls = REQUEST.scope(RunningRequest { id, has_enforced_deadline }, calls);
-        let Some(deadline) = deadline.map(Deadline::at) else { return Some(calls.await) };
-        let registration = Registration { deadlines: self, key: (id.forwarder, id.sequence) };
+        let Some(deadline) = deadline.map(RequestDeadline::expiring_at) else {
+            return Some(calls.await);
+        };
+        let registration =
+            DeadlineRegistration { deadlines: self, key: (id.forwarder, id.sequence) };
         self.0.lock().insert(registration.key, deadline.clone());
         let arrived_at = Instant::now();
         while deadline.is_expired() {
-            if arrived_at.elapsed() > EXTENSION_WAIT {
+            if arrived_at.elapsed() > DEADLINE_EXTENSION_TIMEOUT {
                 return None;
             }
-            sleep(EXTENSION_CHECK_INTERVAL).await;
+            sleep(DEADLINE_CHECK_INTERVAL).await;
         }
         Some(deadline.scope(calls).await)
     }
@@ -113,26 +117,26 @@ impl Deadlines {
         let deadlines = self.0.lock();
         for sequence in &extension.sequences {
             if let Some(deadline) = deadlines.get(&(extension.forwarder, *sequence)) {
-                deadline.extend(extension.until);
+                deadline.extend_to(extension.until);
             }
         }
     }
 }
 
-impl Drop for Registration<'_> {
+impl Drop for DeadlineRegistration<'_> {
     fn drop(&mut self) {
         self.deadlines.0.lock().remove(&self.key);
     }
 }
 
 /// Returns the id of the running request, if it came through the cluster address.
-pub(crate) fn request_id() -> Option<RequestId> {
+pub(crate) fn forwarded_request_id() -> Option<ForwardedRequestId> {
     REQUEST.try_with(|request| request.id).ok()
 }
 
 /// Returns whether every member that can become the leader checks deadlines.
 pub(crate) fn are_deadlines_enforced(store: &Store) -> bool {
-    store.settings().version() >= ClusterVersion::V5
+    store.settings().cluster_version() >= ClusterVersion::V5
 }
 
 /// Returns the advice for a request that must not run twice and whose outcome is unknown.
@@ -150,19 +154,22 @@ pub(crate) fn unknown_outcome_advice(has_enforced_deadline: bool) -> String {
 }
 
 /// Returns the [`unknown_outcome_advice`] for the running request.
-pub(crate) fn current_advice() -> String {
+pub(crate) fn current_unknown_outcome_advice() -> String {
     unknown_outcome_advice(
         REQUEST.try_with(|request| request.has_enforced_deadline).unwrap_or(false),
     )
 }
 
 /// Encodes a stamp, deadline extension or clock report as a JSON header value.
-pub(crate) fn to_header(value: &impl Serialize) -> HeaderValue {
+pub(crate) fn to_json_header(value: &impl Serialize) -> HeaderValue {
     let json = serde_json::to_string(value).expect("plain fields serialise");
     HeaderValue::try_from(json).expect("JSON without text is printable ASCII")
 }
 
 /// Decodes the JSON value of a header; `None` if it is missing or malformed.
-pub(crate) fn from_header<T: DeserializeOwned>(headers: &HeaderMap, name: HeaderName) -> Option<T> {
+pub(crate) fn from_json_header<T: DeserializeOwned>(
+    headers: &HeaderMap,
+    name: HeaderName,
+) -> Option<T> {
     serde_json::from_slice(headers.get(name)?.as_bytes()).ok()
 }

@@ -8,12 +8,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A semaphore that counts its waiters, and grants permits in the order of the requests.
 #[derive(Debug)]
-pub(super) struct Permits {
+pub(super) struct TrackedSemaphore {
     semaphore: Arc<Semaphore>,
     waiting_count: AtomicUsize,
 }
 
-impl Permits {
+impl TrackedSemaphore {
     pub(super) fn new(count: usize) -> Self {
         Self { semaphore: Arc::new(Semaphore::new(count.max(1))), waiting_count: 0.into() }
     }
@@ -38,7 +38,7 @@ impl Permits {
         self.waiting_count.load(Relaxed) > 0
     }
 
-    pub(super) fn free_count(&self) -> usize {
+    pub(super) fn available_permits(&self) -> usize {
         self.semaphore.available_permits()
     }
 }

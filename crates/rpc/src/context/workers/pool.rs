@@ -1,8 +1,8 @@
 //! A bounded pool of threads, whose jobs are time-sliced and can be cancelled.
 
-use super::permits::Permits;
-use crate::error::{RpcError, RpcResult, UNAVAILABLE};
-use blockraft_primitives::limits::{RPC_STARTED_COUNT_MAX, RPC_THREAD_WAIT_MS};
+use super::permits::TrackedSemaphore;
+use crate::error::{RpcError, RpcResult, UNAVAILABLE_CODE};
+use blockraft_primitives::limits::{RPC_CONCURRENT_CALL_COUNT_MAX, RPC_WORKER_QUEUE_TIMEOUT_MS};
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     any::Any,
@@ -25,17 +25,17 @@ pub(super) const TIME_SLICE: Duration = Duration::from_millis(25);
 
 /// Runs jobs on blocking threads, and limits how many run at the same time.
 #[derive(Debug)]
-pub(super) struct Pool {
+pub(super) struct WorkerPool {
     runtime: Handle,
     /// One permit for each job that may run at the same time.
-    pub(super) threads: Permits,
+    pub(super) thread_permits: TrackedSemaphore,
     /// Limits the jobs that are started but unfinished, including cancelled ones. Each keeps its
     /// memory and one of the runtime's blocking threads; if those ran out, queued jobs would hold
     /// the permits that the others need to finish.
-    pub(super) may_start: Permits,
+    pub(super) start_permits: TrackedSemaphore,
     /// Admits one job that has yielded to the queue for a thread, so that a new job waits behind at
     /// most one of them.
-    may_resume: Semaphore,
+    resume_permit: Semaphore,
 }
 
 /// Signals running work to stop, or to yield its thread.
@@ -45,18 +45,18 @@ pub(crate) struct CancelToken(Option<Arc<JobControl>>);
 #[derive(Debug)]
 struct JobControl {
     signal: AtomicU8,
-    /// Ends the job's waits when `signal` becomes [`STOP`].
+    /// Ends the job's waits when `signal` becomes [`SIGNAL_STOP`].
     stopped: CancellationToken,
-    pool: Arc<Pool>,
+    pool: Arc<WorkerPool>,
     /// The job's permit to run; `None` while it waits for its next time slice.
-    thread: Mutex<Option<OwnedSemaphorePermit>>,
+    thread_permit: Mutex<Option<OwnedSemaphorePermit>>,
     clock: Mutex<JobClock>,
 }
 
 /// The running time of a job, counted in time slices.
 #[derive(Debug, Default)]
 struct JobClock {
-    ran: Duration,
+    running_time: Duration,
     /// The running time at which the job fails, and its error, if the job has replaced its default
     /// limit.
     deadline: Option<(Duration, RpcError)>,
@@ -65,22 +65,22 @@ struct JobClock {
 impl JobClock {
     /// Counts a time slice, and fails if the job's time is over.
     fn tick(&mut self, default_ms: u64, default_error: fn() -> RpcError) -> RpcResult<()> {
-        self.ran += TIME_SLICE;
-        if self.deadline.is_none() && self.ran >= Duration::from_millis(default_ms) {
+        self.running_time += TIME_SLICE;
+        if self.deadline.is_none() && self.running_time >= Duration::from_millis(default_ms) {
             return Err(default_error());
         }
         self.deadline
-            .take_if(|(deadline, _)| self.ran >= *deadline)
+            .take_if(|(deadline, _)| self.running_time >= *deadline)
             .map_or(Ok(()), |(_, error)| Err(error))
     }
 }
 
 /// The job may continue.
-const CONTINUE: u8 = 0;
+const SIGNAL_CONTINUE: u8 = 0;
 /// The job must yield its thread, because other jobs are waiting.
-const YIELD: u8 = 1;
+const SIGNAL_YIELD: u8 = 1;
 /// The job must stop, because it has timed out or its client has disconnected.
-const STOP: u8 = 2;
+const SIGNAL_STOP: u8 = 2;
 
 impl CancelToken {
     /// The token of work that runs on the caller's thread, which nothing interrupts.
@@ -88,7 +88,7 @@ impl CancelToken {
 
     /// Returns how long the job has run, without the time that it has waited for a thread.
     pub(crate) fn running_time(&self) -> Duration {
-        self.0.as_ref().map_or(Duration::ZERO, |job| job.clock.lock().ran)
+        self.0.as_ref().map_or(Duration::ZERO, |job| job.clock.lock().running_time)
     }
 
     /// Returns a running time that is at least `duration` ahead, even if the current time slice is
@@ -107,13 +107,13 @@ impl CancelToken {
 
     /// Returns whether the work must stop. If other jobs wait, it first yields its thread and
     /// blocks until its next time slice.
-    pub(crate) fn is_set(&self) -> bool {
+    pub(crate) fn should_stop(&self) -> bool {
         let Some(job) = &self.0 else { return false };
         match job.signal.load(Relaxed) {
-            CONTINUE => false,
-            YIELD => {
-                job.without_thread(|| ());
-                job.signal.load(Relaxed) == STOP
+            SIGNAL_CONTINUE => false,
+            SIGNAL_YIELD => {
+                job.yield_during(|| ());
+                job.signal.load(Relaxed) == SIGNAL_STOP
             }
             _ => true,
         }
@@ -122,7 +122,7 @@ impl CancelToken {
     /// Lets waiting jobs go first, before a long step that cannot yield.
     pub(crate) fn yield_now(&self) {
         if self.0.as_ref().is_some_and(|job| job.pool.is_contended()) {
-            self.without_thread(|| ());
+            self.yield_during(|| ());
         }
     }
 
@@ -136,7 +136,7 @@ impl CancelToken {
                 return guard;
             }
         };
-        mutex.try_lock().or_else(|| self.without_thread(wait)).ok_or_else(read_timeout_error)
+        mutex.try_lock().or_else(|| self.yield_during(wait)).ok_or_else(read_timeout_error)
     }
 
     /// Blocks until `future` completes, while other jobs may use this job's thread permit. Fails if
@@ -144,13 +144,13 @@ impl CancelToken {
     pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> RpcResult<T> {
         let stopped = self.0.as_ref().map(|job| job.stopped.clone()).unwrap_or_default();
         let wait = || futures::executor::block_on(stopped.run_until_cancelled(future));
-        self.without_thread(wait).ok_or_else(read_timeout_error)
+        self.yield_during(wait).ok_or_else(read_timeout_error)
     }
 
     /// Runs a blocking wait, during which other jobs may use this job's thread permit.
-    fn without_thread<T>(&self, wait: impl FnOnce() -> T) -> T {
+    fn yield_during<T>(&self, wait: impl FnOnce() -> T) -> T {
         match &self.0 {
-            Some(job) => job.without_thread(wait),
+            Some(job) => job.yield_during(wait),
             None => wait(),
         }
     }
@@ -159,39 +159,40 @@ impl CancelToken {
 impl JobControl {
     /// Yields to other jobs, and returns when `wait` has ended and this job has a thread permit
     /// again.
-    fn without_thread<T>(&self, wait: impl FnOnce() -> T) -> T {
-        drop(self.thread.lock().take());
+    fn yield_during<T>(&self, wait: impl FnOnce() -> T) -> T {
+        drop(self.thread_permit.lock().take());
         let result = wait();
-        let thread = self.pool.runtime.block_on(self.pool.resume());
-        *self.thread.lock() = Some(thread);
-        let _stopped = self.signal.compare_exchange(YIELD, CONTINUE, Relaxed, Relaxed);
+        let thread = self.pool.runtime.block_on(self.pool.wait_for_time_slice());
+        *self.thread_permit.lock() = Some(thread);
+        let _stopped =
+            self.signal.compare_exchange(SIGNAL_YIELD, SIGNAL_CONTINUE, Relaxed, Relaxed);
         result
     }
 
     fn is_running(&self) -> bool {
-        self.thread.lock().is_some()
+        self.thread_permit.lock().is_some()
     }
 }
 
-impl Pool {
+impl WorkerPool {
     pub(super) fn new(runtime: &Handle, count: usize) -> Arc<Self> {
         Arc::new(Self {
             runtime: runtime.clone(),
-            threads: Permits::new(count),
-            may_start: Permits::new(RPC_STARTED_COUNT_MAX.max(count)),
-            may_resume: Semaphore::new(1),
+            thread_permits: TrackedSemaphore::new(count),
+            start_permits: TrackedSemaphore::new(RPC_CONCURRENT_CALL_COUNT_MAX.max(count)),
+            resume_permit: Semaphore::new(1),
         })
     }
 
     /// Waits for the next time slice of a job that has yielded.
-    async fn resume(&self) -> OwnedSemaphorePermit {
-        let _first = self.may_resume.acquire().await;
-        self.threads.acquire().await
+    async fn wait_for_time_slice(&self) -> OwnedSemaphorePermit {
+        let _first = self.resume_permit.acquire().await;
+        self.thread_permits.acquire().await
     }
 
     /// Returns whether a job waits for a thread.
     fn is_contended(&self) -> bool {
-        self.threads.is_contended()
+        self.thread_permits.is_contended()
     }
 
     /// Runs `work` for at most `timeout_ms`. Time spent waiting for a thread does not count, but
@@ -199,10 +200,10 @@ impl Pool {
     pub(super) async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         timeout_ms: u64,
-        work: Work<T>,
+        work: BoxedJob<T>,
         timeout_error: fn() -> RpcError,
     ) -> RpcResult<T> {
-        let work: Work<Box<dyn Any + Send>> = Box::new(|cancel| Ok(Box::new(work(cancel)?)));
+        let work: BoxedJob<Box<dyn Any + Send>> = Box::new(|cancel| Ok(Box::new(work(cancel)?)));
         let result = self.run_erased(timeout_ms, work, timeout_error).await?;
         Ok(*result.downcast().expect("the work returns a T"))
     }
@@ -212,26 +213,26 @@ impl Pool {
     async fn run_erased(
         self: &Arc<Self>,
         timeout_ms: u64,
-        work: Work<Box<dyn Any + Send>>,
+        work: BoxedJob<Box<dyn Any + Send>>,
         timeout_error: fn() -> RpcError,
     ) -> RpcResult<Box<dyn Any + Send>> {
-        let queue_timeout = Duration::from_millis(RPC_THREAD_WAIT_MS);
+        let queue_timeout = Duration::from_millis(RPC_WORKER_QUEUE_TIMEOUT_MS);
         let acquire_permits =
-            async { (self.may_start.acquire().await, self.threads.acquire().await) };
+            async { (self.start_permits.acquire().await, self.thread_permits.acquire().await) };
         let (start_permit, thread_permit) =
             timeout(queue_timeout, acquire_permits).await.map_err(|_| read_timeout_error())?;
         let job = Arc::new(JobControl {
-            signal: AtomicU8::new(CONTINUE),
+            signal: AtomicU8::new(SIGNAL_CONTINUE),
             stopped: CancellationToken::new(),
             pool: self.clone(),
-            thread: Mutex::new(Some(thread_permit)),
+            thread_permit: Mutex::new(Some(thread_permit)),
             clock: Mutex::default(),
         });
-        let _guard = CancelGuard(job.clone());
+        let _guard = CancelOnDropGuard(job.clone());
         let current = job.clone();
         // Both permits are released when the work has ended, not when its caller stops waiting.
         let mut task = self.runtime.spawn_blocking(move || {
-            let _permits = (start_permit, ThreadGuard(&job));
+            let _permits = (start_permit, ThreadPermitGuard(&job));
             work(&CancelToken(Some(job.clone())))
         });
         let mut waited = Duration::ZERO;
@@ -249,32 +250,32 @@ impl Pool {
             }
             current.clock.lock().tick(timeout_ms, timeout_error)?;
             if self.is_contended() {
-                current.signal.store(YIELD, Relaxed);
+                current.signal.store(SIGNAL_YIELD, Relaxed);
             }
         }
     }
 }
 
 /// Stops the work when the waiting side is dropped.
-struct CancelGuard(Arc<JobControl>);
+struct CancelOnDropGuard(Arc<JobControl>);
 
-impl Drop for CancelGuard {
+impl Drop for CancelOnDropGuard {
     fn drop(&mut self) {
-        self.0.signal.store(STOP, Relaxed);
+        self.0.signal.store(SIGNAL_STOP, Relaxed);
         self.0.stopped.cancel();
     }
 }
 
 /// The closure that a job runs. It is boxed, so that the runtime's code for a task is not compiled
 /// again for each method.
-type Work<T> = Box<dyn FnOnce(&CancelToken) -> RpcResult<T> + Send>;
+type BoxedJob<T> = Box<dyn FnOnce(&CancelToken) -> RpcResult<T> + Send>;
 
 /// Releases a job's thread permit on drop, even if the job panics.
-struct ThreadGuard<'a>(&'a JobControl);
+struct ThreadPermitGuard<'a>(&'a JobControl);
 
-impl Drop for ThreadGuard<'_> {
+impl Drop for ThreadPermitGuard<'_> {
     fn drop(&mut self) {
-        drop(self.0.thread.lock().take());
+        drop(self.0.thread_permit.lock().take());
     }
 }
 
@@ -293,7 +294,7 @@ pub(super) fn panic_error() -> RpcError {
 
 /// Returns geth's error for a request that timed out.
 pub(crate) fn read_timeout_error() -> RpcError {
-    RpcError::new(UNAVAILABLE, "request timed out")
+    RpcError::new(UNAVAILABLE_CODE, "request timed out")
 }
 
 #[cfg(test)]
@@ -303,10 +304,10 @@ mod tests {
 
     #[tokio::test]
     async fn new_job_waits_behind_at_most_one_job_that_has_yielded() {
-        let pool = Pool::new(&Handle::current(), 1);
-        let running = pool.threads.acquire().await;
-        let [mut first, mut second] = [(); 2].map(|()| Box::pin(pool.resume()));
-        let mut new = Box::pin(pool.threads.acquire());
+        let pool = WorkerPool::new(&Handle::current(), 1);
+        let running = pool.thread_permits.acquire().await;
+        let [mut first, mut second] = [(); 2].map(|()| Box::pin(pool.wait_for_time_slice()));
+        let mut new = Box::pin(pool.thread_permits.acquire());
         assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
         assert!(poll!(&mut new).is_pending());
         drop(running);
@@ -322,7 +323,10 @@ mod tests {
             let deadline = Some((TIME_SLICE * slices, RpcError::server("late")));
             let mut clock = JobClock { deadline, ..JobClock::default() };
             let error = (0..99).find_map(|_| clock.tick(100, read_timeout_error).err()).unwrap();
-            assert_eq!((clock.ran, error.parts().1), (TIME_SLICE * slices, "late"));
+            assert_eq!(
+                (clock.running_time, error.code_and_message().1),
+                (TIME_SLICE * slices, "late")
+            );
         }
     }
 }

@@ -2,21 +2,24 @@
 //! transactions of an address, so the older part is available only if the upstream has Otterscan's
 //! methods.
 
-use super::{Fork, Routed, Service, old_number, ranges::decode};
+use super::{
+    ForkRoutingLayer, ForkRoutingResult, InnerRpcService, pre_fork_block_number,
+    ranges::decode_partial_response,
+};
 use crate::{
     error::RpcResult,
-    methods::{declaration::SearchDirection, module::raw_json},
+    methods::{declaration::OtterscanSearchDirection, module::to_raw_json},
 };
 use alloy_primitives::Address;
 use blockraft_api::Quantity;
-use blockraft_upstream::{Base, Call};
+use blockraft_upstream::{ForkBackend, UpstreamCall};
 use serde::{Deserialize, Serialize};
 use serde_json::{json, value::RawValue};
 
 /// One page of an Otterscan address search, with the newest transaction first.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Page {
+struct AddressSearchPage {
     txs: Vec<Box<RawValue>>,
     receipts: Vec<Box<RawValue>>,
     /// Whether no newer transaction exists.
@@ -25,7 +28,7 @@ struct Page {
     last_page: bool,
 }
 
-impl Page {
+impl AddressSearchPage {
     fn followed_by(mut self, older: Self) -> Self {
         self.txs.extend(older.txs);
         self.receipts.extend(older.receipts);
@@ -33,13 +36,13 @@ impl Page {
     }
 }
 
-impl<S: Service> Fork<S> {
+impl<S: InnerRpcService> ForkRoutingLayer<S> {
     pub(super) async fn route_explorer_search(
         &self,
-        base: &Base,
-        direction: SearchDirection,
-        call: Call,
-    ) -> Routed {
+        base: &ForkBackend,
+        direction: OtterscanSearchDirection,
+        call: UpstreamCall,
+    ) -> ForkRoutingResult {
         let Ok((address, Quantity(block), Quantity(size))) =
             <(Address, Quantity, Quantity)>::deserialize(&call.params)
         else {
@@ -47,19 +50,24 @@ impl<S: Service> Fork<S> {
         };
         let fork_block = base.origin().number;
         let search = |block: u64, found: usize| {
-            Call::new(&call.method, json!([address, block, size.saturating_sub(found as u64)]))
+            UpstreamCall::new(
+                &call.method,
+                json!([address, block, size.saturating_sub(found as u64)]),
+            )
         };
-        let is_full = |page: &Page| page.txs.len() as u64 >= size;
-        if direction == SearchDirection::Before {
-            let newer: Page = self.local(search(block, 0)).await?;
+        let is_full = |page: &AddressSearchPage| page.txs.len() as u64 >= size;
+        if direction == OtterscanSearchDirection::Before {
+            let newer: AddressSearchPage = self.call_local(search(block, 0)).await?;
             if !newer.last_page {
-                return raw_json(&newer).map(Some);
+                return to_raw_json(&newer).map(Some);
             }
             let below = if block == 0 { fork_block + 1 } else { block.min(fork_block + 1) };
             // A full page still requests one transaction, to learn whether it is the last page.
             let found = newer.txs.len().min(size.saturating_sub(1) as usize);
-            return raw_json(&match old_page(base, search(below, found)).await? {
-                Some(older) if is_full(&newer) => Page { last_page: older.txs.is_empty(), ..newer },
+            return to_raw_json(&match fetch_upstream_page(base, search(below, found)).await? {
+                Some(older) if is_full(&newer) => {
+                    AddressSearchPage { last_page: older.txs.is_empty(), ..newer }
+                }
                 Some(older) => newer.followed_by(older),
                 None => newer,
             })
@@ -68,14 +76,16 @@ impl<S: Service> Fork<S> {
         if block >= fork_block {
             return Ok(None);
         }
-        let Some(older) = old_page(base, search(block, 0)).await? else { return Ok(None) };
+        let Some(older) = fetch_upstream_page(base, search(block, 0)).await? else {
+            return Ok(None);
+        };
         if !older.first_page {
-            return raw_json(&older).map(Some);
+            return to_raw_json(&older).map(Some);
         }
         let found = older.txs.len().min(size.saturating_sub(1) as usize);
-        let newer: Page = self.local(search(fork_block, found)).await?;
-        raw_json(&if is_full(&older) {
-            Page { first_page: newer.txs.is_empty(), ..older }
+        let newer: AddressSearchPage = self.call_local(search(fork_block, found)).await?;
+        to_raw_json(&if is_full(&older) {
+            AddressSearchPage { first_page: newer.txs.is_empty(), ..older }
         } else {
             newer.followed_by(older)
         })
@@ -85,14 +95,17 @@ impl<S: Service> Fork<S> {
 
 /// Returns the upstream's page without the transactions above the forked block; `None` if it lacks
 /// the method.
-async fn old_page(base: &Base, call: Call) -> RpcResult<Option<Page>> {
-    let mut page: Page = match base.call_cached(call, |_| true).await {
+async fn fetch_upstream_page(
+    base: &ForkBackend,
+    call: UpstreamCall,
+) -> RpcResult<Option<AddressSearchPage>> {
+    let mut page: AddressSearchPage = match base.call_cached(call, |_| true).await {
         Err(error) if error.is_unsupported() => return Ok(None),
-        page => decode(page?.get())?,
+        page => decode_partial_response(page?.get())?,
     };
     let count = page.txs.len();
     for list in [&mut page.txs, &mut page.receipts] {
-        list.retain(|item| old_number(base, item.get(), "blockNumber").is_some());
+        list.retain(|item| pre_fork_block_number(base, item.get(), "blockNumber").is_some());
     }
     page.first_page |= page.txs.len() < count;
     Ok(Some(page))

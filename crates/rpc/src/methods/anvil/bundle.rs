@@ -2,13 +2,13 @@
 //! beneficiary.
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{BlockParam, Declaration, ForkRoute, read_of},
-        eth::evm::Simulation,
-        lists::{ListLimit, Scope, Step},
-        module::{Module, Run},
+        declaration::{BlockParamLocation, ForkRoute, MethodDeclaration, read_with_block_param},
+        eth::evm::CallSimulation,
+        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
+        module::{MethodRegistry, MethodRunMode},
         params::decode_transaction,
     },
 };
@@ -23,7 +23,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// The default time between the state's block and the bundle's.
-const BLOCK_SECONDS: u64 = 12;
+const DEFAULT_BLOCK_TIME_SECONDS: u64 = 12;
 
 /// The parameter of `eth_callBundle`: the transactions, and the header fields in which their block
 /// differs from the state's block.
@@ -41,66 +41,70 @@ struct Bundle {
 }
 
 /// The limit on the transactions of a bundle.
-const TRANSACTION_LIMIT: ListLimit = ListLimit {
-    items: "transactions",
+const BUNDLE_TX_LIMIT: ParamListLimit = ParamListLimit {
+    item_name: "transactions",
     count_max: RPC_SIMULATED_CALL_COUNT_MAX,
-    path: &[Step::Index(0), Step::Field("txs")],
-    scope: Scope::EachList,
+    path: &[JsonPathStep::Index(0), JsonPathStep::Field("txs")],
+    scope: ListLimitScope::EachList,
     error: |_| {
         let text = format!("a bundle has at most {RPC_SIMULATED_CALL_COUNT_MAX} transactions");
         RpcError::invalid_params(text)
     },
 };
 
-pub(super) fn register(module: &mut Module) {
-    let declaration = Declaration {
-        lists: &[TRANSACTION_LIMIT],
-        ..read_of(BlockParam::Field(0, "stateBlockNumber"), ForkRoute::State)
+pub(super) fn register(module: &mut MethodRegistry) {
+    let declaration = MethodDeclaration {
+        list_limits: &[BUNDLE_TX_LIMIT],
+        ..read_with_block_param(BlockParamLocation::Field(0, "stateBlockNumber"), ForkRoute::State)
     };
-    module.add_cancellable(Run::Call, "eth_callBundle", declaration, call_bundle);
+    module.add_cancellable(MethodRunMode::EvmCall, "eth_callBundle", declaration, call_bundle);
 }
 
-fn call_bundle(api: &Api, (bundle,): (Bundle,), cancel: &CancelToken) -> RpcResult<Value> {
+fn call_bundle(api: &RpcApi, (bundle,): (Bundle,), cancel: &CancelToken) -> RpcResult<Value> {
     if bundle.txs.is_empty() {
         return Err(RpcError::invalid_params("bundle missing txs"));
     }
-    let base = api.state(bundle.state_block_number.unwrap_or_default())?;
+    let base = api.state_at(bundle.state_block_number.unwrap_or_default())?;
     let header = bundle.header(&base.header)?;
-    let mut simulation = Simulation::new(api, base.view, &header, cancel);
+    let mut simulation = CallSimulation::new(api, base.view, &header, cancel);
     let mut hash = Keccak256::new();
     let mut results = Vec::new();
-    let mut total = Payment::default();
+    let mut total = CoinbasePayment::default();
     for raw in &bundle.txs {
         let tx = decode_transaction(raw)?;
         let env: TxEnv = tx.as_ref().to_tx_env();
         let before = simulation.account(header.beneficiary)?.balance;
-        let result = simulation.commit(env.clone())?.map_err(|invalid| {
-            RpcError::server(simulation.invalid_text(&invalid, &env)).with_kind(&invalid)
+        let result = simulation.run_and_commit(env.clone())?.map_err(|invalid| {
+            RpcError::server(simulation.invalid_tx_text(&invalid, &env)).with_kind(&invalid)
         })?;
         let tip = tx.effective_tip_per_gas(header.base_fee_per_gas.unwrap_or(0)).unwrap_or(0);
-        let gas = result.tx_gas_used();
+        let gas_used = result.tx_gas_used();
         let received = simulation.account(header.beneficiary)?.balance.saturating_sub(before);
-        let payment = Payment { gas, fees: U256::from(gas) * U256::from(tip), received };
+        let payment = CoinbasePayment {
+            gas_used,
+            priority_fees: U256::from(gas_used) * U256::from(tip),
+            received,
+        };
         let outcome = if result.is_success() { "value" } else { "revert" };
-        results.push(payment.describe(json!({
+        results.push(payment.add_to_result(json!({
             "txHash": tx.tx_hash(),
             "fromAddress": tx.signer(),
             "toAddress": tx.to(),
             "gasPrice": tip.to_string(),
-            "gasUsed": U64::from(gas),
+            "gasUsed": U64::from(gas_used),
             outcome: result.output().cloned().unwrap_or_default(),
         })));
         hash.update(tx.tx_hash());
-        total.gas += gas;
-        total.fees += payment.fees;
+        total.gas_used += gas_used;
+        total.priority_fees += payment.priority_fees;
         total.received = total.received.saturating_add(received);
     }
-    let price = total.received.checked_div(U256::from(total.gas)).unwrap_or_default();
-    Ok(total.describe(json!({
+    let price = total.received.checked_div(U256::from(total.gas_used)).unwrap_or_default();
+    Ok(total.add_to_result(json!({
         "bundleHash": hash.finalize(),
         "bundleGasPrice": price.to_string(),
         "stateBlockNumber": U64::from(base.header.number),
-        "totalGasUsed": U64::from(total.gas),
+        "totalGasUsed": U64::from(total.gas_used),
         "results": results,
     })))
 }
@@ -110,9 +114,10 @@ impl Bundle {
         let number = self.block_number.map(u64::from).filter(|number| *number > 0);
         Ok(Header {
             number: number.ok_or_else(|| RpcError::invalid_params("bundle missing blockNumber"))?,
-            timestamp: self
-                .timestamp
-                .map_or_else(|| base.timestamp.saturating_add(BLOCK_SECONDS), u64::from),
+            timestamp: self.timestamp.map_or_else(
+                || base.timestamp.saturating_add(DEFAULT_BLOCK_TIME_SECONDS),
+                u64::from,
+            ),
             beneficiary: self.coinbase.unwrap_or(base.beneficiary),
             gas_limit: self.gas_limit.map_or(base.gas_limit, u64::from),
             difficulty: self.difficulty.unwrap_or(base.difficulty),
@@ -124,20 +129,21 @@ impl Bundle {
 
 /// The beneficiary's income from transactions, in wei.
 #[derive(Default)]
-struct Payment {
-    gas: u64,
+struct CoinbasePayment {
+    gas_used: u64,
     /// The sum of the priority fees.
-    fees: U256,
+    priority_fees: U256,
     /// The sum of the priority fees and of direct value transfers.
     received: U256,
 }
 
-impl Payment {
+impl CoinbasePayment {
     /// Adds the amounts to a result, as decimal strings.
-    fn describe(&self, mut result: Value) -> Value {
+    fn add_to_result(&self, mut result: Value) -> Value {
         result["coinbaseDiff"] = self.received.to_string().into();
-        result["ethSentToCoinbase"] = self.received.saturating_sub(self.fees).to_string().into();
-        result["gasFees"] = self.fees.to_string().into();
+        result["ethSentToCoinbase"] =
+            self.received.saturating_sub(self.priority_fees).to_string().into();
+        result["gasFees"] = self.priority_fees.to_string().into();
         result
     }
 }

@@ -1,8 +1,11 @@
 //! anvil's codes and texts for each kind of error. Test suites compare them.
 
 use crate::{
-    context::api::Api,
-    error::{ErrorKind, INVALID_PARAMS, RESOURCE_NOT_FOUND, REVERT, RpcError, SERVER},
+    context::api::RpcApi,
+    error::{
+        EXECUTION_REVERTED_CODE, INVALID_PARAMS_CODE, RESOURCE_NOT_FOUND_CODE, RpcError,
+        RpcErrorKind, SERVER_ERROR_CODE,
+    },
 };
 use alloy_consensus::TxType;
 use alloy_hardforks::EthereumHardforks;
@@ -11,87 +14,95 @@ use alloy_sol_types::{Panic, Revert, SolError, SolValue};
 use revm::context::result::HaltReason;
 
 /// The error code for a rejected transaction (EIP-1474).
-pub(super) const REJECTED: i32 = -32003;
+pub(super) const TX_REJECTED_CODE: i32 = -32003;
 
 /// Returns anvil's error for an error kind; `None` where geth's is used.
-pub(super) fn render(api: &Api, kind: &ErrorKind) -> Option<RpcError> {
+pub(super) fn to_anvil_error(api: &RpcApi, kind: &RpcErrorKind) -> Option<RpcError> {
     let (code, text) = match kind {
-        ErrorKind::Other
-        | ErrorKind::NotApplied
-        | ErrorKind::NeedsLargerBlock
-        | ErrorKind::InactiveType(TxType::Legacy) => {
+        RpcErrorKind::Other
+        | RpcErrorKind::CommandNotApplied
+        | RpcErrorKind::EstimateAboveBlockLimit
+        | RpcErrorKind::InactiveTxType(TxType::Legacy) => {
             return None;
         }
-        ErrorKind::Revert(output) => {
+        RpcErrorKind::Revert(output) => {
             let reason = revert_reason(output).map(|reason| format!(": {reason}"));
             let text = format!("execution reverted{}", reason.unwrap_or_default());
-            return Some(RpcError::new(REVERT, text).with_data(output));
+            return Some(RpcError::new(EXECUTION_REVERTED_CODE, text).with_data(output));
         }
-        ErrorKind::Halt(reason) => {
-            return Some(RpcError::internal(format!("EVM error {}", halt_name(reason)?)));
+        RpcErrorKind::Halt(reason) => {
+            return Some(RpcError::internal(format!("EVM error {}", halt_reason_name(reason)?)));
         }
-        ErrorKind::TimestampTooLow(time) => {
+        RpcErrorKind::TimestampTooLow(time) => {
             let text = format!("Timestamp error: {time} is lower than previous block's timestamp");
             return Some(RpcError::invalid_params(text));
         }
-        ErrorKind::InsufficientFunds => (REJECTED, "Insufficient funds for gas * price + value"),
-        ErrorKind::NonceTooLow => (REJECTED, "nonce too low"),
-        ErrorKind::NonceTooHigh => (REJECTED, "Nonce too high"),
-        ErrorKind::NonceOverflow => (REJECTED, "nonce has max value"),
-        ErrorKind::AlreadyKnown => (REJECTED, "transaction already imported"),
-        ErrorKind::ReplacementUnderpriced => (REJECTED, "replacement transaction underpriced"),
-        ErrorKind::FeeCapBelowBaseFee => (REJECTED, "max fee per gas less than block base fee"),
-        ErrorKind::TipAboveFeeCap => {
-            (REJECTED, "max priority fee per gas higher than max fee per gas")
+        RpcErrorKind::InsufficientFunds => {
+            (TX_REJECTED_CODE, "Insufficient funds for gas * price + value")
         }
-        ErrorKind::WrongChainId => (REJECTED, "invalid chain id for signer"),
-        ErrorKind::InitCodeTooLarge => (REJECTED, "max initcode size exceeded"),
-        ErrorKind::CallGasBelowIntrinsic => {
-            (SERVER, "intrinsic gas too high -- CallGasCostMoreThanGasLimit")
+        RpcErrorKind::NonceTooLow => (TX_REJECTED_CODE, "nonce too low"),
+        RpcErrorKind::NonceTooHigh => (TX_REJECTED_CODE, "Nonce too high"),
+        RpcErrorKind::NonceOverflow => (TX_REJECTED_CODE, "nonce has max value"),
+        RpcErrorKind::AlreadyKnown => (TX_REJECTED_CODE, "transaction already imported"),
+        RpcErrorKind::ReplacementUnderpriced => {
+            (TX_REJECTED_CODE, "replacement transaction underpriced")
         }
-        ErrorKind::CallGasBelowFloor => {
-            (SERVER, "intrinsic gas too high -- GasFloorMoreThanGasLimit")
+        RpcErrorKind::FeeCapBelowBaseFee => {
+            (TX_REJECTED_CODE, "max fee per gas less than block base fee")
         }
-        ErrorKind::TxGasBelowIntrinsic => (SERVER, "intrinsic gas too low"),
+        RpcErrorKind::TipAboveFeeCap => {
+            (TX_REJECTED_CODE, "max priority fee per gas higher than max fee per gas")
+        }
+        RpcErrorKind::WrongChainId => (TX_REJECTED_CODE, "invalid chain id for signer"),
+        RpcErrorKind::InitCodeTooLarge => (TX_REJECTED_CODE, "max initcode size exceeded"),
+        RpcErrorKind::CallGasBelowIntrinsic => {
+            (SERVER_ERROR_CODE, "intrinsic gas too high -- CallGasCostMoreThanGasLimit")
+        }
+        RpcErrorKind::CallGasBelowFloor => {
+            (SERVER_ERROR_CODE, "intrinsic gas too high -- GasFloorMoreThanGasLimit")
+        }
+        RpcErrorKind::TxGasBelowIntrinsic => (SERVER_ERROR_CODE, "intrinsic gas too low"),
         // State gas makes ordinary deployments larger than anvil's default block.
-        ErrorKind::GasAboveBlockLimit
-            if api.spec().is_amsterdam_active_at_timestamp(api.store.head().timestamp) =>
+        RpcErrorKind::GasAboveBlockLimit
+            if api.chain_spec().is_amsterdam_active_at_timestamp(api.store.head().timestamp) =>
         {
             (
-                SERVER,
+                SERVER_ERROR_CODE,
                 "intrinsic gas too high -- tx.gas_limit > env.block.gas_limit; raise --gas-limit",
             )
         }
-        ErrorKind::GasAboveBlockLimit => {
-            (SERVER, "intrinsic gas too high -- tx.gas_limit > env.block.gas_limit")
+        RpcErrorKind::GasAboveBlockLimit => {
+            (SERVER_ERROR_CODE, "intrinsic gas too high -- tx.gas_limit > env.block.gas_limit")
         }
-        ErrorKind::GasAboveTxCap => {
-            (SERVER, "intrinsic gas too high -- tx.gas_limit > env.cfg.tx_gas_limit_cap")
+        RpcErrorKind::GasAboveTxCap => {
+            (SERVER_ERROR_CODE, "intrinsic gas too high -- tx.gas_limit > env.cfg.tx_gas_limit_cap")
         }
-        ErrorKind::InactiveType(TxType::Eip2930) => (
-            INVALID_PARAMS,
+        RpcErrorKind::InactiveTxType(TxType::Eip2930) => (
+            INVALID_PARAMS_CODE,
             "Access list received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork berlin' or later.",
         ),
-        ErrorKind::InactiveType(TxType::Eip1559) => (
-            INVALID_PARAMS,
+        RpcErrorKind::InactiveTxType(TxType::Eip1559) => (
+            INVALID_PARAMS_CODE,
             "EIP-1559 style fee params (maxFeePerGas or maxPriorityFeePerGas) received but they are not supported by the current hardfork.\n\nYou can use them by running anvil with '--hardfork london' or later.",
         ),
-        ErrorKind::InactiveType(TxType::Eip4844) => (
-            INVALID_PARAMS,
+        RpcErrorKind::InactiveTxType(TxType::Eip4844) => (
+            INVALID_PARAMS_CODE,
             "EIP-4844 fields received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork cancun' or later.",
         ),
-        ErrorKind::InactiveType(TxType::Eip7702) => (
-            INVALID_PARAMS,
+        RpcErrorKind::InactiveTxType(TxType::Eip7702) => (
+            INVALID_PARAMS_CODE,
             "EIP-7702 fields received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork prague' or later.",
         ),
-        ErrorKind::UnknownSigner => (INVALID_PARAMS, "No Signer available"),
-        ErrorKind::Undecodable => (INVALID_PARAMS, "Failed to decode transaction"),
-        ErrorKind::UnknownBlockHash => (RESOURCE_NOT_FOUND, "Resource not found"),
+        RpcErrorKind::UnknownSigner => (INVALID_PARAMS_CODE, "No Signer available"),
+        RpcErrorKind::UndecodableTransaction => {
+            (INVALID_PARAMS_CODE, "Failed to decode transaction")
+        }
+        RpcErrorKind::UnknownBlockHash => (RESOURCE_NOT_FOUND_CODE, "Resource not found"),
     };
     Some(RpcError::new(code, text))
 }
 
-fn halt_name(reason: &HaltReason) -> Option<&'static str> {
+fn halt_reason_name(reason: &HaltReason) -> Option<&'static str> {
     Some(match reason {
         HaltReason::OutOfGas(_) => "OutOfGas",
         HaltReason::OpcodeNotFound => "OpcodeNotFound",

@@ -1,13 +1,13 @@
 //! anvil's `eth_estimateGas`: the exact lowest gas limit, on the pending state unless a block is
 //! named.
 
-use super::errors::REJECTED;
+use super::errors::TX_REJECTED_CODE;
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::eth::{
         self,
-        evm::{CallParams, Simulation, fee_cap},
+        evm::{CallSimulation, EthCallParams, request_fee_cap},
     },
 };
 use alloy_eips::BlockId;
@@ -22,20 +22,24 @@ use revm::{
 };
 
 /// The gas cost of a plain value transfer.
-const TRANSFER_GAS: u64 = 21_000;
+const VALUE_TRANSFER_GAS: u64 = 21_000;
 /// An upper bound on the addresses of precompiles.
-const PRECOMPILE_MAX: Address = Address::new({
+const PRECOMPILE_ADDRESS_MAX: Address = Address::new({
     let mut bytes = [0; 20];
     bytes[18] = 1;
     bytes
 });
 
-pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) -> RpcResult<U64> {
+pub(super) fn estimate_gas(
+    api: &RpcApi,
+    params: EthCallParams,
+    cancel: &CancelToken,
+) -> RpcResult<U64> {
     let (request, block, state, block_overrides) = params;
-    let request = request.resolve()?;
+    let request = request.into_call_request()?;
     let block = block.unwrap_or(BlockId::pending());
     let mut simulation =
-        Simulation::at(api, block, (state.clone(), block_overrides.clone()), cancel)?;
+        CallSimulation::at_block(api, block, (state.clone(), block_overrides.clone()), cancel)?;
     if simulation.env.cfg_env.spec >= SpecId::AMSTERDAM {
         // From Amsterdam on, even a value transfer has no fixed gas cost.
         drop(simulation);
@@ -47,14 +51,18 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
         );
     }
     if is_plain_transfer(&mut simulation, &request)? {
-        return Ok(U64::from(TRANSFER_GAS));
+        return Ok(U64::from(VALUE_TRANSFER_GAS));
     }
-    let allowance = allowance(&mut simulation, &request);
-    let tx = simulation.transaction(request)?;
+    let allowance = affordable_gas(&mut simulation, &request);
+    let tx = simulation.build_tx_env(request)?;
     let mut high = tx.gas_limit.min(allowance?);
     let with_gas = |gas_limit| TxEnv { gas_limit, ..tx.clone() };
-    let out_of_gas =
-        || RpcError::new(REJECTED, format!("Out of gas: gas required exceeds allowance: {high}"));
+    let out_of_gas = || {
+        RpcError::new(
+            TX_REJECTED_CODE,
+            format!("Out of gas: gas required exceeds allowance: {high}"),
+        )
+    };
     let peak = match simulation.run(with_gas(high))? {
         Ok(ExecutionResult::Success { gas, .. }) => gas.total_gas_spent().max(gas.floor_gas()),
         Ok(ExecutionResult::Revert { output, .. }) => return Err(RpcError::revert(&output)),
@@ -68,7 +76,7 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
         }
         Err(invalid) => {
             return Err(
-                RpcError::server(simulation.invalid_text(&invalid, &tx)).with_kind(&invalid)
+                RpcError::server(simulation.invalid_tx_text(&invalid, &tx)).with_kind(&invalid)
             );
         }
     };
@@ -89,7 +97,7 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
 /// Returns whether the request runs no code. anvil does not check the sender's balance for such a
 /// request.
 fn is_plain_transfer(
-    simulation: &mut Simulation<'_>,
+    simulation: &mut CallSimulation<'_>,
     request: &TransactionRequest,
 ) -> RpcResult<bool> {
     let Some(TxKind::Call(to)) = request.to else { return Ok(false) };
@@ -98,16 +106,20 @@ fn is_plain_transfer(
         && request.access_list.is_none()
         && request.blob_versioned_hashes.is_none();
     let account = simulation.account(to)?;
-    let may_be_precompile = !to.is_zero() && to <= PRECOMPILE_MAX;
+    let may_be_precompile = !to.is_zero() && to <= PRECOMPILE_ADDRESS_MAX;
     Ok(has_no_payload && !may_be_precompile && account.is_empty_code_hash())
 }
 
 /// Returns the most gas that the sender can pay for.
-fn allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) -> RpcResult<u64> {
-    let price = fee_cap(request);
+fn affordable_gas(
+    simulation: &mut CallSimulation<'_>,
+    request: &TransactionRequest,
+) -> RpcResult<u64> {
+    let price = request_fee_cap(request);
     let Some(sender) = request.from.filter(|_| !price.is_zero()) else { return Ok(u64::MAX) };
     let remaining_balance =
         simulation.account(sender)?.balance.checked_sub(request.value.unwrap_or_default());
-    let remaining_balance = remaining_balance.ok_or_else(RpcError::unaffordable_transfer)?;
+    let remaining_balance =
+        remaining_balance.ok_or_else(RpcError::insufficient_funds_for_transfer)?;
     Ok((remaining_balance / price).saturating_to())
 }

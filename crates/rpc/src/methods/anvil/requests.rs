@@ -1,6 +1,6 @@
 //! Rewrites parameters that only anvil accepts into their standard form.
 
-use crate::methods::lists::Weights;
+use crate::methods::lists::JsonMemoryWeights;
 use alloy_primitives::U64;
 use serde_json::{
     Value, json,
@@ -8,25 +8,25 @@ use serde_json::{
 };
 
 /// Changes one parameter in place; returns `None` if it needs no change.
-type Rewrite = fn(&mut Value) -> Option<()>;
+type ParamRewriteFn = fn(&mut Value) -> Option<()>;
 
 /// The methods with a parameter to rewrite, each with the index of that parameter.
-const REWRITES: [(&str, usize, Rewrite); 9] = [
+const PARAM_REWRITES: [(&str, usize, ParamRewriteFn); 9] = [
     ("eth_getBlockByNumber", 0, number_as_quantity),
     ("eth_getHeaderByNumber", 0, number_as_quantity),
     ("eth_getBlockTransactionCountByNumber", 0, number_as_quantity),
     ("eth_getUncleCountByBlockNumber", 0, number_as_quantity),
     ("eth_getBlockAccessListByBlockNumber", 0, number_as_quantity),
     ("trace_block", 0, number_as_quantity),
-    ("eth_getLogs", 0, trim_topics),
-    ("eth_newFilter", 0, trim_topics),
-    ("eth_subscribe", 1, trim_topics),
+    ("eth_getLogs", 0, trim_trailing_wildcard_topics),
+    ("eth_newFilter", 0, trim_trailing_wildcard_topics),
+    ("eth_subscribe", 1, trim_trailing_wildcard_topics),
 ];
 
 /// Returns the standard form of a call's parameters; `None` if they need no change.
-pub(super) fn normalize(method: &str, params: &RawValue) -> Option<Box<RawValue>> {
-    let &(_, index, rewrite) = REWRITES.iter().find(|(name, ..)| *name == method)?;
-    if Weights::FREE_FORM.is_too_dense(params.get()) {
+pub(super) fn normalize_params(method: &str, params: &RawValue) -> Option<Box<RawValue>> {
+    let &(_, index, rewrite) = PARAM_REWRITES.iter().find(|(name, ..)| *name == method)?;
+    if JsonMemoryWeights::FREE_FORM.is_too_dense(params.get()) {
         return None;
     }
     let mut params: Vec<Value> = serde_json::from_str(params.get()).ok()?;
@@ -41,7 +41,7 @@ fn number_as_quantity(block: &mut Value) -> Option<()> {
 
 /// Removes the wildcards at the end of a filter's topics. geth requires a log to have a topic
 /// there, and anvil does not.
-fn trim_topics(filter: &mut Value) -> Option<()> {
+fn trim_trailing_wildcard_topics(filter: &mut Value) -> Option<()> {
     let topics = filter.get_mut("topics")?.as_array_mut()?;
     let is_wildcard = |topic: &Value| match topic {
         Value::Array(choices) => choices.is_empty() || choices.contains(&Value::Null),
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn parameter_rewrites_name_registered_methods() {
-        for (name, ..) in REWRITES {
+        for (name, ..) in PARAM_REWRITES {
             assert!(ALL_METHODS.get(name).is_some(), "{name}");
         }
     }
@@ -79,7 +79,7 @@ mod tests {
             ("eth_getBalance", "[17]", None),
         ];
         for (method, params, expected) in rows {
-            let got = normalize(method, &RawValue::from_string(params.to_owned()).unwrap());
+            let got = normalize_params(method, &RawValue::from_string(params.to_owned()).unwrap());
             assert_eq!(got.as_deref().map(RawValue::get), expected, "{params}");
         }
     }

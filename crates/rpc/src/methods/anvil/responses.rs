@@ -1,7 +1,7 @@
 //! Rewrites the responses of the ordinary methods into anvil's.
 
 use super::errors;
-use crate::{context::api::Api, error::ErrorKind, methods::module::Responder};
+use crate::{context::api::RpcApi, error::RpcErrorKind, methods::module::ResponseEncoder};
 use alloy_primitives::{B256, U64, U128, map::IndexMap};
 use futures::FutureExt;
 use jsonrpsee::{MethodCallback, MethodResponse, types::Id};
@@ -13,32 +13,36 @@ use serde_json::{
 use std::sync::Arc;
 
 /// Returns anvil's form of a method's result; `None` if it is the same.
-type Amend = fn(&Api, &str) -> Option<Box<RawValue>>;
+type ResultRewriteFn = fn(&RpcApi, &str) -> Option<Box<RawValue>>;
 
 /// The fields of a JSON object. They keep their order, which snapshots in test suites compare.
-type Fields = IndexMap<String, Box<RawValue>>;
+type OrderedJsonFields = IndexMap<String, Box<RawValue>>;
 
 /// The order of a block's fields in anvil. geth sorts them by name.
-const BLOCK_FIELDS: &str = "hash parentHash sha3Uncles miner stateRoot transactionsRoot receiptsRoot logsBloom difficulty number \
+const BLOCK_FIELD_ORDER: &str = "hash parentHash sha3Uncles miner stateRoot transactionsRoot receiptsRoot logsBloom difficulty number \
     gasLimit gasUsed timestamp extraData mixHash nonce baseFeePerGas withdrawalsRoot blobGasUsed excessBlobGas \
     parentBeaconBlockRoot requestsHash blockAccessListHash slotNumber totalDifficulty size uncles transactions withdrawals";
 
 /// The methods whose results differ in anvil.
-const AMENDMENTS: [(&str, Amend); 9] = [
-    ("eth_getTransactionReceipt", receipts),
-    ("eth_getBlockReceipts", receipts),
-    ("eth_sendTransactionSync", receipts),
-    ("eth_sendRawTransactionSync", receipts),
-    ("eth_getBlockByNumber", block),
-    ("eth_getBlockByHash", block),
-    ("eth_getTransactionByHash", pooled_price),
-    ("txpool_content", pool),
-    ("txpool_inspect", pool),
+const RESULT_REWRITES: [(&str, ResultRewriteFn); 9] = [
+    ("eth_getTransactionReceipt", rewrite_receipts),
+    ("eth_getBlockReceipts", rewrite_receipts),
+    ("eth_sendTransactionSync", rewrite_receipts),
+    ("eth_sendRawTransactionSync", rewrite_receipts),
+    ("eth_getBlockByNumber", rewrite_block),
+    ("eth_getBlockByHash", rewrite_block),
+    ("eth_getTransactionByHash", rewrite_pooled_gas_price),
+    ("txpool_content", lowercase_txpool_addresses),
+    ("txpool_inspect", lowercase_txpool_addresses),
 ];
 
 /// Returns the method with anvil's errors, and with the fields that anvil adds to its result.
-pub(super) fn translated(api: &Arc<Api>, name: &str, method: MethodCallback) -> MethodCallback {
-    let rewrite = AMENDMENTS
+pub(super) fn with_anvil_responses(
+    api: &Arc<RpcApi>,
+    name: &str,
+    method: MethodCallback,
+) -> MethodCallback {
+    let rewrite = RESULT_REWRITES
         .iter()
         .find(|(rewritten_method, _)| *rewritten_method == name)
         .map(|(_, rewrite)| *rewrite);
@@ -47,106 +51,116 @@ pub(super) fn translated(api: &Arc<Api>, name: &str, method: MethodCallback) -> 
         MethodCallback::Sync(call) => {
             MethodCallback::Sync(Arc::new(move |id, params, bytes_max, extensions| {
                 let response = call(id.clone(), params, bytes_max, extensions);
-                translate(&api, response, rewrite, id, bytes_max)
+                rewrite_response(&api, response, rewrite, id, bytes_max)
             }))
         }
         MethodCallback::Async(call) => {
             MethodCallback::Async(Arc::new(move |id, params, connection, bytes_max, extensions| {
                 let api = api.clone();
                 let response = call(id.clone(), params, connection, bytes_max, extensions);
-                async move { translate(&api, response.await, rewrite, id, bytes_max) }.boxed()
+                async move { rewrite_response(&api, response.await, rewrite, id, bytes_max) }
+                    .boxed()
             }))
         }
         subscription => subscription,
     }
 }
 
-fn translate(
-    api: &Api,
+fn rewrite_response(
+    api: &RpcApi,
     response: MethodResponse,
-    rewrite: Option<Amend>,
+    rewrite: Option<ResultRewriteFn>,
     id: Id<'_>,
     bytes_max: usize,
 ) -> MethodResponse {
     #[derive(Deserialize)]
-    struct Parts<'a> {
+    struct ResponseWithResult<'a> {
         #[serde(borrow)]
         result: Option<&'a RawValue>,
     }
     if response.is_error() {
-        let error =
-            response.extensions().get::<ErrorKind>().and_then(|kind| errors::render(api, kind));
+        let error = response
+            .extensions()
+            .get::<RpcErrorKind>()
+            .and_then(|kind| errors::to_anvil_error(api, kind));
         return error.map_or(response, |error| MethodResponse::error(id, error));
     }
     let rewritten = rewrite.and_then(|rewrite| {
-        let decoded: Parts<'_> = serde_json::from_str(response.as_json().get()).ok()?;
+        let decoded: ResponseWithResult<'_> =
+            serde_json::from_str(response.as_json().get()).ok()?;
         rewrite(api, decoded.result?.get())
     });
-    rewritten.map_or(response, |rewritten| Responder::new(id, bytes_max).respond(Ok(rewritten)))
+    rewritten
+        .map_or(response, |rewritten| ResponseEncoder::new(id, bytes_max).respond(Ok(rewritten)))
 }
 
 /// Returns a field; `None` if it is absent or null.
-fn field<T: DeserializeOwned>(fields: &Fields, name: &str) -> Option<T> {
+fn decode_field<T: DeserializeOwned>(fields: &OrderedJsonFields, name: &str) -> Option<T> {
     serde_json::from_str(fields.get(name)?.get()).ok()
 }
 
 /// Sets a field, keeping its position. A new field goes before the field `next`, or to the end.
-fn set(fields: &mut Fields, name: &str, value: impl Serialize, next: Option<&str>) {
+fn set_field(
+    fields: &mut OrderedJsonFields,
+    name: &str,
+    value: impl Serialize,
+    next: Option<&str>,
+) {
     let value = to_raw_value(&value).expect("a number is JSON");
     let index = fields.get_index_of(name).or_else(|| fields.get_index_of(next?));
     fields.insert_before(index.unwrap_or(fields.len()), name.to_owned(), value);
 }
 
 /// Adds the block's timestamp and blob gas price to a receipt or a list of receipts.
-fn receipts(api: &Api, result: &str) -> Option<Box<RawValue>> {
+fn rewrite_receipts(api: &RpcApi, result: &str) -> Option<Box<RawValue>> {
     let is_list = result.starts_with('[');
-    let mut receipts: Vec<Fields> = if is_list {
+    let mut receipts: Vec<OrderedJsonFields> = if is_list {
         serde_json::from_str(result).ok()?
     } else {
         vec![serde_json::from_str(result).ok()?]
     };
-    let header = match field::<B256>(receipts.first()?, "blockHash") {
+    let header = match decode_field::<B256>(receipts.first()?, "blockHash") {
         // The block may have been unwound since.
         Some(hash) => api.header(hash.into()).ok()??.into_inner(),
         None => api.next_header(&api.store.head()),
     };
     let blob_fee =
-        api.spec().blob_params(header.timestamp).and_then(|params| header.blob_fee(params));
+        api.chain_spec().blob_params(header.timestamp).and_then(|params| header.blob_fee(params));
     for receipt in &mut receipts {
-        set(receipt, "blobGasPrice", U128::from(blob_fee.unwrap_or(1)), Some("from"));
-        set(receipt, "blockTimestamp", header.timestamp, None);
+        set_field(receipt, "blobGasPrice", U128::from(blob_fee.unwrap_or(1)), Some("from"));
+        set_field(receipt, "blockTimestamp", header.timestamp, None);
     }
     if is_list { to_raw_value(&receipts) } else { to_raw_value(&receipts[0]) }.ok()
 }
 
 /// Adds `totalDifficulty` to a post-merge block, and sorts the fields in anvil's order.
-fn block(_: &Api, result: &str) -> Option<Box<RawValue>> {
-    let mut block: Fields = serde_json::from_str(result).ok()?;
-    if field(&block, "difficulty") == Some(U64::ZERO) {
-        set(&mut block, "totalDifficulty", U64::ZERO, None);
+fn rewrite_block(_: &RpcApi, result: &str) -> Option<Box<RawValue>> {
+    let mut block: OrderedJsonFields = serde_json::from_str(result).ok()?;
+    if decode_field(&block, "difficulty") == Some(U64::ZERO) {
+        set_field(&mut block, "totalDifficulty", U64::ZERO, None);
     }
     block.sort_by_cached_key(|name, _| {
-        BLOCK_FIELDS.split(' ').position(|known| known == name).unwrap_or(usize::MAX)
+        BLOCK_FIELD_ORDER.split(' ').position(|known| known == name).unwrap_or(usize::MAX)
     });
     to_raw_value(&block).ok()
 }
 
 /// Sets a pooled transaction's `gasPrice` to the price that it would pay in the next block, instead
 /// of its fee cap.
-fn pooled_price(api: &Api, result: &str) -> Option<Box<RawValue>> {
-    let mut tx: Fields = serde_json::from_str(result).ok()?;
-    if field::<B256>(&tx, "blockHash").is_some() {
+fn rewrite_pooled_gas_price(api: &RpcApi, result: &str) -> Option<Box<RawValue>> {
+    let mut tx: OrderedJsonFields = serde_json::from_str(result).ok()?;
+    if decode_field::<B256>(&tx, "blockHash").is_some() {
         return None;
     }
-    let cap: U128 = field(&tx, "maxFeePerGas")?;
-    let tip: U128 = field(&tx, "maxPriorityFeePerGas")?;
+    let cap: U128 = decode_field(&tx, "maxFeePerGas")?;
+    let tip: U128 = decode_field(&tx, "maxPriorityFeePerGas")?;
     let price = tip.saturating_add(U128::from(api.next_base_fee().unwrap_or(0))).min(cap);
-    set(&mut tx, "gasPrice", price, None);
+    set_field(&mut tx, "gasPrice", price, None);
     to_raw_value(&tx).ok()
 }
 
 /// Converts the addresses in a `txpool_` result to lower case.
-fn pool(_: &Api, result: &str) -> Option<Box<RawValue>> {
+fn lowercase_txpool_addresses(_: &RpcApi, result: &str) -> Option<Box<RawValue>> {
     let mut pool: Value = serde_json::from_str(result).ok()?;
     let subpools = pool.as_object_mut()?.values_mut();
     for senders in subpools.filter_map(Value::as_object_mut) {
@@ -169,7 +183,7 @@ mod tests {
 
     #[test]
     fn result_amendments_name_registered_methods() {
-        for (name, _) in AMENDMENTS {
+        for (name, _) in RESULT_REWRITES {
             assert!(ALL_METHODS.get(name).is_some(), "{name}");
         }
     }

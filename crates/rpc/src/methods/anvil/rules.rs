@@ -3,48 +3,48 @@
 use super::{requests, wallet};
 use crate::context::rules::{CallRules, RpcRules};
 use blockraft_primitives::{
-    AnvilOptions, Dialect,
+    AnvilOptions, ClientDialect,
     limits::{DEVELOPMENT_CALL_GAS_MAX, DEVELOPMENT_MESSAGE_BYTES_MAX},
 };
 use blockraft_storage::Store;
 
-const ANVIL: RpcRules = RpcRules {
+const ANVIL_RPC_RULES: RpcRules = RpcRules {
     calls: CallRules {
         gas_max: DEVELOPMENT_CALL_GAS_MAX,
         adds_state_gas: false,
         defaults_to_block_gas: true,
         waives_base_fee: true,
         charges_fee_cap: true,
-        may_run_long: true,
+        has_extended_timeout: true,
         access_list_needs_success: true,
     },
     request_bytes_max: DEVELOPMENT_MESSAGE_BYTES_MAX,
     response_bytes_max: DEVELOPMENT_MESSAGE_BYTES_MAX,
     requires_hex_prefix: false,
-    normalize_params: Some(requests::normalize),
-    complete_request: Some(wallet::complete),
-    rejects_known_transactions: true,
+    normalize_params: Some(requests::normalize_params),
+    fill_transaction: Some(wallet::fill_anvil_defaults),
+    refuses_known_transactions: true,
     absent_account_is_empty: true,
-    missing_block_names_head: true,
+    reports_head_in_block_error: true,
     seals_pending_block: true,
     new_heads_are_blocks: true,
     clamps_log_ranges: true,
     first_poll_has_past_logs: true,
     saves_all_blocks: true,
-    load_keeps_transactions: true,
-    prefers_fixed_interval: true,
+    load_state_preserves_nonces: true,
+    prefers_fixed_timestamp_interval: true,
 };
 
 /// Returns the chain's anvil options; `None` if it does not use anvil's dialect.
-pub(super) fn options(store: &Store) -> Option<AnvilOptions> {
-    let options = store.settings().at(0);
+pub(super) fn anvil_options(store: &Store) -> Option<AnvilOptions> {
+    let options = store.settings().options_at(0);
     match options.dialect {
-        Dialect::Anvil(anvil) if options.development => Some(anvil),
+        ClientDialect::Anvil(anvil) if options.development => Some(anvil),
         _ => None,
     }
 }
 
 /// Returns the RPC rules that the chain's dialect selects.
-pub(crate) fn rules(store: &Store) -> RpcRules {
-    options(store).map_or(RpcRules::STANDARD, |_| ANVIL)
+pub(crate) fn rpc_rules_for_chain(store: &Store) -> RpcRules {
+    anvil_options(store).map_or(RpcRules::STANDARD, |_| ANVIL_RPC_RULES)
 }

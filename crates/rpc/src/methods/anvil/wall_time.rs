@@ -2,11 +2,11 @@
 //! regardless of its timestamp.
 
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     error::RpcResult,
     methods::{
         declaration::LOCAL_READ,
-        module::{Module, Run},
+        module::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_primitives::B256;
@@ -16,7 +16,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 /// Records the wall-clock time at which the head block was first seen.
 #[derive(Debug, Default)]
-pub(crate) struct WallTime(Mutex<ObservedHead>);
+pub(crate) struct HeadWallTimeRecorder(Mutex<ObservedHead>);
 
 #[derive(Debug, Default)]
 struct ObservedHead {
@@ -25,29 +25,31 @@ struct ObservedHead {
     first_seen_ms: u64,
 }
 
-pub(super) fn register(module: &mut Module) {
-    module.add_with(
-        Run::Inline,
+pub(super) fn register(module: &mut MethodRegistry) {
+    module.add_with_service(
+        MethodRunMode::Inline,
         "anvil_getLastBlockWallTime",
         LOCAL_READ,
-        |time: &Arc<WallTime>, api, ()| time.observe(api),
+        |time: &Arc<HeadWallTimeRecorder>, api, ()| time.observe_head(api),
     );
 }
 
-impl WallTime {
+impl HeadWallTimeRecorder {
     /// Records the wall-clock time of every new head. Never returns.
-    pub(crate) async fn keep_current(self: Arc<Self>, api: Arc<Api>) {
-        let mut heads = api.heads.subscribe();
-        while self.observe(&api).is_ok() && !matches!(heads.recv().await, Err(RecvError::Closed)) {}
+    pub(crate) async fn run(self: Arc<Self>, api: Arc<RpcApi>) {
+        let mut heads = api.head_changes.subscribe();
+        while self.observe_head(&api).is_ok()
+            && !matches!(heads.recv().await, Err(RecvError::Closed))
+        {}
         // Never return, because the port closes when this task ends.
         std::future::pending().await
     }
 
-    fn observe(&self, api: &Api) -> RpcResult<u64> {
+    fn observe_head(&self, api: &RpcApi) -> RpcResult<u64> {
         let mut seen = self.0.lock();
         let head = api.store.head().hash();
         if seen.hash != head {
-            *seen = ObservedHead { hash: head, first_seen_ms: api.development()?.now_ms() };
+            *seen = ObservedHead { hash: head, first_seen_ms: api.development_backend()?.now_ms() };
         }
         Ok(seen.first_seen_ms)
     }

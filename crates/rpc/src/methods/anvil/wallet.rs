@@ -1,17 +1,20 @@
 //! anvil's variants of the methods that fill, sign and submit transactions.
 
-use super::{TIP_DEFAULT, estimate::estimate_gas, gas_price};
+use super::{DEFAULT_TIP_WEI, estimate::estimate_gas, suggested_gas_price};
 use crate::{
-    context::{api::Api, convert, workers::CancelToken},
-    error::{ErrorKind, RESOURCE_NOT_FOUND, RpcError, RpcResult},
+    context::{api::RpcApi, convert, workers::CancelToken},
+    error::{RESOURCE_NOT_FOUND_CODE, RpcError, RpcErrorKind, RpcResult},
     methods::{
-        declaration::{NODE_SIGNED_SUBMISSION, SUBMISSION},
-        eth::evm::TX_GAS_MAX_AMSTERDAM,
-        eth::submit::{SEND_RAW, SEND_RAW_SYNC, receipt_within},
-        module::{Declared::Replacement, Module, Run},
-        params::Ignored,
+        declaration::{NODE_SIGNED_SUBMISSION, TX_SUBMISSION},
+        eth::evm::AMSTERDAM_TX_GAS_LIMIT_MAX,
+        eth::submit::{
+            SEND_RAW_TRANSACTION_METHOD, SEND_RAW_TRANSACTION_SYNC_METHOD,
+            wait_for_receipt_with_timeout,
+        },
+        module::{DeclarationSource::Replacement, MethodRegistry, MethodRunMode},
+        params::IgnoredParam,
         request::TransactionArgs,
-        wallet::{refuse_known, sign_transaction},
+        wallet::{refuse_known_transaction, sign_transaction},
     },
 };
 use alloy_consensus::{Transaction as _, TxEnvelope, TxType, transaction::Recovered};
@@ -20,46 +23,63 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_api::Quantity;
-use blockraft_primitives::limits::RPC_SYNC_TIMEOUT_MAX_MS;
-use blockraft_txpool::hash_of;
+use blockraft_primitives::limits::RPC_SEND_SYNC_TIMEOUT_MS_MAX;
+use blockraft_txpool::raw_transaction_hash;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// Adds the methods that need no test key.
-pub(super) fn register_public(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_fillTransaction", Replacement, fill_transaction);
-    module.add_async(SEND_RAW, Replacement, |api, (raw,): (Bytes,)| async move {
-        send_raw(&api, raw).await
-    });
+pub(super) fn register_public_methods(module: &mut MethodRegistry) {
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "eth_fillTransaction",
+        Replacement,
+        fill_transaction,
+    );
     module.add_async(
-        SEND_RAW_SYNC,
+        SEND_RAW_TRANSACTION_METHOD,
+        Replacement,
+        |api, (raw,): (Bytes,)| async move { send_raw_transaction(&api, raw).await },
+    );
+    module.add_async(
+        SEND_RAW_TRANSACTION_SYNC_METHOD,
         Replacement,
         |api, (raw, timeout): (Bytes, Option<Quantity>)| async move {
-            receipt_within(&api, send_raw(&api, raw).await?, wait_ms(timeout)).await
+            wait_for_receipt_with_timeout(
+                &api,
+                send_raw_transaction(&api, raw).await?,
+                receipt_timeout_ms(timeout),
+            )
+            .await
         },
     );
     // anvil does not check the conditions either.
     module.add_async(
         "eth_sendRawTransactionConditional",
-        SUBMISSION,
-        |api, (raw, _): (Bytes, Ignored)| async move { send_raw(&api, raw).await },
+        TX_SUBMISSION,
+        |api, (raw, _): (Bytes, IgnoredParam)| async move { send_raw_transaction(&api, raw).await },
     );
 }
 
-pub(super) fn register(module: &mut Module) {
+pub(super) fn register(module: &mut MethodRegistry) {
     module.add_async("eth_resend", NODE_SIGNED_SUBMISSION, resend);
     module.add_async("eth_signTransaction", Replacement, sign_and_encode);
     module.add_async(
         "eth_sendTransactionSync",
         Replacement,
         |api, (request, timeout): (TransactionArgs, Option<Quantity>)| async move {
-            receipt_within(&api, api.send(request, false).await?, wait_ms(timeout)).await
+            wait_for_receipt_with_timeout(
+                &api,
+                api.sign_and_send(request, false).await?,
+                receipt_timeout_ms(timeout),
+            )
+            .await
         },
     );
 }
 
-async fn sign_and_encode(api: Arc<Api>, (request,): (TransactionArgs,)) -> RpcResult<Bytes> {
-    let chain_id = api.spec().chain_id;
+async fn sign_and_encode(api: Arc<RpcApi>, (request,): (TransactionArgs,)) -> RpcResult<Bytes> {
+    let chain_id = api.chain_spec().chain_id;
     if let Some(id) = request.fields().chain_id.filter(|id| *id != chain_id) {
         let text = format!(
             "transaction-provided chain ID ({id}) does not match the signer's chain ID ({chain_id})"
@@ -72,7 +92,7 @@ async fn sign_and_encode(api: Arc<Api>, (request,): (TransactionArgs,)) -> RpcRe
 /// Replaces a pooled transaction with one at another price or gas limit. Zero keeps the request's
 /// value.
 async fn resend(
-    api: Arc<Api>,
+    api: Arc<RpcApi>,
     (mut request, price, gas): (TransactionArgs, Option<U256>, Option<Quantity>),
 ) -> RpcResult<B256> {
     let fields = request.fields_mut();
@@ -81,7 +101,7 @@ async fn resend(
     let from = fields.from.or_else(|| api.accounts().first().copied()).unwrap_or_default();
     let pooled = api.pool.read().content_from(from);
     if !pooled.executable.iter().chain(&pooled.queued).any(|tx| tx.nonce() == nonce) {
-        return Err(RpcError::new(RESOURCE_NOT_FOUND, "transaction not found"));
+        return Err(RpcError::new(RESOURCE_NOT_FOUND_CODE, "transaction not found"));
     }
     if let Some(price) = price.filter(|price| !price.is_zero()) {
         let field = match fields.max_fee_per_gas {
@@ -91,66 +111,71 @@ async fn resend(
         *field = Some(price.saturating_to());
     }
     fields.gas = gas.map(u64::from).filter(|gas| *gas > 0).or(fields.gas);
-    api.send(request, false).await
+    api.sign_and_send(request, false).await
 }
 
 /// Returns the timeout for a receipt: 30 s, unless the client requests a shorter one.
-fn wait_ms(requested: Option<Quantity>) -> u64 {
+fn receipt_timeout_ms(requested: Option<Quantity>) -> u64 {
     let requested_ms = requested.map(u64::from).filter(|ms| *ms > 0);
-    requested_ms.unwrap_or(u64::MAX).min(RPC_SYNC_TIMEOUT_MAX_MS)
+    requested_ms.unwrap_or(u64::MAX).min(RPC_SEND_SYNC_TIMEOUT_MS_MAX)
 }
 
-async fn send_raw(api: &Arc<Api>, raw: Bytes) -> RpcResult<B256> {
+async fn send_raw_transaction(api: &Arc<RpcApi>, raw: Bytes) -> RpcResult<B256> {
     if raw.is_empty() {
         return Err(RpcError::invalid_params("Empty transaction data"));
     }
-    refuse_known(api, &hash_of(&raw))?;
-    Ok(api.submit(raw).await?)
+    refuse_known_transaction(api, &raw_transaction_hash(&raw))?;
+    Ok(api.submit_transaction(raw).await?)
 }
 
 fn fill_transaction(
-    api: &Api,
+    api: &RpcApi,
     (request,): (TransactionArgs,),
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
-    let mut request = request.resolve_with_sidecar()?;
+    let mut request = request.into_request_with_sidecar()?;
     if request.gas.is_none() {
         request.gas =
             Some(estimate_gas(api, (request.clone().into(), None, None, None), cancel)?.to());
     }
     let from = request.from.or_else(|| api.accounts().first().copied());
     let from = from.ok_or_else(RpcError::unknown_account)?;
-    let request = complete(api, TransactionRequest { from: Some(from), ..request }, cancel)?;
+    let request =
+        fill_anvil_defaults(api, TransactionRequest { from: Some(from), ..request }, cancel)?;
     let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
     let raw = Bytes::from(tx.encoded_2718());
-    let tx = convert::pending_transaction(&Arc::new(Recovered::new_unchecked(tx, from)));
+    let tx = convert::to_rpc_pool_transaction(&Arc::new(Recovered::new_unchecked(tx, from)));
     Ok(json!({ "raw": raw, "tx": tx }))
 }
 
 /// Fills a request with anvil's defaults. A request whose gas cannot be estimated gets the block
 /// gas limit, and fails in that block.
-pub(super) fn complete(
-    api: &Api,
+pub(super) fn fill_anvil_defaults(
+    api: &RpcApi,
     mut request: TransactionRequest,
     cancel: &CancelToken,
 ) -> RpcResult<TransactionRequest> {
-    let spec = api.spec();
+    let spec = api.chain_spec();
     let next = api.next_header(&api.store.head());
     request.to.get_or_insert(TxKind::Create);
     if request.gas.is_none() {
         // Unlike its `eth_estimateGas`, anvil ignores the pool here.
         let params = (request.clone().into(), Some(BlockId::latest()), None, None);
         let cap = if spec.is_amsterdam_active_at_timestamp(next.timestamp) {
-            TX_GAS_MAX_AMSTERDAM
-        } else if spec.is_osaka_active_at_timestamp(next.timestamp) && !spec.rules().any_gas_limit {
+            AMSTERDAM_TX_GAS_LIMIT_MAX
+        } else if spec.is_osaka_active_at_timestamp(next.timestamp)
+            && !spec.rules().ignores_tx_gas_cap
+        {
             alloy_eips::eip7825::MAX_TX_GAS_LIMIT_OSAKA
         } else {
             u64::MAX
         };
         request.gas = Some(match estimate_gas(api, params, cancel) {
             Ok(gas) => gas.to(),
-            Err(error) if *error.kind() == ErrorKind::NeedsLargerBlock => return Err(error),
+            Err(error) if *error.kind() == RpcErrorKind::EstimateAboveBlockLimit => {
+                return Err(error);
+            }
             Err(_) => next.gas_limit.min(cap),
         });
     }
@@ -160,7 +185,7 @@ pub(super) fn complete(
     if request.nonce.is_none() {
         request.nonce = Some(api.pending_nonce(request.from.unwrap_or_default())?);
     }
-    let price = gas_price(api)?;
+    let price = suggested_gas_price(api)?;
     let has_dynamic_fees = request.max_fee_per_gas.or(request.max_priority_fee_per_gas).is_some();
     if !has_dynamic_fees
         && (next.base_fee_per_gas.is_none() || matches!(request.transaction_type, Some(0 | 1)))
@@ -174,7 +199,7 @@ pub(super) fn complete(
         let with_tip = |tip: u128| tip.saturating_add(next.base_fee_per_gas.unwrap_or(0).into());
         let default = tip.filter(|tip| *tip > price).map_or(price, with_tip);
         let fee_cap = *request.max_fee_per_gas.get_or_insert(default);
-        request.max_priority_fee_per_gas.get_or_insert_with(|| TIP_DEFAULT.min(fee_cap));
+        request.max_priority_fee_per_gas.get_or_insert_with(|| DEFAULT_TIP_WEI.min(fee_cap));
     }
     if request.preferred_type() == TxType::Eip4844 {
         let fee = spec.blob_params(next.timestamp).and_then(|params| next.blob_fee(params));

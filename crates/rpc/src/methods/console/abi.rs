@@ -1,13 +1,13 @@
 //! Signatures of common Solidity functions and errors, and the formatting of ABI values.
 
-use super::sanitize;
-use crate::error::revert_text;
+use super::sanitize_for_terminal;
+use crate::error::revert_message;
 use alloy_dyn_abi::{DynSolType, DynSolValue};
 use alloy_primitives::{Selector, hex, keccak256};
 use std::{collections::BTreeMap, sync::LazyLock};
 
 /// Signatures of the functions of common contract standards and libraries.
-const FUNCTIONS: [&str; 66] = [
+const COMMON_FUNCTION_SIGNATURES: [&str; 66] = [
     "acceptOwnership()",
     "addLiquidity(address,address,uint256,uint256,uint256,uint256,address,uint256)",
     "addLiquidityETH(address,uint256,uint256,uint256,address,uint256)",
@@ -77,7 +77,7 @@ const FUNCTIONS: [&str; 66] = [
 ];
 
 /// Signatures of the custom errors of OpenZeppelin's contracts, which most projects build on.
-const ERRORS: [&str; 34] = [
+const COMMON_ERROR_SIGNATURES: [&str; 34] = [
     "AccessControlBadConfirmation()",
     "AccessControlUnauthorizedAccount(address,bytes32)",
     "AddressEmptyCode(address)",
@@ -114,47 +114,49 @@ const ERRORS: [&str; 34] = [
     "SafeERC20FailedOperation(address)",
 ];
 
-type Names = BTreeMap<Selector, &'static str>;
+type SignaturesBySelector = BTreeMap<Selector, &'static str>;
 
-fn by_selector(signatures: &[&'static str]) -> Names {
-    signatures.iter().map(|signature| (selector(signature), *signature)).collect()
+fn index_by_selector(signatures: &[&'static str]) -> SignaturesBySelector {
+    signatures.iter().map(|signature| (selector_of_signature(signature), *signature)).collect()
 }
 
 /// Returns the selector of a signature: the first four bytes of its hash.
-pub(super) fn selector(signature: &str) -> Selector {
+pub(super) fn selector_of_signature(signature: &str) -> Selector {
     Selector::from_slice(&keccak256(signature)[..4])
 }
 
 /// Returns the signature of the function with this selector, if it is a common function.
-pub(crate) fn function_name(selector: Selector) -> Option<&'static str> {
-    static NAMES: LazyLock<Names> = LazyLock::new(|| by_selector(&FUNCTIONS));
+pub(crate) fn common_function_signature(selector: Selector) -> Option<&'static str> {
+    static NAMES: LazyLock<SignaturesBySelector> =
+        LazyLock::new(|| index_by_selector(&COMMON_FUNCTION_SIGNATURES));
     NAMES.get(&selector).copied()
 }
 
 /// Formats revert data as a reason string, a panic, or a custom error with its arguments.
-pub(crate) fn revert_reason(output: &[u8]) -> String {
-    static NAMES: LazyLock<Names> = LazyLock::new(|| by_selector(&ERRORS));
-    let text = revert_text(output);
+pub(crate) fn format_revert_reason(output: &[u8]) -> String {
+    static NAMES: LazyLock<SignaturesBySelector> =
+        LazyLock::new(|| index_by_selector(&COMMON_ERROR_SIGNATURES));
+    let text = revert_message(output);
     if text.contains(':') || output.is_empty() {
-        return sanitize(&text);
+        return sanitize_for_terminal(&text);
     }
     let error = output.split_first_chunk::<4>();
     let decoded = error.and_then(|(selector, values)| {
         let (name, types) = NAMES.get(selector)?.split_once('(')?;
         let types = DynSolType::parse(&format!("({types}")).ok()?;
-        Some(format!("{name}{}", value_text(&types.abi_decode_params(values).ok()?)))
+        Some(format!("{name}{}", format_abi_value(&types.abi_decode_params(values).ok()?)))
     });
     let error = decoded.unwrap_or_else(|| hex::encode_prefixed(output));
-    sanitize(&format!("{text}: {error}"))
+    sanitize_for_terminal(&format!("{text}: {error}"))
 }
 
 /// Formats ABI values as a comma-separated list.
 fn format_abi_values(values: &[DynSolValue]) -> String {
-    values.iter().map(value_text).collect::<Vec<_>>().join(", ")
+    values.iter().map(format_abi_value).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats an ABI value in Solidity's notation.
-pub(super) fn value_text(value: &DynSolValue) -> String {
+pub(super) fn format_abi_value(value: &DynSolValue) -> String {
     match value {
         DynSolValue::Bool(value) => value.to_string(),
         DynSolValue::Int(value, _) => value.to_string(),
@@ -181,18 +183,18 @@ mod tests {
     #[test]
     fn common_function_and_error_selectors_resolve_to_names() {
         assert_eq!(
-            function_name(Selector::from([0xa9, 0x05, 0x9c, 0xbb])),
+            common_function_signature(Selector::from([0xa9, 0x05, 0x9c, 0xbb])),
             Some("transfer(address,uint256)")
         );
-        assert_eq!(function_name(Selector::from([1, 2, 3, 4])), None);
+        assert_eq!(common_function_signature(Selector::from([1, 2, 3, 4])), None);
         let values = [DynSolValue::Address(Address::ZERO), DynSolValue::Uint(U256::from(7), 256)];
         let values = DynSolValue::Tuple([&values[..], &values[1..]].concat()).abi_encode_params();
         let name = "ERC20InsufficientBalance(address,uint256,uint256)";
-        let output = [selector(name).as_slice(), &values].concat();
+        let output = [selector_of_signature(name).as_slice(), &values].concat();
         let expected =
             format!("execution reverted: ERC20InsufficientBalance({}, 7, 7)", Address::ZERO);
-        assert_eq!(revert_reason(&output), expected);
-        assert_eq!(revert_reason(&[1, 2, 3, 4]), "execution reverted: 0x01020304");
-        assert_eq!(revert_reason(&[]), "execution reverted");
+        assert_eq!(format_revert_reason(&output), expected);
+        assert_eq!(format_revert_reason(&[1, 2, 3, 4]), "execution reverted: 0x01020304");
+        assert_eq!(format_revert_reason(&[]), "execution reverted");
     }
 }

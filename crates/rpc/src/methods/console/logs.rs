@@ -2,8 +2,8 @@
 //! without code.
 
 use super::{
-    abi::{selector, value_text},
-    sanitize,
+    abi::{format_abi_value, selector_of_signature},
+    sanitize_for_terminal,
 };
 use alloy_dyn_abi::{DynSolType, DynSolValue};
 use alloy_primitives::{Address, Selector, address};
@@ -15,32 +15,33 @@ use revm::{
 use std::{collections::BTreeMap, sync::LazyLock};
 
 /// The address that receives `console.log` calls. Its last bytes spell that name in ASCII.
-const CONSOLE: Address = address!("000000000000000000636f6e736f6c652e6c6f67");
+const CONSOLE_LOG_ADDRESS: Address = address!("000000000000000000636f6e736f6c652e6c6f67");
 /// Maximum number of `console.log` lines collected for one transaction or call.
-const LOG_LINES_MAX: usize = 1_000;
+const CONSOLE_LOG_LINES_MAX: usize = 1_000;
 
 /// Collects the console log lines of a transaction.
 #[derive(Debug, Default)]
-pub(crate) struct ConsoleLogs(Vec<String>);
+pub(crate) struct ConsoleLogInspector(Vec<String>);
 
-impl ConsoleLogs {
+impl ConsoleLogInspector {
     pub(crate) fn into_lines(self) -> Vec<String> {
         self.0
     }
 }
 
-impl<CTX: ContextTr> Inspector<CTX> for ConsoleLogs {
+impl<CTX: ContextTr> Inspector<CTX> for ConsoleLogInspector {
     fn call(&mut self, context: &mut CTX, inputs: &mut CallInputs) -> Option<CallOutcome> {
-        if inputs.bytecode_address == CONSOLE && self.0.len() < LOG_LINES_MAX {
-            let line = read_log(&inputs.input.as_bytes(context));
-            self.0.extend(line.map(|line| format!("console.log: {}", sanitize(&line))));
+        if inputs.bytecode_address == CONSOLE_LOG_ADDRESS && self.0.len() < CONSOLE_LOG_LINES_MAX {
+            let line = decode_console_log(&inputs.input.as_bytes(context));
+            self.0
+                .extend(line.map(|line| format!("console.log: {}", sanitize_for_terminal(&line))));
         }
         None
     }
 }
 
 /// The argument types of every `console.log` function, by selector.
-static LOGS: LazyLock<BTreeMap<Selector, DynSolType>> = LazyLock::new(|| {
+static CONSOLE_LOG_ARGUMENT_TYPES: LazyLock<BTreeMap<Selector, DynSolType>> = LazyLock::new(|| {
     const KINDS: [&str; 4] = ["uint256", "string", "bool", "address"];
     let mut arguments = vec![String::new()];
     let mut longest = arguments.clone();
@@ -67,35 +68,40 @@ static LOGS: LazyLock<BTreeMap<Selector, DynSolType>> = LazyLock::new(|| {
         let types = DynSolType::parse(&format!("({types}")).expect("Solidity's own types");
         // Earlier releases of Hardhat's contract hash the short names.
         let short = signature.replace("int256", "int");
-        logs.insert(selector(&short), types.clone());
-        logs.insert(selector(&signature), types);
+        logs.insert(selector_of_signature(&short), types.clone());
+        logs.insert(selector_of_signature(&signature), types);
     }
     logs
 });
 
 /// Returns the text of a call to the console; `None` for any other input.
-fn read_log(input: &[u8]) -> Option<String> {
+fn decode_console_log(input: &[u8]) -> Option<String> {
     let (selector, data) = input.split_first_chunk::<4>()?;
-    let DynSolValue::Tuple(values) = LOGS.get(selector)?.abi_decode_params(data).ok()? else {
+    let DynSolValue::Tuple(values) =
+        CONSOLE_LOG_ARGUMENT_TYPES.get(selector)?.abi_decode_params(data).ok()?
+    else {
         return None;
     };
     let mut values = values.iter();
     let mut line = match values.clone().next() {
         Some(DynSolValue::String(format)) => {
             values.next();
-            fill_in(format, &mut values)
+            substitute_format_specifiers(format, &mut values)
         }
-        _ => values.next().map(value_text).unwrap_or_default(),
+        _ => values.next().map(format_abi_value).unwrap_or_default(),
     };
     for value in values {
-        line = line + " " + &value_text(value);
+        line = line + " " + &format_abi_value(value);
     }
     Some(line)
 }
 
 /// Substitutes values for `%s`, `%d`, `%i`, `%o` and `%x` in a format string, as JavaScript's
 /// console does.
-fn fill_in<'a>(format: &str, values: &mut impl Iterator<Item = &'a DynSolValue>) -> String {
+fn substitute_format_specifiers<'a>(
+    format: &str,
+    values: &mut impl Iterator<Item = &'a DynSolValue>,
+) -> String {
     let mut text = String::new();
     let mut rest = format.chars().peekable();
     while let Some(c) = rest.next() {
@@ -104,7 +110,7 @@ fn fill_in<'a>(format: &str, values: &mut impl Iterator<Item = &'a DynSolValue>)
             Some('%') => text.push('%'),
             Some(kind @ ('s' | 'd' | 'i' | 'o' | 'x')) => match values.next() {
                 Some(DynSolValue::Uint(value, _)) if kind == 'x' => text += &format!("{value:#x}"),
-                Some(value) => text += &value_text(value),
+                Some(value) => text += &format_abi_value(value),
                 None => text.extend(['%', kind]),
             },
             _ => {
@@ -124,7 +130,7 @@ mod tests {
 
     fn log(signature: &str, values: &[DynSolValue]) -> Option<String> {
         let values = DynSolValue::Tuple(values.to_vec()).abi_encode_params();
-        read_log(&[selector(signature).as_slice(), &values].concat())
+        decode_console_log(&[selector_of_signature(signature).as_slice(), &values].concat())
     }
 
     #[test]
@@ -143,6 +149,6 @@ mod tests {
             assert_eq!(log(signature, &values).as_deref(), Some(expected), "{signature}");
         }
         assert_eq!(log("log(uint8)", &[number(5)]), None);
-        assert_eq!(read_log(&[1, 2]), None);
+        assert_eq!(decode_console_log(&[1, 2]), None);
     }
 }

@@ -2,17 +2,17 @@
 //! state files.
 
 use super::saved_state::{
-    SavedAccount, SavedBlock, SavedFork, SavedInfo, SavedOutcome, SavedTransaction,
+    SavedAccount, SavedBlock, SavedForkOrigin, SavedTransaction, SavedTxInfo, SavedTxOutcome,
 };
 use crate::{
-    context::{api::Api, convert},
+    context::{api::RpcApi, convert},
     error::{RpcError, RpcResult},
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{Address, B256, Bytes, U64};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AccountEdit, BaseValue, MemoryState, SealedBlock,
-    StateDiff, StateError, StateReader,
+    Account, AccountChange, AccountDiff, AccountEdit, ForkBaseValue, MemoryState, SealedBlock,
+    StateDiff, StateReadError, StateReader,
     limits::{
         DEVELOPMENT_DUMP_BYTES_MAX, DEVELOPMENT_MESSAGE_BYTES_MAX,
         DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX,
@@ -25,29 +25,29 @@ use std::io::{self, BufWriter, IntoInnerError, Write};
 
 /// The maximum number of attempts to read all accounts while the head does not move. The last
 /// attempt is always accepted.
-const READ_COUNT_MAX: usize = 4;
+const STATE_READ_ATTEMPTS_MAX: usize = 4;
 /// The maximum size of a fork's base values in a dump.
-const BASE_BYTES_MAX: usize = 32 * 1024 * 1024;
+const BASE_VALUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Serves `anvil_dumpState`. It refuses a state that `anvil_loadState` would refuse.
-pub(super) fn dump_state(api: &Api) -> RpcResult<Bytes> {
+pub(super) fn dump_state(api: &RpcApi) -> RpcResult<Bytes> {
     let compress = || -> io::Result<Vec<u8>> {
         let gzip = GzEncoder::new(Vec::new(), Compression::fast());
-        let mut out = BufWriter::new(Limited { gzip, json_bytes: 0 });
-        write(api, &mut out)?;
+        let mut out = BufWriter::new(SizeLimitedGzipWriter { gzip, json_bytes: 0 });
+        write_state_json(api, &mut out)?;
         out.into_inner().map_err(IntoInnerError::into_error)?.gzip.finish()
     };
-    let compressed = api.store.read_stable(compress);
+    let compressed = api.store.read_with_stable_head(compress);
     compressed.map(Bytes::from).map_err(RpcError::internal)
 }
 
 /// A compressor that fails once its input or its output is too large for a request.
-struct Limited {
+struct SizeLimitedGzipWriter {
     gzip: GzEncoder<Vec<u8>>,
     json_bytes: u64,
 }
 
-impl Write for Limited {
+impl Write for SizeLimitedGzipWriter {
     fn write(&mut self, json: &[u8]) -> io::Result<usize> {
         let len = self.gzip.write(json)?;
         self.json_bytes += len as u64;
@@ -69,39 +69,43 @@ impl Write for Limited {
 
 /// Writes the JSON of the chain's state. It holds all accounts in memory, but only one block at a
 /// time.
-pub(super) fn write(api: &Api, out: &mut dyn Write) -> io::Result<()> {
-    let (head, mut state) = head_and_state(api).map_err(read_error)?;
-    if let Some(edits) =
-        api.store.development().edits_on(head.number).filter(|_| api.fork().is_some())
+pub(super) fn write_state_json(api: &RpcApi, out: &mut dyn Write) -> io::Result<()> {
+    let (head, mut state) = read_head_and_state(api).map_err(to_io_error)?;
+    if let Some(edits) = api
+        .store
+        .development_state()
+        .edits_on_block(head.number)
+        .filter(|_| api.fork_backend().is_some())
     {
-        keep_cleared_values(&mut state, &edits.diff());
+        include_cleared_values(&mut state, &edits.merged_diff());
     }
-    write!(out, r#"{{"block":{},"accounts":{{"#, block_environment(api, &head))?;
+    write!(out, r#"{{"block":{},"accounts":{{"#, block_env_json(api, &head))?;
     write_accounts(out, state)?;
     // The blocks always include the head, because anvil refuses a state that lacks it.
     write!(out, r#"}},"best_block_number":{},"blocks":["#, head.number)?;
     let mut separator = "";
-    for_each_block(api, &head, |block| {
-        write_item(out, &mut separator, &saved_block(api, block).map_err(read_error)?)
+    for_each_saved_block(api, &head, |block| {
+        write_prefixed_json(out, &mut separator, &saved_block(api, block).map_err(to_io_error)?)
     })?;
     write!(out, r#"],"transactions":["#)?;
     separator = "";
-    for_each_block(api, &head, |block| {
-        (0..block.transactions.len())
-            .try_for_each(|index| write_item(out, &mut separator, &outcome(block, index)))
+    for_each_saved_block(api, &head, |block| {
+        (0..block.transactions.len()).try_for_each(|index| {
+            write_prefixed_json(out, &mut separator, &saved_outcome(block, index))
+        })
     })?;
     write!(out, "]")?;
-    if let Some(fork) = api.fork().map(SavedFork::from) {
-        write_item(out, &mut r#","blockraft_fork":"#, &fork)?;
-        let values = base_values(api).map_err(read_error)?;
-        write_item(out, &mut r#","blockraft_base_values":"#, &values)?;
+    if let Some(fork) = api.fork_backend().map(SavedForkOrigin::from) {
+        write_prefixed_json(out, &mut r#","blockraft_fork":"#, &fork)?;
+        let values = known_base_values(api).map_err(to_io_error)?;
+        write_prefixed_json(out, &mut r#","blockraft_base_values":"#, &values)?;
     }
     write!(out, "}}")
 }
 
 /// Adds the accounts and slots that edits have cleared to `state`. On a fork, a value that is left
 /// out would be the upstream's again.
-fn keep_cleared_values(state: &mut MemoryState, edits: &StateDiff) {
+fn include_cleared_values(state: &mut MemoryState, edits: &StateDiff) {
     for AccountDiff { address, storage, .. } in &edits.accounts {
         state.accounts.entry(*address).or_default();
         state
@@ -113,7 +117,11 @@ fn keep_cleared_values(state: &mut MemoryState, edits: &StateDiff) {
 }
 
 /// Writes a prefix and a value, and makes a comma the next prefix.
-fn write_item(out: &mut dyn Write, prefix: &mut &str, value: &impl Serialize) -> io::Result<()> {
+fn write_prefixed_json(
+    out: &mut dyn Write,
+    prefix: &mut &str,
+    value: &impl Serialize,
+) -> io::Result<()> {
     out.write_all(std::mem::replace(prefix, ",").as_bytes())?;
     out.write_all(&serde_json::to_vec(value)?)
 }
@@ -126,16 +134,16 @@ fn write_accounts(out: &mut dyn Write, mut state: MemoryState) -> io::Result<()>
         let slots = state.storage.remove(&address).into_iter().flatten();
         let storage = slots.map(|(slot, value)| (B256::from(slot), B256::from(value))).collect();
         let code = state.codes.get(&code_hash).cloned().unwrap_or_default();
-        write_item(out, &mut separator, &address)?;
-        write_item(out, &mut ":", &SavedAccount { nonce, balance, code, storage })?;
+        write_prefixed_json(out, &mut separator, &address)?;
+        write_prefixed_json(out, &mut ":", &SavedAccount { nonce, balance, code, storage })?;
     }
     Ok(())
 }
 
 /// Visits the blocks that are saved, in ascending order. Fails unless they are the ancestors of
 /// `head`.
-fn for_each_block(
-    api: &Api,
+fn for_each_saved_block(
+    api: &RpcApi,
     head: &Sealed<Header>,
     mut visit: impl FnMut(&SealedBlock) -> io::Result<()>,
 ) -> io::Result<()> {
@@ -145,7 +153,7 @@ fn for_each_block(
     let first = if api.rules.saves_all_blocks { genesis } else { head.number };
     let mut parent = None;
     for number in first..=head.number {
-        let block = api.store.block(number).map_err(read_error)?.ok_or_else(unwound)?;
+        let block = api.store.block(number).map_err(to_io_error)?.ok_or_else(unwound)?;
         if parent.replace(block.hash()).is_some_and(|hash| hash != block.header.parent_hash) {
             return Err(unwound());
         }
@@ -159,35 +167,35 @@ fn for_each_block(
 
 /// Returns the known values of a fork's base, as far as they fit. Codes have the lowest keys, so no
 /// account comes without its code.
-fn base_values(api: &Api) -> RpcResult<Vec<BaseValue>> {
-    let Some(base) = api.fork() else { return Ok(Vec::new()) };
+fn known_base_values(api: &RpcApi) -> RpcResult<Vec<ForkBaseValue>> {
+    let Some(base) = api.fork_backend() else { return Ok(Vec::new()) };
     // Values move from memory to the store, so this order misses none.
-    let in_memory = base.in_memory();
+    let in_memory = base.in_memory_values();
     // The store counts its checksums too.
-    let mut values = api.store.first_base_values(2 * BASE_BYTES_MAX)?;
+    let mut values = api.store.first_fork_base_values(2 * BASE_VALUE_BYTES_MAX)?;
     values.extend(in_memory);
     values.sort_by_key(|value| value.key);
     values.dedup_by_key(|value| value.key);
     let mut bytes = 0;
     values.retain(|value| {
         bytes += value.key.len() + value.bytes.len();
-        bytes <= BASE_BYTES_MAX
+        bytes <= BASE_VALUE_BYTES_MAX
     });
     Ok(values)
 }
 
-fn head_and_state(api: &Api) -> RpcResult<(Sealed<Header>, MemoryState)> {
-    for _ in 1..READ_COUNT_MAX {
+fn read_head_and_state(api: &RpcApi) -> RpcResult<(Sealed<Header>, MemoryState)> {
+    for _ in 1..STATE_READ_ATTEMPTS_MAX {
         let head = api.store.head();
-        let state = api.store.dump()?;
+        let state = api.store.dump_state()?;
         if api.store.head_number() == head.number {
             return Ok((head, state));
         }
     }
-    Ok((api.store.head(), api.store.dump()?))
+    Ok((api.store.head(), api.store.dump_state()?))
 }
 
-fn saved_block(api: &Api, block: &SealedBlock) -> RpcResult<SavedBlock> {
+fn saved_block(api: &RpcApi, block: &SealedBlock) -> RpcResult<SavedBlock> {
     let transactions = block.transactions.iter().map(|tx| SavedTransaction::WithSender {
         transaction: tx.inner().clone(),
         // With a sender here, anvil would give the transaction another hash.
@@ -198,18 +206,18 @@ fn saved_block(api: &Api, block: &SealedBlock) -> RpcResult<SavedBlock> {
         transactions: transactions.collect(),
         ommers: Vec::new(),
         withdrawals: block.withdrawals.clone(),
-        changes: changes(api, block.number())?,
+        changes: block_account_changes(api, block.number())?,
     })
 }
 
 /// Returns the new values of the accounts and slots that a block changed; none if its parent's
 /// state is pruned.
-fn changes(api: &Api, number: u64) -> Result<Vec<AccountEdit>, StateError> {
+fn block_account_changes(api: &RpcApi, number: u64) -> Result<Vec<AccountEdit>, StateReadError> {
     let before = match api.store.reverse_diff(number) {
-        Err(StateError::Pruned { .. }) => return Ok(Vec::new()),
+        Err(StateReadError::Pruned { .. }) => return Ok(Vec::new()),
         before => before?,
     };
-    let view = api.store.view_with(number, None)?;
+    let view = api.store.state_view_with_edits(number, None)?;
     let edit = |AccountDiff { address, change, storage, .. }: AccountDiff| {
         let after = view.account(address)?.unwrap_or_default();
         let has_new_code = match change {
@@ -224,14 +232,14 @@ fn changes(api: &Api, number: u64) -> Result<Vec<AccountEdit>, StateError> {
             nonce: Some(after.nonce),
             balance: Some(after.balance),
             code: has_new_code.then(code).transpose()?,
-            storage: slots.collect::<Result<_, StateError>>()?,
+            storage: slots.collect::<Result<_, StateReadError>>()?,
             ..AccountEdit::default()
         })
     };
     before.accounts.into_iter().map(edit).collect()
 }
 
-fn outcome(block: &SealedBlock, index: usize) -> SavedOutcome {
+fn saved_outcome(block: &SealedBlock, index: usize) -> SavedTxOutcome {
     let tx = &block.transactions[index];
     let receipt = &block.receipts[index];
     let derived = [
@@ -242,20 +250,20 @@ fn outcome(block: &SealedBlock, index: usize) -> SavedOutcome {
         ("exit", json!(if receipt.status.coerce_status() { "Stop" } else { "Revert" })),
         ("out", Value::Null),
         ("nonce", json!(tx.nonce())),
-        ("gas_used", json!(block.gas_used_by(index))),
+        ("gas_used", json!(block.transaction_gas_used(index))),
     ];
     let derived = derived.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-    SavedOutcome {
-        info: SavedInfo { transaction_index: index, from: tx.signer(), derived },
-        receipt: convert::consensus_receipt(block, index),
+    SavedTxOutcome {
+        info: SavedTxInfo { transaction_index: index, from: tx.signer(), derived },
+        receipt: convert::to_consensus_receipt(block, index),
         block_hash: block.hash(),
         block_number: block.number(),
     }
 }
 
 /// Returns a header as the JSON of revm's `BlockEnv`, which anvil saves.
-fn block_environment(api: &Api, header: &Header) -> Value {
-    let blobs = api.spec().blob_params(header.timestamp).zip(header.excess_blob_gas);
+fn block_env_json(api: &RpcApi, header: &Header) -> Value {
+    let blobs = api.chain_spec().blob_params(header.timestamp).zip(header.excess_blob_gas);
     let blobs = blobs.map(|(params, excess)| {
         let price = u64::try_from(params.calc_blob_fee(excess)).unwrap_or(u64::MAX);
         json!({ "excess_blob_gas": excess, "blob_gasprice": price })
@@ -273,6 +281,6 @@ fn block_environment(api: &Api, header: &Header) -> Value {
     })
 }
 
-fn read_error(error: impl std::fmt::Display) -> io::Error {
+fn to_io_error(error: impl std::fmt::Display) -> io::Error {
     io::Error::other(error.to_string())
 }

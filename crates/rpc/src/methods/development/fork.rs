@@ -1,31 +1,33 @@
 //! Test methods that change the origin of a fork.
 
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     error::{RpcError, RpcResult},
-    methods::{declaration::TEST_COMMAND, module::Module, params::FreeForm},
+    methods::{declaration::TEST_COMMAND, module::MethodRegistry, params::FreeFormParam},
 };
 use alloy_primitives::U64;
 use blockraft_api::{ForkOpener, ForkTarget};
 use blockraft_primitives::DevelopmentCommand as Command;
-use blockraft_upstream::Base;
+use blockraft_upstream::ForkBackend;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{error::Error, iter::successors, sync::Arc};
 
-pub(super) fn register(module: &mut Module) {
+pub(super) fn register(module: &mut MethodRegistry) {
     module.add_async(
         "anvil_reset",
         TEST_COMMAND,
-        |api, (FreeForm(options),): (FreeForm<Value>,)| reset(api, options, Command::ResetChain),
+        |api, (FreeFormParam(options),): (FreeFormParam<Value>,)| {
+            reset_chain(api, options, Command::ResetChain)
+        },
     );
     module.add_async(
         "hardhat_reset",
         TEST_COMMAND,
-        |api, (FreeForm(options),): (FreeForm<Value>,)| {
+        |api, (FreeFormParam(options),): (FreeFormParam<Value>,)| {
             // On Hardhat an empty object leaves the fork; on anvil it forks the head again.
             let options = if options == json!({}) { Value::Null } else { options };
-            reset(api, options, Command::Reset)
+            reset_chain(api, options, Command::Reset)
         },
     );
     module.add_async(["anvil_setRpcUrl", "hardhat_setRpcUrl"], TEST_COMMAND, set_rpc_url);
@@ -33,17 +35,21 @@ pub(super) fn register(module: &mut Module) {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Forking {
+struct ForkingOptions {
     json_rpc_url: Option<String>,
     block_number: Option<U64>,
 }
 
 /// Resets the chain with `command`, or replaces the chain if `options` name a different fork
 /// origin.
-pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> RpcResult<()> {
-    let target = target_of(&options)?;
-    let base = api.fork();
-    let is_persistent = base.as_ref().is_some_and(Base::is_lasting);
+pub(crate) async fn reset_chain(
+    api: Arc<RpcApi>,
+    options: Value,
+    command: Command,
+) -> RpcResult<()> {
+    let target = parse_fork_target(&options)?;
+    let base = api.fork_backend();
+    let is_persistent = base.as_ref().is_some_and(ForkBackend::is_persistent);
     let keeps_origin = match (&target, &base) {
         // viem's plain `reset()` sends `forking` without fields.
         (None | Some(ForkTarget { url: None, number: None }), _)
@@ -56,46 +62,46 @@ pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> Rp
                 url.parse().is_ok_and(|url| base.upstream().urls().any(|known| *known == url))
             };
             *number == Some(base.origin().number)
-                && !base.is_orphaned()
+                && !base.is_origin_reorged()
                 && url.as_ref().is_none_or(is_current_url)
         }
         _ => false,
     };
     if keeps_origin {
-        return api.develop(command).await.map(drop);
+        return api.execute_dev_command(command).await.map(drop);
     }
-    let (genesis, base) = opener(&api)?
+    let (genesis, base) = fork_opener(&api)?
         .open(target, base)
         .await
-        .map_err(|error| RpcError::server(with_causes(&*error)))?;
-    api.development()?.stage_base(base);
-    api.develop(Command::Restart(genesis)).await.map(drop)
+        .map_err(|error| RpcError::server(format_with_causes(&*error)))?;
+    api.development_backend()?.stage_fork_for_restart(base);
+    api.execute_dev_command(Command::Restart(genesis)).await.map(drop)
 }
 
 /// Points a fork at another upstream of the same chain.
-pub(crate) async fn set_rpc_url(api: Arc<Api>, (url,): (String,)) -> RpcResult<()> {
-    let base = api.fork().ok_or_else(|| {
+pub(crate) async fn set_rpc_url(api: Arc<RpcApi>, (url,): (String,)) -> RpcResult<()> {
+    let base = api.fork_backend().ok_or_else(|| {
         RpcError::invalid_params("this chain is no fork: `anvil_reset` with `forking` makes it one")
     })?;
-    let upstream = opener(&api)?
-        .upstream(&url)
-        .map_err(|error| RpcError::invalid_params(with_causes(&*error)))?;
+    let upstream = fork_opener(&api)?
+        .upstream_client(&url)
+        .map_err(|error| RpcError::invalid_params(format_with_causes(&*error)))?;
     base.set_upstream(upstream).await.map_err(RpcError::server)
 }
 
 /// Formats an error followed by its causes.
-fn with_causes(error: &dyn Error) -> String {
+fn format_with_causes(error: &dyn Error) -> String {
     let chain = successors(Some(error), |&error| error.source());
     chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-fn opener(api: &Api) -> RpcResult<Arc<dyn ForkOpener>> {
+fn fork_opener(api: &RpcApi) -> RpcResult<Arc<dyn ForkOpener>> {
     let text = "this node keeps its chain: only `blockraft anvil`, and a member of a fork that has a --fork-url, can fork another block";
-    api.development()?.fork_opener().ok_or_else(|| RpcError::invalid_params(text))
+    api.development_backend()?.fork_opener().ok_or_else(|| RpcError::invalid_params(text))
 }
 
 /// Returns the fork that the argument of a reset names; `None` if it names none.
-fn target_of(options: &Value) -> RpcResult<Option<ForkTarget>> {
+fn parse_fork_target(options: &Value) -> RpcResult<Option<ForkTarget>> {
     let fields = match options.get("forking") {
         Some(Value::Null) => return Ok(None),
         Some(forking) => forking,
@@ -103,7 +109,7 @@ fn target_of(options: &Value) -> RpcResult<Option<ForkTarget>> {
         None => options,
     };
     // The parser's own text could repeat the URL.
-    let forking = Forking::deserialize(fields).map_err(|_| {
+    let forking = ForkingOptions::deserialize(fields).map_err(|_| {
         RpcError::invalid_argument(0, "expected `forking` with `jsonRpcUrl` and `blockNumber`")
     })?;
     Ok(Some(ForkTarget {
@@ -131,8 +137,8 @@ mod tests {
             ),
             (json!({ "blockNumber": "0x7" }), fork(None, Some(7))),
         ] {
-            assert_eq!(target_of(&options).unwrap(), expected, "{options}");
+            assert_eq!(parse_fork_target(&options).unwrap(), expected, "{options}");
         }
-        assert!(target_of(&json!({ "forking": 7 })).is_err());
+        assert!(parse_fork_target(&json!({ "forking": 7 })).is_err());
     }
 }

@@ -3,19 +3,19 @@
 
 use super::{
     Outcome,
-    saved_state::{SavedAccount, SavedFork},
-    state_index::IndexedState,
+    saved_state::{SavedAccount, SavedForkOrigin},
+    state_index::IndexedStateDump,
 };
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     error::{RpcError, RpcResult},
-    methods::params::Deferred,
+    methods::params::DeferredParams,
 };
 use alloy_primitives::{Address, Bytes, KECCAK256_EMPTY, U256, keccak256};
 use blockraft_api::DevelopmentError;
 use blockraft_primitives::{
-    Account, AccountEdit, Control, DevelopmentCommand as Command, RestoredBlock, StateError,
-    StateReader,
+    Account, AccountEdit, DevelopmentCommand as Command, DevelopmentControlChange, SavedStateBlock,
+    StateReadError, StateReader,
     limits::{
         DEVELOPMENT_DUMP_BYTES_MAX, DEVELOPMENT_EDIT_BYTES, DEVELOPMENT_MINED_BLOCK_COUNT_MAX,
         OVERLAY_BLOCK_COUNT_MAX,
@@ -30,20 +30,23 @@ use std::{
     sync::Arc,
 };
 
-const GZIP: [u8; 2] = [0x1f, 0x8b];
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// The approximate size of an account, or of a slot and its value, in a log entry.
-const RECORD_BYTES: usize = 128;
+const EDIT_RECORD_BYTES: usize = 128;
 
 /// Serves `anvil_loadState`.
-pub(super) async fn load_state(api: Arc<Api>, params: Deferred<(Bytes,)>) -> RpcResult<bool> {
-    let state = api.workers.read(move || parse(params.parse()?.0)).await?;
-    apply(&api, state).await.map(|_| true)
+pub(super) async fn load_state(
+    api: Arc<RpcApi>,
+    params: DeferredParams<(Bytes,)>,
+) -> RpcResult<bool> {
+    let state = api.workers.run_read(move || index_state_dump(params.parse()?.0)).await?;
+    apply_saved_state(&api, state).await.map(|_| true)
 }
 
 /// Indexes a state dump, which may be compressed with gzip.
-fn parse(mut dump: Bytes) -> RpcResult<IndexedState> {
+fn index_state_dump(mut dump: Bytes) -> RpcResult<IndexedStateDump> {
     let invalid = |error| RpcError::invalid_argument(0, error);
-    if dump.starts_with(&GZIP) {
+    if dump.starts_with(&GZIP_MAGIC) {
         let mut json = Vec::new();
         let mut limited = GzDecoder::new(&dump[..]).take(DEVELOPMENT_DUMP_BYTES_MAX + 1);
         if limited.read_to_end(&mut json).map_err(invalid)? as u64 > DEVELOPMENT_DUMP_BYTES_MAX {
@@ -54,12 +57,15 @@ fn parse(mut dump: Bytes) -> RpcResult<IndexedState> {
         }
         dump = json.into();
     }
-    IndexedState::read(Cursor::new(dump)).map_err(invalid)
+    IndexedStateDump::read(Cursor::new(dump)).map_err(invalid)
 }
 
 /// Loads a saved state into the chain. Returns whether the chain now has all of its history.
-pub(super) async fn apply(api: &Arc<Api>, mut state: IndexedState) -> RpcResult<bool> {
-    let local_fork = api.fork().map(SavedFork::from);
+pub(super) async fn apply_saved_state(
+    api: &Arc<RpcApi>,
+    mut state: IndexedStateDump,
+) -> RpcResult<bool> {
+    let local_fork = api.fork_backend().map(SavedForkOrigin::from);
     if let Some(saved) = state.index.fork.filter(|saved| Some(*saved) != local_fork) {
         let local_fork =
             local_fork.map_or_else(|| "no fork".to_owned(), |local_fork| local_fork.to_string());
@@ -67,10 +73,10 @@ pub(super) async fn apply(api: &Arc<Api>, mut state: IndexedState) -> RpcResult<
             "the state is that of {saved}, and this chain is {local_fork}"
         )));
     }
-    if let Some(base) = api.fork().filter(|_| state.index.fork.is_some()) {
+    if let Some(base) = api.fork_backend().filter(|_| state.index.fork.is_some()) {
         let malformed =
             |key| RpcError::invalid_argument(0, format!("base value {key} is malformed"));
-        base.restore(take(&mut state.index.base_values)).map_err(malformed)?;
+        base.restore_saved_values(take(&mut state.index.base_values)).map_err(malformed)?;
     }
     let saved = state.index.head.as_ref().map(|head| {
         (
@@ -79,29 +85,29 @@ pub(super) async fn apply(api: &Arc<Api>, mut state: IndexedState) -> RpcResult<
         )
     });
     let (height, timestamp) = saved.unwrap_or_default();
-    let loader = Loader { api: api.clone(), state, kept_count: 0 };
-    let mut loader = blocking(move || loader.prepare(height)).await?;
+    let loader = SavedBlockLoader { api: api.clone(), state, restored_tx_count: 0 };
+    let mut loader = run_blocking(move || loader.prepare(height)).await?;
     if saved.is_some() {
-        loader = api.without_intervals(loader.advance(height, timestamp)).await?;
+        loader = api.with_interval_mining_paused(loader.advance_chain(height, timestamp)).await?;
     }
-    let Loader { state, kept_count: restored_tx_count, .. } = loader;
+    let SavedBlockLoader { state, restored_tx_count, .. } = loader;
     let mut index = state.index;
-    if index.has_other_history {
+    if index.has_unloadable_history {
         tracing::warn!("skipped unsupported history in the state dump; all accounts were loaded");
     }
     let reader = api.clone();
     let accounts = take(&mut index.accounts);
-    for batch in blocking(move || final_edits(&reader, accounts)).await? {
-        api.edit(batch).await?;
+    for batch in run_blocking(move || batched_account_edits(&reader, accounts)).await? {
+        api.edit_accounts(batch).await?;
     }
-    Ok(!index.has_other_history
-        && restored_tx_count >= index.outcomes.len()
+    Ok(!index.has_unloadable_history
+        && restored_tx_count >= index.outcome_ranges.len()
         && api.store.head_number() >= height)
 }
 
 /// Runs work on a blocking thread without a timeout, because its duration grows with the size of
 /// the state.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> RpcResult<T> + Send + 'static,
 ) -> RpcResult<T> {
     let result = tokio::task::spawn_blocking(work).await;
@@ -109,42 +115,43 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Appends the blocks of a saved state to the chain. The state's index lists the remaining blocks.
-struct Loader {
-    api: Arc<Api>,
-    state: IndexedState,
+struct SavedBlockLoader {
+    api: Arc<RpcApi>,
+    state: IndexedStateDump,
     /// The number of the saved transactions that the chain now contains.
-    kept_count: usize,
+    restored_tx_count: usize,
 }
 
-impl Loader {
+impl SavedBlockLoader {
     /// Selects the blocks to append, and reconciles the accounts with the chain. Blocking.
     fn prepare(mut self, height: u64) -> RpcResult<Self> {
         let store = &self.api.store;
         let index = &mut self.state.index;
         let head = store.head_number();
-        index.blocks.retain(|number, _| (head + 1..=height).contains(number));
-        if !self.api.rules.load_keeps_transactions {
+        index.block_ranges.retain(|number, _| (head + 1..=height).contains(number));
+        if !self.api.rules.load_state_preserves_nonces {
             return Ok(self);
         }
         // anvil never lowers a nonce: the transactions of the chain stay.
-        let view = store.view(head)?;
+        let view = store.state_view(head)?;
         for (address, account) in &mut index.accounts {
             account.nonce = account.nonce.max(view.account(*address)?.unwrap_or_default().nonce);
         }
         // A fork at a transaction has already built its first block.
         let head_tx_count = store.block(head)?.map_or(0, |block| block.transactions.len());
-        self.kept_count = index.outcomes.range((head, 0)..(head, head_tx_count)).count();
+        self.restored_tx_count =
+            index.outcome_ranges.range((head, 0)..(head, head_tx_count)).count();
         Ok(self)
     }
 
     /// Advances the chain to the saved height and time, and never moves either backwards. Blocks
     /// that are missing or cannot be restored are replaced by empty ones.
-    async fn advance(mut self, height: u64, timestamp: u64) -> RpcResult<Self> {
+    async fn advance_chain(mut self, height: u64, timestamp: u64) -> RpcResult<Self> {
         let api = self.api.clone();
         let before = api.store.head_number();
-        let now = api.chain_seconds()?.max(api.store.head().timestamp);
+        let now = api.chain_time_seconds()?.max(api.store.head().timestamp);
         let mut is_clock_moved = false;
-        if height.saturating_sub(before + self.state.index.blocks.len() as u64)
+        if height.saturating_sub(before + self.state.index.block_ranges.len() as u64)
             > DEVELOPMENT_MINED_BLOCK_COUNT_MAX
         {
             tracing::warn!(
@@ -152,57 +159,59 @@ impl Loader {
                 "loaded the state dump without restoring its block number, because too many blocks are missing from it"
             );
         } else {
-            while !self.state.index.blocks.is_empty() {
-                let (loader, (blocks, count)) = blocking(move || {
-                    let batch = self.read_part();
+            while !self.state.index.block_ranges.is_empty() {
+                let (loader, (blocks, count)) = run_blocking(move || {
+                    let batch = self.read_block_batch();
                     Ok((self, batch))
                 })
                 .await?;
                 self = loader;
                 let Some(first) = blocks.first() else { break };
                 let times = blocks.iter().map(|block| block.header.timestamp);
-                if !api.spec().rules().allows_past_timestamps
+                if !api.chain_spec().rules().allows_past_timestamps
                     && !once(api.store.head().timestamp).chain(times).is_sorted()
                 {
-                    self.abandon_blocks("a block is older than its parent");
+                    self.skip_remaining_blocks("a block is older than its parent");
                     break;
                 }
                 is_clock_moved |=
                     mine_up_to(&api, first.header.number - 1, first.header.timestamp).await?;
-                match api.development()?.carry_out(Command::Restore(blocks)).await {
-                    Ok(Outcome::Refused(reason)) => self.abandon_blocks(&reason),
-                    Ok(_) => self.kept_count += count,
-                    Err(DevelopmentError::Fork(error)) => self.abandon_blocks(&error.to_string()),
+                match api.development_backend()?.execute_command(Command::Restore(blocks)).await {
+                    Ok(Outcome::Refused(reason)) => self.skip_remaining_blocks(&reason),
+                    Ok(_) => self.restored_tx_count += count,
+                    Err(DevelopmentError::ForkPreparationFailed(error)) => {
+                        self.skip_remaining_blocks(&error.to_string())
+                    }
                     Err(error) => return Err(error.into()),
                 }
             }
             is_clock_moved |= mine_up_to(&api, height, timestamp).await?;
         }
         if timestamp > now || is_clock_moved {
-            api.set(Control::Time(timestamp.max(now))).await?;
+            api.set_dev_control(DevelopmentControlChange::Time(timestamp.max(now))).await?;
         }
         Ok(self)
     }
 
     /// Reads the next consecutive blocks, as many as fit into a log entry, and counts their
     /// transactions. Blocking.
-    fn read_part(&mut self) -> (Vec<RestoredBlock>, usize) {
-        let mut blocks = Vec::<RestoredBlock>::new();
+    fn read_block_batch(&mut self) -> (Vec<SavedStateBlock>, usize) {
+        let mut blocks = Vec::<SavedStateBlock>::new();
         let mut count = 0;
         let mut bytes = 0;
-        while let Some(&number) = self.state.index.blocks.keys().next()
+        while let Some(&number) = self.state.index.block_ranges.keys().next()
             && blocks.last().is_none_or(|last| last.header.number + 1 == number)
             && bytes <= DEVELOPMENT_EDIT_BYTES
             && blocks.len() < OVERLAY_BLOCK_COUNT_MAX / 2
         {
-            let (block, transaction_count) = match self.state.block(number) {
+            let (block, transaction_count) = match self.state.read_block(number) {
                 Ok(read) => read,
                 Err(error) => {
-                    self.abandon_blocks(&format!("block {number} cannot be read: {error}"));
+                    self.skip_remaining_blocks(&format!("block {number} cannot be read: {error}"));
                     break;
                 }
             };
-            self.state.index.blocks.pop_first();
+            self.state.index.block_ranges.pop_first();
             // Accounts and slots that a block writes and the saved accounts lack are cleared in the
             // end.
             for edit in &block.edits {
@@ -212,37 +221,41 @@ impl Loader {
                 }
             }
             count += transaction_count;
-            bytes += block_bytes(&block);
+            bytes += block_size_bytes(&block);
             blocks.push(block);
         }
         (blocks, count)
     }
 
-    fn abandon_blocks(&mut self, reason: &str) {
+    fn skip_remaining_blocks(&mut self, reason: &str) {
         tracing::warn!(
             reason,
             "cannot restore the remaining blocks of the state dump; replacing them with empty blocks"
         );
-        self.state.index.blocks.clear();
-        self.state.index.has_other_history = true;
+        self.state.index.block_ranges.clear();
+        self.state.index.has_unloadable_history = true;
     }
 }
 
 /// Returns the edits that produce the saved accounts, in batches that each fit a log entry.
 /// Blocking.
-fn final_edits(
-    api: &Api,
+fn batched_account_edits(
+    api: &RpcApi,
     accounts: BTreeMap<Address, SavedAccount<U256>>,
 ) -> RpcResult<Vec<Vec<AccountEdit>>> {
     // Values that the restored blocks have written need no edit. On a fork, a comparison would
     // query the upstream.
-    let view = api.fork().is_none().then(|| api.store.view(api.store.head_number())).transpose()?;
+    let view = api
+        .fork_backend()
+        .is_none()
+        .then(|| api.store.state_view(api.store.head_number()))
+        .transpose()?;
     let mut batches = Vec::new();
     let mut batch = Vec::new();
     let mut bytes = 0;
     for (address, account) in accounts {
         for edit in account_edits(view.as_ref(), address, account)? {
-            bytes += edit_bytes(&edit);
+            bytes += edit_size_bytes(&edit);
             batch.push(edit);
             if bytes > DEVELOPMENT_EDIT_BYTES {
                 batches.push(take(&mut batch));
@@ -260,7 +273,7 @@ fn account_edits(
     current_state: Option<&impl StateReader>,
     address: Address,
     SavedAccount { nonce, balance, code, storage }: SavedAccount<U256>,
-) -> Result<Vec<AccountEdit>, StateError> {
+) -> Result<Vec<AccountEdit>, StateReadError> {
     let mut slots = Vec::new();
     for (slot, value) in storage {
         if current_state.map(|state| state.storage(address, slot)).transpose()? != Some(value) {
@@ -280,29 +293,29 @@ fn account_edits(
         code: Some(code),
         ..blank.clone()
     };
-    let chunks = slots.chunks(DEVELOPMENT_EDIT_BYTES / RECORD_BYTES);
+    let chunks = slots.chunks(DEVELOPMENT_EDIT_BYTES / EDIT_RECORD_BYTES);
     let slots = chunks.map(|slots| AccountEdit { storage: slots.to_vec(), ..blank.clone() });
     Ok((!is_same).then_some(fields).into_iter().chain(slots).collect())
 }
 
 /// Mines empty blocks with one timestamp up to a height. Returns whether there were any, and so
 /// whether it set the clock.
-async fn mine_up_to(api: &Api, height: u64, timestamp: u64) -> RpcResult<bool> {
+async fn mine_up_to(api: &RpcApi, height: u64, timestamp: u64) -> RpcResult<bool> {
     let head = api.store.head();
     if height > head.number {
         let timestamp = timestamp.max(head.timestamp);
-        api.set(Control::Time(timestamp)).await?;
-        api.set(Control::NextTimestamp(timestamp)).await?;
-        api.mine(height - head.number, Some(0)).await?;
+        api.set_dev_control(DevelopmentControlChange::Time(timestamp)).await?;
+        api.set_dev_control(DevelopmentControlChange::NextTimestamp(timestamp)).await?;
+        api.mine_blocks(height - head.number, Some(0)).await?;
     }
     Ok(height > head.number)
 }
 
-fn edit_bytes(edit: &AccountEdit) -> usize {
-    edit.code.as_ref().map_or(0, |code| code.len()) + RECORD_BYTES * (1 + edit.storage.len())
+fn edit_size_bytes(edit: &AccountEdit) -> usize {
+    edit.code.as_ref().map_or(0, |code| code.len()) + EDIT_RECORD_BYTES * (1 + edit.storage.len())
 }
 
-fn block_bytes(block: &RestoredBlock) -> usize {
-    let edits = block.edits.iter().map(edit_bytes).sum::<usize>();
+fn block_size_bytes(block: &SavedStateBlock) -> usize {
+    let edits = block.edits.iter().map(edit_size_bytes).sum::<usize>();
     block.transactions.len() + block.receipts.len() + edits
 }

@@ -6,30 +6,30 @@ use alloy_consensus::{
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_primitives::{
-    AccountEdit, Receipt, RestoredBlock, Transaction, encode_receipts, encode_transactions,
-    impersonated_signature, without_sidecar,
+    AccountEdit, Receipt, SavedStateBlock, Transaction, encode_stored_receipts,
+    encode_stored_transactions, impersonated_signature, without_blob_sidecar,
 };
-use blockraft_upstream::{Base, Origin};
+use blockraft_upstream::{ForkBackend, ForkOriginBlock};
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 use serde_json::{Map, Value};
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 /// The fork block on which the saved changes are based. anvil neither writes nor reads this.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SavedFork {
+pub(super) struct SavedForkOrigin {
     chain_id: u64,
     pub(super) number: u64,
     hash: B256,
 }
 
-impl From<Base> for SavedFork {
-    fn from(base: Base) -> Self {
-        let Origin { chain_id, number, hash, .. } = *base.origin();
+impl From<ForkBackend> for SavedForkOrigin {
+    fn from(base: ForkBackend) -> Self {
+        let ForkOriginBlock { chain_id, number, hash, .. } = *base.origin();
         Self { chain_id, number, hash }
     }
 }
 
-impl fmt::Display for SavedFork {
+impl fmt::Display for SavedForkOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a fork of chain {} at block {} ({})", self.chain_id, self.number, self.hash)
     }
@@ -93,15 +93,15 @@ fn deserialize_envelope<'de, D: Deserializer<'de>>(
 
 /// The outcome of a transaction in a block.
 #[derive(Serialize, Deserialize)]
-pub(super) struct SavedOutcome {
-    pub(super) info: SavedInfo,
+pub(super) struct SavedTxOutcome {
+    pub(super) info: SavedTxInfo,
     pub(super) receipt: ReceiptEnvelope,
     pub(super) block_hash: B256,
     pub(super) block_number: u64,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct SavedInfo {
+pub(super) struct SavedTxInfo {
     pub(super) transaction_index: usize,
     pub(super) from: Address,
     /// Fields that anvil requires. This node derives them, so they are written but not read.
@@ -111,16 +111,16 @@ pub(super) struct SavedInfo {
 
 impl SavedBlock {
     /// Returns the block with as many of its transactions as there are outcomes.
-    pub(super) fn restore(self, outcomes: Vec<SavedOutcome>) -> RestoredBlock {
-        let pair = |(tx, outcome): (SavedTransaction, SavedOutcome)| {
-            (tx.sent_by(outcome.info.from), outcome.receipt.into_receipt())
+    pub(super) fn into_restored_block(self, outcomes: Vec<SavedTxOutcome>) -> SavedStateBlock {
+        let pair = |(tx, outcome): (SavedTransaction, SavedTxOutcome)| {
+            (tx.into_transaction(outcome.info.from), outcome.receipt.into_receipt())
         };
         let (transactions, receipts): (Vec<Transaction>, Vec<Receipt>) =
             self.transactions.into_iter().zip(outcomes).map(pair).unzip();
-        RestoredBlock {
-            header: with_earlier_fields(self.header),
-            transactions: encode_transactions(&transactions).into(),
-            receipts: encode_receipts(&receipts).into(),
+        SavedStateBlock {
+            header: fill_earlier_hardfork_fields(self.header),
+            transactions: encode_stored_transactions(&transactions).into(),
+            receipts: encode_stored_receipts(&receipts).into(),
             edits: self.changes,
         }
     }
@@ -128,7 +128,7 @@ impl SavedBlock {
 
 /// Fills in the header fields of earlier hardforks that must accompany those of later ones. Old
 /// versions of anvil left some out.
-fn with_earlier_fields(mut header: Header) -> Header {
+fn fill_earlier_hardfork_fields(mut header: Header) -> Header {
     if header.requests_hash.is_some() {
         header.parent_beacon_block_root.get_or_insert_default();
     }
@@ -148,14 +148,14 @@ fn with_earlier_fields(mut header: Header) -> Header {
 impl SavedTransaction {
     /// Returns the transaction as a block holds it. One that anvil accepted without a signature
     /// gets this node's placeholder, and so another hash: anvil's is the same for all senders.
-    fn sent_by(self, sender: Address) -> Transaction {
+    fn into_transaction(self, sender: Address) -> Transaction {
         let (Self::WithSender { transaction, .. } | Self::Plain(transaction)) = self;
         let signature = match transaction.signature() {
             unsigned if unsigned.r().is_zero() => impersonated_signature(sender),
             signature => *signature,
         };
         let tx = TxEnvelope::new_unhashed(transaction.into_typed_transaction(), signature);
-        without_sidecar(&Arc::new(Recovered::new_unchecked(tx, sender)))
+        without_blob_sidecar(&Arc::new(Recovered::new_unchecked(tx, sender)))
     }
 }
 
@@ -181,8 +181,9 @@ mod tests {
             fields.as_object_mut().unwrap().remove("type");
             for form in [json!(tx), json!({ name: fields })] {
                 for saved in [json!({ "transaction": form, "impersonated_sender": null }), form] {
-                    let read =
-                        SavedTransaction::deserialize(&saved).unwrap().sent_by(Address::ZERO);
+                    let read = SavedTransaction::deserialize(&saved)
+                        .unwrap()
+                        .into_transaction(Address::ZERO);
                     assert_eq!(read.tx_hash(), tx.tx_hash(), "{saved}");
                 }
             }

@@ -1,7 +1,7 @@
 //! Saving and loading for the program's own state files, which have no limit of size or time.
 
-use super::{dump, load, state_index::IndexedState};
-use crate::context::api::Api;
+use super::{dump, load, state_index::IndexedStateDump};
+use crate::context::api::RpcApi;
 use futures::future::BoxFuture;
 use std::{
     fmt,
@@ -11,32 +11,32 @@ use std::{
 
 /// A handle that saves and loads the state of a development chain in anvil's format.
 #[derive(Clone)]
-pub struct SavedStates(Arc<Api>);
+pub struct StateFileHandle(Arc<RpcApi>);
 
-impl SavedStates {
-    pub(crate) fn new(api: Arc<Api>) -> Self {
+impl StateFileHandle {
+    pub(crate) fn new(api: Arc<RpcApi>) -> Self {
         Self(api)
     }
 
     /// Returns a number that changes whenever the state does.
-    pub fn version(&self) -> u64 {
-        self.0.store.applied().position.map_or(0, |position| position.index)
+    pub fn state_version(&self) -> u64 {
+        self.0.store.applied_position().position.map_or(0, |position| position.index)
     }
 
     /// Writes the state's JSON, one block at a time. Fails if blocks are unwound meanwhile.
     /// Blocking.
     pub fn save(&self, out: &mut dyn Write) -> io::Result<()> {
-        dump::write(&self.0, out)
+        dump::write_state_json(&self.0, out)
     }
 
     /// Loads a saved state into the chain. Returns whether the chain now has all of its history.
-    pub fn load(&self, state: IndexedState) -> BoxFuture<'_, io::Result<bool>> {
-        Box::pin(async { load::apply(&self.0, state).await.map_err(io::Error::other) })
+    pub fn load(&self, state: IndexedStateDump) -> BoxFuture<'_, io::Result<bool>> {
+        Box::pin(async { load::apply_saved_state(&self.0, state).await.map_err(io::Error::other) })
     }
 }
 
-impl fmt::Debug for SavedStates {
+impl fmt::Debug for StateFileHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SavedStates").finish_non_exhaustive()
+        f.debug_struct("StateFileHandle").finish_non_exhaustive()
     }
 }

@@ -3,10 +3,10 @@
 //! One pass over the JSON keeps the accounts, and the position of each block and transaction
 //! outcome. These may be in any order, and are read again when the chain takes them.
 
-use super::saved_state::{SavedAccount, SavedBlock, SavedFork, SavedHead};
+use super::saved_state::{SavedAccount, SavedBlock, SavedForkOrigin, SavedHead};
 use alloy_eips::eip7840::BlobParams;
 use alloy_primitives::{Address, B256, U64, U256};
-use blockraft_primitives::{BaseValue, RestoredBlock};
+use blockraft_primitives::{ForkBaseValue, SavedStateBlock};
 use serde::{
     Deserialize, Deserializer,
     de::{
@@ -23,47 +23,47 @@ use std::{
 };
 
 /// The size of the read buffer of the indexing pass.
-const BUFFER_BYTES: usize = 1 << 20;
+const READ_BUFFER_BYTES: usize = 1 << 20;
 
 /// A seekable reader of a saved state's JSON.
-trait Source: Read + Seek + Send + Sync {}
+trait SeekableJsonSource: Read + Seek + Send + Sync {}
 
-impl<T: Read + Seek + Send + Sync> Source for T {}
+impl<T: Read + Seek + Send + Sync> SeekableJsonSource for T {}
 
 /// A state in anvil's format, ready to be loaded. Its memory grows with the accounts, and by some
 /// bytes for each transaction.
-pub struct IndexedState {
-    source: Box<dyn Source>,
-    pub(super) index: Index,
+pub struct IndexedStateDump {
+    source: Box<dyn SeekableJsonSource>,
+    pub(super) index: StateDumpIndex,
 }
 
 /// The accounts of a saved state, and the positions of its blocks and transaction outcomes.
 #[derive(Default)]
-pub(super) struct Index {
+pub(super) struct StateDumpIndex {
     pub(super) head: Option<SavedHead>,
     pub(super) best_block_number: Option<U64>,
     pub(super) accounts: BTreeMap<Address, SavedAccount<U256>>,
-    pub(super) fork: Option<SavedFork>,
-    pub(super) base_values: Vec<BaseValue>,
+    pub(super) fork: Option<SavedForkOrigin>,
+    pub(super) base_values: Vec<ForkBaseValue>,
     /// The byte range of each block in the JSON, by block number.
-    pub(super) blocks: BTreeMap<u64, Range<u64>>,
+    pub(super) block_ranges: BTreeMap<u64, Range<u64>>,
     /// The byte range of each transaction outcome in the JSON, by block number and transaction
     /// index.
-    pub(super) outcomes: BTreeMap<(u64, usize), Range<u64>>,
+    pub(super) outcome_ranges: BTreeMap<(u64, usize), Range<u64>>,
     /// Whether the state has history that cannot be loaded: anvil's earlier states, records of an
     /// unknown form, or transactions without an outcome.
-    pub(super) has_other_history: bool,
+    pub(super) has_unloadable_history: bool,
     genesis_timestamp: Option<u64>,
     /// The most blob gas that one block has used.
     blob_gas_max: u64,
     has_excess_blob_gas: bool,
 }
 
-impl IndexedState {
+impl IndexedStateDump {
     /// Indexes the UTF-8 JSON that begins at the source's position. Blocking.
     pub fn read(mut source: impl Read + Seek + Send + Sync + 'static) -> io::Result<Self> {
         let position = Cell::new(source.stream_position()?);
-        let index = index(&mut source, &position)?;
+        let index = build_index(&mut source, &position)?;
         Ok(Self { source: Box::new(source), index })
     }
 
@@ -88,32 +88,39 @@ impl IndexedState {
     }
 
     /// Reads an indexed block, and returns it with the number of its transactions. Blocking.
-    pub(super) fn block(&mut self, number: u64) -> io::Result<(RestoredBlock, usize)> {
+    pub(super) fn read_block(&mut self, number: u64) -> io::Result<(SavedStateBlock, usize)> {
         let source = &mut *self.source;
-        let block: SavedBlock = record(source, &self.index.blocks[&number])?;
+        let block: SavedBlock = read_record(source, &self.index.block_ranges[&number])?;
         let ranges = (0..block.transactions.len())
-            .map_while(|index| self.index.outcomes.get(&(number, index)));
-        let outcomes = ranges.map(|range| record(source, range)).collect::<io::Result<Vec<_>>>()?;
+            .map_while(|index| self.index.outcome_ranges.get(&(number, index)));
+        let outcomes =
+            ranges.map(|range| read_record(source, range)).collect::<io::Result<Vec<_>>>()?;
         let count = outcomes.len();
-        self.index.has_other_history |= count < block.transactions.len();
-        Ok((block.restore(outcomes), count))
+        self.index.has_unloadable_history |= count < block.transactions.len();
+        Ok((block.into_restored_block(outcomes), count))
     }
 }
 
-impl fmt::Debug for IndexedState {
+impl fmt::Debug for IndexedStateDump {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("IndexedState").finish_non_exhaustive()
+        f.debug_struct("IndexedStateDump").finish_non_exhaustive()
     }
 }
 
-fn index(source: &mut dyn Read, position: &Cell<u64>) -> serde_json::Result<Index> {
-    let reader = Counted { inner: BufReader::with_capacity(BUFFER_BYTES, source), position };
+fn build_index(source: &mut dyn Read, position: &Cell<u64>) -> serde_json::Result<StateDumpIndex> {
+    let reader = PositionTrackingReader {
+        inner: BufReader::with_capacity(READ_BUFFER_BYTES, source),
+        position,
+    };
     let mut json = serde_json::Deserializer::from_reader(reader);
-    let index = json.deserialize_map(Indexer(position))?;
+    let index = json.deserialize_map(StateDumpVisitor(position))?;
     json.end().map(|()| index)
 }
 
-fn record<T: DeserializeOwned>(source: &mut dyn Source, range: &Range<u64>) -> io::Result<T> {
+fn read_record<T: DeserializeOwned>(
+    source: &mut dyn SeekableJsonSource,
+    range: &Range<u64>,
+) -> io::Result<T> {
     let mut json = vec![0; (range.end - range.start) as usize];
     source.seek(SeekFrom::Start(range.start))?;
     source.read_exact(&mut json)?;
@@ -121,12 +128,12 @@ fn record<T: DeserializeOwned>(source: &mut dyn Source, range: &Range<u64>) -> i
 }
 
 /// A reader that counts the bytes that the parser has taken.
-struct Counted<'a, R> {
+struct PositionTrackingReader<'a, R> {
     inner: R,
     position: &'a Cell<u64>,
 }
 
-impl<R: Read> Read for Counted<'_, R> {
+impl<R: Read> Read for PositionTrackingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.inner.read(buffer)?;
         self.position.set(self.position.get() + len as u64);
@@ -135,24 +142,29 @@ impl<R: Read> Read for Counted<'_, R> {
 }
 
 /// Visits the top-level JSON object of a saved state, and builds its index.
-struct Indexer<'a>(&'a Cell<u64>);
+struct StateDumpVisitor<'a>(&'a Cell<u64>);
 
-impl<'de> Visitor<'de> for Indexer<'_> {
-    type Value = Index;
+impl<'de> Visitor<'de> for StateDumpVisitor<'_> {
+    type Value = StateDumpIndex;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a saved state")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Index, A::Error> {
-        let mut index = Index::default();
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<StateDumpIndex, A::Error> {
+        let mut index = StateDumpIndex::default();
         let mut accounts = None;
         while let Some(key) = fields.next_key::<String>()? {
-            let mut records =
-                |add| fields.next_value_seed(Records { index: &mut index, position: self.0, add });
+            let mut records = |add_record| {
+                fields.next_value_seed(RecordArrayVisitor {
+                    index: &mut index,
+                    position: self.0,
+                    add_record,
+                })
+            };
             match key.as_str() {
-                "blocks" => records(Index::add_block)?,
-                "transactions" => records(Index::add_outcome)?,
+                "blocks" => records(StateDumpIndex::add_block)?,
+                "transactions" => records(StateDumpIndex::add_outcome)?,
                 "accounts" => accounts = Some(fields.next_value()?),
                 "block" => index.head = fields.next_value()?,
                 "best_block_number" => index.best_block_number = fields.next_value()?,
@@ -160,7 +172,7 @@ impl<'de> Visitor<'de> for Indexer<'_> {
                 "blockraft_base_values" => index.base_values = fields.next_value()?,
                 "historical_states" => {
                     let states: Option<Vec<IgnoredAny>> = fields.next_value()?;
-                    index.has_other_history |= states.is_some_and(|states| !states.is_empty());
+                    index.has_unloadable_history |= states.is_some_and(|states| !states.is_empty());
                 }
                 _ => _ = fields.next_value::<IgnoredAny>()?,
             }
@@ -170,16 +182,16 @@ impl<'de> Visitor<'de> for Indexer<'_> {
     }
 }
 
-type AddRecord = fn(&mut Index, &str, Range<u64>) -> serde_json::Result<()>;
+type IndexRecordFn = fn(&mut StateDumpIndex, &str, Range<u64>) -> serde_json::Result<()>;
 
 /// Visits an array of objects, or `null`, and indexes each with its byte range.
-struct Records<'a> {
-    index: &'a mut Index,
+struct RecordArrayVisitor<'a> {
+    index: &'a mut StateDumpIndex,
     position: &'a Cell<u64>,
-    add: AddRecord,
+    add_record: IndexRecordFn,
 }
 
-impl<'de> DeserializeSeed<'de> for Records<'_> {
+impl<'de> DeserializeSeed<'de> for RecordArrayVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -187,7 +199,7 @@ impl<'de> DeserializeSeed<'de> for Records<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Records<'_> {
+impl<'de> Visitor<'de> for RecordArrayVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -202,14 +214,15 @@ impl<'de> Visitor<'de> for Records<'_> {
         while let Some(json) = records.next_element::<Box<RawValue>>()? {
             // The parser does not read past the end of an object.
             let end = self.position.get();
-            let added = (self.add)(self.index, json.get(), end - json.get().len() as u64..end);
-            self.index.has_other_history |= added.is_err();
+            let added =
+                (self.add_record)(self.index, json.get(), end - json.get().len() as u64..end);
+            self.index.has_unloadable_history |= added.is_err();
         }
         Ok(())
     }
 }
 
-impl Index {
+impl StateDumpIndex {
     fn add_block(&mut self, json: &str, range: Range<u64>) -> serde_json::Result<()> {
         #[derive(Deserialize)]
         struct SavedBlockSummary {
@@ -230,7 +243,7 @@ impl Index {
         }
         self.blob_gas_max = self.blob_gas_max.max(header.blob_gas_used.unwrap_or_default().to());
         self.has_excess_blob_gas |= header.excess_blob_gas.is_some_and(|gas| !gas.is_zero());
-        self.blocks.insert(header.number.to(), range);
+        self.block_ranges.insert(header.number.to(), range);
         Ok(())
     }
 
@@ -245,7 +258,7 @@ impl Index {
             transaction_index: usize,
         }
         let SavedOutcomeKey { block_number, info } = serde_json::from_str(json)?;
-        self.outcomes.insert((block_number, info.transaction_index), range);
+        self.outcome_ranges.insert((block_number, info.transaction_index), range);
         Ok(())
     }
 }
@@ -266,10 +279,13 @@ mod tests {
         for text in [format!("{state}"), format!("{state:#}\n")] {
             let mut source = io::Cursor::new(format!("BOM{text}"));
             source.set_position(3);
-            let mut state = IndexedState::read(source).unwrap();
-            assert_eq!((state.genesis_timestamp(), state.index.has_other_history), (Some(7), true));
+            let mut state = IndexedStateDump::read(source).unwrap();
+            assert_eq!(
+                (state.genesis_timestamp(), state.index.has_unloadable_history),
+                (Some(7), true)
+            );
             for number in [1, 2] {
-                assert_eq!(state.block(number).unwrap().0.header, header(number));
+                assert_eq!(state.read_block(number).unwrap().0.header, header(number));
             }
         }
     }
@@ -287,7 +303,7 @@ mod tests {
             ];
             let blocks = headers.map(|header| json!({ "header": header }));
             let text = json!({ "blocks": blocks, "accounts": {} }).to_string();
-            let state = IndexedState::read(io::Cursor::new(text)).unwrap();
+            let state = IndexedStateDump::read(io::Cursor::new(text)).unwrap();
             assert_eq!(state.has_lower_blob_target(new), expected, "{blob_count} blobs");
             assert!(!state.has_lower_blob_target(limits));
         }
@@ -296,7 +312,7 @@ mod tests {
     #[test]
     fn corrupt_state_file_is_rejected() {
         for text in ["", "{}", r#"{"accounts": {}, "blocks": [{"#, r#"{"accounts": {}} x"#] {
-            assert!(IndexedState::read(io::Cursor::new(text)).is_err(), "{text}");
+            assert!(IndexedStateDump::read(io::Cursor::new(text)).is_err(), "{text}");
         }
     }
 }

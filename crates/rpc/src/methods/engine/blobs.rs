@@ -1,7 +1,7 @@
 //! Blobs of the pool, for consensus clients that have only seen their hashes.
 
-use super::hardfork::Fork;
-use crate::{context::api::Api, error::RpcResult};
+use super::hardfork::EngineHardfork;
+use crate::{context::api::RpcApi, error::RpcResult};
 use alloy_consensus::TxEnvelope;
 use alloy_eips::{
     eip4844::{BlobAndProofV1, BlobAndProofV2, BlobCellsAndProofsV1},
@@ -13,15 +13,18 @@ use blockraft_primitives::limits::ENGINE_BLOBS_COUNT_MAX;
 
 /// `engine_getBlobsV1`: returns blobs with pre-Osaka proofs in request order, with `null` for each
 /// that is not in the pool.
-pub(super) fn v1(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProofV1>>> {
-    check_count(hashes)?;
-    let hardfork = Fork::at(&api.spec(), api.store.head().timestamp);
-    if hardfork >= Fork::Osaka {
+pub(super) fn get_blobs_v1(
+    api: &RpcApi,
+    hashes: &[B256],
+) -> RpcResult<Vec<Option<BlobAndProofV1>>> {
+    check_blob_count(hashes)?;
+    let hardfork = EngineHardfork::active_at(&api.chain_spec(), api.store.head().timestamp);
+    if hardfork >= EngineHardfork::Osaka {
         let detail = format!("getBlobsV1 is not for blocks of {hardfork}");
-        return Err(EngineError::UnsupportedFork(detail).into());
+        return Err(EngineError::UnsupportedHardfork(detail).into());
     }
     let mut found = vec![None; hashes.len()];
-    each_sidecar(api, |sidecar| {
+    for_each_pooled_sidecar(api, |sidecar| {
         if let BlobTransactionSidecarVariant::Eip4844(sidecar) = sidecar {
             for (index, blob) in sidecar.match_versioned_hashes(hashes) {
                 found[index] = Some(blob);
@@ -33,16 +36,22 @@ pub(super) fn v1(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProo
 
 /// `engine_getBlobsV2`: returns all requested blobs with their cell proofs, or `null` if any is
 /// missing.
-pub(super) fn v2(api: &Api, hashes: &[B256]) -> RpcResult<Option<Vec<BlobAndProofV2>>> {
-    Ok(v3(api, hashes)?.into_iter().collect())
+pub(super) fn get_blobs_v2(
+    api: &RpcApi,
+    hashes: &[B256],
+) -> RpcResult<Option<Vec<BlobAndProofV2>>> {
+    Ok(get_blobs_v3(api, hashes)?.into_iter().collect())
 }
 
 /// `engine_getBlobsV3`: returns blobs with cell proofs in request order, with `null` for each that
 /// is not in the pool.
-pub(super) fn v3(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProofV2>>> {
-    check_count(hashes)?;
+pub(super) fn get_blobs_v3(
+    api: &RpcApi,
+    hashes: &[B256],
+) -> RpcResult<Vec<Option<BlobAndProofV2>>> {
+    check_blob_count(hashes)?;
     let mut found = vec![None; hashes.len()];
-    each_sidecar(api, |sidecar| {
+    for_each_pooled_sidecar(api, |sidecar| {
         if let BlobTransactionSidecarVariant::Eip7594(sidecar) = sidecar {
             for (index, blob) in sidecar.match_versioned_hashes(hashes) {
                 found[index] = Some(blob);
@@ -54,15 +63,15 @@ pub(super) fn v3(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProo
 
 /// `engine_getBlobsV4`: returns the cells selected by `cells` and their proofs in request order,
 /// with `null` for each blob that is not in the pool.
-pub(super) fn v4(
-    api: &Api,
+pub(super) fn get_blobs_v4(
+    api: &RpcApi,
     hashes: &[B256],
     cells: BlobCellMask,
 ) -> RpcResult<Vec<Option<BlobCellsAndProofsV1>>> {
-    check_count(hashes)?;
+    check_blob_count(hashes)?;
     let mut found = vec![None; hashes.len()];
     let mut failure = None;
-    each_sidecar(api, |sidecar| {
+    for_each_pooled_sidecar(api, |sidecar| {
         let BlobTransactionSidecarVariant::Eip7594(sidecar) = sidecar else { return };
         for (hash, found) in hashes.iter().zip(&mut found).filter(|(_, found)| found.is_none()) {
             let Some(index) = sidecar.versioned_hash_index(hash) else { continue };
@@ -78,16 +87,16 @@ pub(super) fn v4(
     }
 }
 
-fn check_count(hashes: &[B256]) -> Result<(), EngineError> {
+fn check_blob_count(hashes: &[B256]) -> Result<(), EngineError> {
     if hashes.len() > ENGINE_BLOBS_COUNT_MAX {
         let count = hashes.len();
         let max = ENGINE_BLOBS_COUNT_MAX;
-        return Err(EngineError::TooLarge(format!("{count} blobs, at most {max} at once")));
+        return Err(EngineError::RequestTooLarge(format!("{count} blobs, at most {max} at once")));
     }
     Ok(())
 }
 
-fn each_sidecar(api: &Api, mut visit: impl FnMut(&BlobTransactionSidecarVariant)) {
+fn for_each_pooled_sidecar(api: &RpcApi, mut visit: impl FnMut(&BlobTransactionSidecarVariant)) {
     for record in api.pool.read().records() {
         if let TxEnvelope::Eip4844(tx) = record.transaction.inner()
             && let Some(sidecar) = tx.tx().sidecar()

@@ -5,7 +5,7 @@ use std::fmt;
 
 /// The hardforks that changed the Engine API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fork {
+pub(super) enum EngineHardfork {
     Paris,
     Shanghai,
     Cancun,
@@ -18,18 +18,18 @@ pub(super) enum Fork {
 // `version_rules.rs`.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
-impl fmt::Display for Fork {
+impl fmt::Display for EngineHardfork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
 }
 
-impl Fork {
+impl EngineHardfork {
     /// Returns the hardfork that is active at a timestamp on a post-merge chain.
-    pub(super) fn at(spec: &ChainSpec, timestamp: u64) -> Self {
+    pub(super) fn active_at(spec: &ChainSpec, timestamp: u64) -> Self {
         let is_active =
-            |hardfork: &Hardfork| spec.activation(*hardfork).active_at_timestamp(timestamp);
-        match Hardfork::required().rfind(is_active) {
+            |hardfork: &Hardfork| spec.hardfork_condition(*hardfork).active_at_timestamp(timestamp);
+        match Hardfork::all_required().rfind(is_active) {
             Some(Hardfork::Amsterdam) => Self::Amsterdam,
             Some(Hardfork::Osaka) => Self::Osaka,
             Some(Hardfork::Prague) => Self::Prague,

@@ -2,20 +2,20 @@
 
 use super::{
     blobs, bodies,
-    hardfork::Fork,
-    payload::{PayloadExtras, PayloadParam, decode_access_list, encode_payload},
+    hardfork::EngineHardfork,
+    payload::{NewPayloadExtraParams, PayloadParam, decode_access_list, encode_payload},
     reth,
-    rules::{check_attributes, check_get_payload, check_new_payload},
-    task_handle::Engine,
+    rules::{check_get_payload, check_new_payload, check_payload_attributes},
+    task_handle::EngineTaskHandle,
 };
 use crate::{
     config::EngineConfig,
-    context::api::Api,
+    context::api::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
         declaration::{ENGINE_COMMAND, ENGINE_READ},
-        module::{Module, Run},
-        params::{Deferred, Ignored},
+        module::{MethodRegistry, MethodRunMode},
+        params::{DeferredParams, IgnoredParam},
     },
 };
 use alloy_eips::eip7594::BlobCellMask;
@@ -25,13 +25,13 @@ use alloy_rpc_types_engine::{
     PayloadStatusEnum,
 };
 use blockraft_api::{EngineCall, Quantity};
-use blockraft_primitives::{PayloadRequest, SealedBlock};
+use blockraft_primitives::{PayloadBuildAttributes, SealedBlock};
 use serde::Serialize;
 use serde_json::{Value, json, value::RawValue};
 use std::sync::Arc;
 
 /// The result of `engine_exchangeCapabilities`.
-const CAPABILITIES: [&str; 24] = [
+const ENGINE_CAPABILITIES: [&str; 24] = [
     "engine_forkchoiceUpdatedV1",
     "engine_forkchoiceUpdatedV2",
     "engine_forkchoiceUpdatedV3",
@@ -67,10 +67,10 @@ struct ClientVersion(Value);
 type NewPayloadParams = (PayloadParam, Option<Vec<B256>>, Option<B256>, Option<Vec<Bytes>>);
 
 /// Adds the Engine API's methods and the services that they use.
-pub(crate) fn register(module: &mut Module, config: &EngineConfig) {
-    module.provide(Engine(config.calls.clone()));
+pub(crate) fn register(module: &mut MethodRegistry, config: &EngineConfig) {
+    module.provide_service(EngineTaskHandle(config.calls.clone()));
     // The specification requires a two-letter code that no other client uses.
-    module.provide(ClientVersion(json!([{
+    module.provide_service(ClientVersion(json!([{
         "code": "BR",
         "name": "BlockRaFT",
         "version": concat!("v", env!("CARGO_PKG_VERSION")),
@@ -80,55 +80,70 @@ pub(crate) fn register(module: &mut Module, config: &EngineConfig) {
 }
 
 /// Adds the methods without the services that they use.
-pub(crate) fn register_methods(module: &mut Module) {
-    module.add(Run::Inline, "engine_exchangeCapabilities", ENGINE_READ, |_, _: (Vec<String>,)| {
-        Ok(CAPABILITIES)
-    });
-    module.add_with(
-        Run::Inline,
+pub(crate) fn register_methods(module: &mut MethodRegistry) {
+    module.add(
+        MethodRunMode::Inline,
+        "engine_exchangeCapabilities",
+        ENGINE_READ,
+        |_, _: (Vec<String>,)| Ok(ENGINE_CAPABILITIES),
+    );
+    module.add_with_service(
+        MethodRunMode::Inline,
         "engine_getClientVersionV1",
         ENGINE_READ,
-        |version: &ClientVersion, _, _: (Ignored,)| Ok(version.0.clone()),
+        |version: &ClientVersion, _, _: (IgnoredParam,)| Ok(version.0.clone()),
     );
-    register_chain(module);
-    module.add(Run::Read, "engine_getBlobsV1", ENGINE_READ, |api, (hashes,): (Vec<B256>,)| {
-        blobs::v1(api, &hashes)
-    });
-    module.add(Run::Read, "engine_getBlobsV2", ENGINE_READ, |api, (hashes,): (Vec<B256>,)| {
-        blobs::v2(api, &hashes)
-    });
-    module.add(Run::Read, "engine_getBlobsV3", ENGINE_READ, |api, (hashes,): (Vec<B256>,)| {
-        blobs::v3(api, &hashes)
-    });
+    register_engine_task_methods(module);
     module.add(
-        Run::Read,
+        MethodRunMode::Read,
+        "engine_getBlobsV1",
+        ENGINE_READ,
+        |api, (hashes,): (Vec<B256>,)| blobs::get_blobs_v1(api, &hashes),
+    );
+    module.add(
+        MethodRunMode::Read,
+        "engine_getBlobsV2",
+        ENGINE_READ,
+        |api, (hashes,): (Vec<B256>,)| blobs::get_blobs_v2(api, &hashes),
+    );
+    module.add(
+        MethodRunMode::Read,
+        "engine_getBlobsV3",
+        ENGINE_READ,
+        |api, (hashes,): (Vec<B256>,)| blobs::get_blobs_v3(api, &hashes),
+    );
+    module.add(
+        MethodRunMode::Read,
         "engine_getBlobsV4",
         ENGINE_READ,
-        |api, (hashes, cells): (Vec<B256>, B128)| blobs::v4(api, &hashes, BlobCellMask::new(cells)),
+        |api, (hashes, cells): (Vec<B256>, B128)| {
+            blobs::get_blobs_v4(api, &hashes, BlobCellMask::new(cells))
+        },
     );
     let names = ["engine_getPayloadBodiesByHashV1", "engine_getPayloadBodiesByRangeV1"];
-    register_bodies(module, names, bodies::v1);
+    register_body_methods(module, names, bodies::payload_body_v1);
     let names = ["engine_getPayloadBodiesByHashV2", "engine_getPayloadBodiesByRangeV2"];
-    register_bodies(module, names, bodies::v2);
+    register_body_methods(module, names, bodies::payload_body_v2);
 }
 
 /// Adds the methods that the node's engine task executes.
-fn register_chain(module: &mut Module) {
+fn register_engine_task_methods(module: &mut MethodRegistry) {
     reth::register(module);
-    for (version, name) in versions("engine_newPayloadV") {
-        module.add_async_with(name, ENGINE_COMMAND, move |api, engine, params| {
+    for (version, name) in method_versions("engine_newPayloadV") {
+        module.add_async_with_service(name, ENGINE_COMMAND, move |api, engine, params| {
             new_payload(api, engine, version, params)
         });
     }
-    for (version, name) in versions("engine_forkchoiceUpdatedV") {
-        let update =
-            move |api, engine: Engine, params| forkchoice_updated(api, engine, version, params);
+    for (version, name) in method_versions("engine_forkchoiceUpdatedV") {
+        let update = move |api, engine: EngineTaskHandle, params| {
+            forkchoice_updated(api, engine, version, params)
+        };
         if version < 4 {
-            module.add_async_with(name, ENGINE_COMMAND, update);
+            module.add_async_with_service(name, ENGINE_COMMAND, update);
         } else {
             // This node stores no blob columns, so the consensus client's custody columns are
             // ignored.
-            module.add_async_with(
+            module.add_async_with_service(
                 name,
                 ENGINE_COMMAND,
                 move |api, engine, (state, attributes, _): (_, _, Option<B128>)| {
@@ -137,49 +152,49 @@ fn register_chain(module: &mut Module) {
             );
         }
     }
-    for (version, name) in versions("engine_getPayloadV") {
-        module.add_async_with(name, ENGINE_READ, move |api, engine, params| {
+    for (version, name) in method_versions("engine_getPayloadV") {
+        module.add_async_with_service(name, ENGINE_READ, move |api, engine, params| {
             get_payload(api, engine, version, params)
         });
     }
 }
 
 /// Adds the by-hash and by-range methods of one version of payload bodies.
-fn register_bodies<T: Serialize + 'static>(
-    module: &mut Module,
+fn register_body_methods<T: Serialize + 'static>(
+    module: &mut MethodRegistry,
     [by_hash, by_range]: [&'static str; 2],
-    to_body: fn(&Api, &SealedBlock) -> RpcResult<T>,
+    to_body: fn(&RpcApi, &SealedBlock) -> RpcResult<T>,
 ) {
-    module.add(Run::Read, by_hash, ENGINE_READ, move |api, (hashes,): (Vec<B256>,)| {
-        bodies::by_hash(api, &hashes, to_body)
+    module.add(MethodRunMode::Read, by_hash, ENGINE_READ, move |api, (hashes,): (Vec<B256>,)| {
+        bodies::bodies_by_hash(api, &hashes, to_body)
     });
     module.add(
-        Run::Read,
+        MethodRunMode::Read,
         by_range,
         ENGINE_READ,
         move |api, (start, count): (Quantity, Quantity)| {
-            bodies::by_range(api, start.0, count.0, to_body)
+            bodies::bodies_by_range(api, start.0, count.0, to_body)
         },
     );
 }
 
 /// Returns the versions of a method, counted from 1, with their names.
-fn versions(prefix: &'static str) -> impl Iterator<Item = (u8, &'static str)> {
-    (1..).zip(CAPABILITIES.into_iter().filter(move |name| name.starts_with(prefix)))
+fn method_versions(prefix: &'static str) -> impl Iterator<Item = (u8, &'static str)> {
+    (1..).zip(ENGINE_CAPABILITIES.into_iter().filter(move |name| name.starts_with(prefix)))
 }
 
 async fn new_payload(
-    api: Arc<Api>,
-    engine: Engine,
+    api: Arc<RpcApi>,
+    engine: EngineTaskHandle,
     version: u8,
-    params: Deferred<NewPayloadParams>,
+    params: DeferredParams<NewPayloadParams>,
 ) -> RpcResult<PayloadStatus> {
     let reader = api.clone();
     // Decoding and hashing megabytes of transactions must not block the async threads.
-    let decoded = api.workers.read(move || {
+    let decoded = api.workers.run_read(move || {
         let (payload, versioned_hashes, beacon_root, requests) = params.parse()?;
-        let extra_params = PayloadExtras { versioned_hashes, beacon_root, requests };
-        let hardfork = Fork::at(&reader.spec(), payload.timestamp);
+        let extra_params = NewPayloadExtraParams { versioned_hashes, beacon_root, requests };
+        let hardfork = EngineHardfork::active_at(&reader.chain_spec(), payload.timestamp);
         check_new_payload(version, hardfork, &payload, &extra_params)?;
         let access_list = decode_access_list(payload.block_access_list.as_ref());
         Ok(access_list.and_then(|list| Ok((payload.into_block(extra_params)?, list))))
@@ -192,25 +207,27 @@ async fn new_payload(
             return Ok(PayloadStatus::from_status(status));
         }
     };
-    engine
-        .ask(|responder| EngineCall::NewPayload { hash, block, access_list, reply: responder })
-        .await
+    engine.request(|responder| EngineCall::NewPayload { hash, block, access_list, responder }).await
 }
 
 /// Serves `engine_forkchoiceUpdated`. The head is updated even if the payload attributes are
 /// invalid.
 async fn forkchoice_updated(
-    api: Arc<Api>,
-    engine: Engine,
+    api: Arc<RpcApi>,
+    engine: EngineTaskHandle,
     version: u8,
     (state, attributes): (ForkchoiceState, Option<PayloadAttributes>),
 ) -> RpcResult<ForkchoiceUpdated> {
-    let spec = api.spec();
+    let spec = api.chain_spec();
     let attributes_check = attributes.as_ref().map_or(Ok(()), |attributes| {
-        check_attributes(version, Fork::at(&spec, attributes.timestamp), attributes)
+        check_payload_attributes(
+            version,
+            EngineHardfork::active_at(&spec, attributes.timestamp),
+            attributes,
+        )
     });
-    let build = attributes.filter(|_| attributes_check.is_ok()).map(|attributes| {
-        Box::new(PayloadRequest {
+    let payload_request = attributes.filter(|_| attributes_check.is_ok()).map(|attributes| {
+        Box::new(PayloadBuildAttributes {
             timestamp: attributes.timestamp,
             prev_randao: attributes.prev_randao,
             fee_recipient: attributes.suggested_fee_recipient,
@@ -220,8 +237,9 @@ async fn forkchoice_updated(
             target_gas_limit: attributes.target_gas_limit,
         })
     });
-    let updated =
-        engine.ask(|responder| EngineCall::Forkchoice { state, build, reply: responder }).await?;
+    let updated = engine
+        .request(|responder| EngineCall::ForkchoiceUpdated { state, payload_request, responder })
+        .await?;
     if updated.is_valid() {
         attributes_check?;
     }
@@ -229,13 +247,13 @@ async fn forkchoice_updated(
 }
 
 async fn get_payload(
-    api: Arc<Api>,
-    engine: Engine,
+    api: Arc<RpcApi>,
+    engine: EngineTaskHandle,
     version: u8,
     (id,): (PayloadId,),
 ) -> RpcResult<Box<RawValue>> {
-    let built = engine.ask(|responder| EngineCall::GetPayload { id, reply: responder }).await?;
-    let hardfork = Fork::at(&api.spec(), built.block.header.timestamp);
+    let built = engine.request(|responder| EngineCall::GetPayload { id, responder }).await?;
+    let hardfork = EngineHardfork::active_at(&api.chain_spec(), built.block.header.timestamp);
     check_get_payload(version, hardfork)?;
     encode_payload(&built, version, hardfork).map_err(RpcError::internal)
 }

@@ -1,6 +1,6 @@
 //! Conversions between Engine API payloads and blocks.
 
-use super::hardfork::Fork;
+use super::hardfork::EngineHardfork;
 use alloy_consensus::{
     Block, BlockBody, EMPTY_OMMER_ROOT_HASH, Header, Transaction as _, TxEnvelope,
     proofs::{calculate_withdrawals_root, ordered_trie_root_encoded},
@@ -59,7 +59,7 @@ pub(super) struct PayloadParam {
 
 /// The additional arguments of `engine_newPayload`, which Cancun and Prague introduced.
 #[derive(Debug, Default)]
-pub(super) struct PayloadExtras {
+pub(super) struct NewPayloadExtraParams {
     pub(super) versioned_hashes: Option<Vec<B256>>,
     pub(super) beacon_root: Option<B256>,
     pub(super) requests: Option<Vec<Bytes>>,
@@ -67,10 +67,10 @@ pub(super) struct PayloadExtras {
 
 /// Why a payload is invalid on any chain. No ancestor is at fault, so none is named.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum PayloadError {
+pub(super) enum InvalidPayloadError {
     /// A transaction cannot be decoded.
     #[error("invalid transaction {index}: {problem}")]
-    Transaction {
+    UndecodableTransaction {
         /// The transaction's index in the block.
         index: usize,
         /// The decoder's error.
@@ -78,19 +78,19 @@ pub(super) enum PayloadError {
     },
     /// The block access list cannot be decoded.
     #[error("invalid block access list: {0}")]
-    AccessList(alloy_rlp::Error),
+    UndecodableAccessList(alloy_rlp::Error),
     /// The access list that accompanies a block's RLP does not match the header's hash.
     #[error("the block access list does not have the hash in the header")]
-    OtherAccessList,
+    AccessListHashMismatch,
     /// The body in a block's RLP does not match the roots in its header.
     #[error("transactions, withdrawals or ommers do not have the root in the header")]
-    OtherBody,
+    BodyRootMismatch,
     /// The base fee is too large for a header.
     #[error("base fee {0} does not fit 64 bits")]
-    BaseFee(U256),
+    BaseFeeTooLarge(U256),
     /// The payload's hash is not that of its header.
     #[error("block hash mismatch: the payload says {got}, its header has {expected}")]
-    BlockHash {
+    BlockHashMismatch {
         /// The hash given in the payload.
         got: B256,
         /// The hash computed from the header.
@@ -98,7 +98,7 @@ pub(super) enum PayloadError {
     },
     /// The expected versioned hashes differ from those of the transactions.
     #[error("expected blob versioned hashes do not match the transactions' own")]
-    VersionedHashes,
+    VersionedHashesMismatch,
 }
 
 impl PayloadParam {
@@ -106,20 +106,24 @@ impl PayloadParam {
     /// are the expected ones.
     pub(super) fn into_block(
         self,
-        extra_params: PayloadExtras,
-    ) -> Result<(B256, Block<TxEnvelope>), PayloadError> {
+        extra_params: NewPayloadExtraParams,
+    ) -> Result<(B256, Block<TxEnvelope>), InvalidPayloadError> {
         let requests_hash = extra_params.requests.map(|list| Requests::new(list).requests_hash());
-        self.into_block_with(extra_params.versioned_hashes, extra_params.beacon_root, requests_hash)
+        self.into_block_with_requests_hash(
+            extra_params.versioned_hashes,
+            extra_params.beacon_root,
+            requests_hash,
+        )
     }
 
     /// Converts the payload like [`Self::into_block`], for a caller that may have only the hash of
     /// the requests.
-    pub(super) fn into_block_with(
+    pub(super) fn into_block_with_requests_hash(
         self,
         versioned_hashes: Option<Vec<B256>>,
         parent_beacon_block_root: Option<B256>,
         requests_hash: Option<B256>,
-    ) -> Result<(B256, Block<TxEnvelope>), PayloadError> {
+    ) -> Result<(B256, Block<TxEnvelope>), InvalidPayloadError> {
         let transactions = decode_transactions(&self.transactions)?;
         let header = Header {
             parent_hash: self.parent_hash,
@@ -137,7 +141,7 @@ impl PayloadParam {
             mix_hash: self.prev_randao,
             base_fee_per_gas: Some(
                 u64::try_from(self.base_fee_per_gas)
-                    .map_err(|_| PayloadError::BaseFee(self.base_fee_per_gas))?,
+                    .map_err(|_| InvalidPayloadError::BaseFeeTooLarge(self.base_fee_per_gas))?,
             ),
             withdrawals_root: self.withdrawals.as_deref().map(calculate_withdrawals_root),
             blob_gas_used: self.blob_gas_used,
@@ -152,12 +156,12 @@ impl PayloadParam {
         if hash != self.block_hash {
             let got = self.block_hash;
             let expected = hash;
-            return Err(PayloadError::BlockHash { got, expected });
+            return Err(InvalidPayloadError::BlockHashMismatch { got, expected });
         }
         if let Some(expected) = versioned_hashes {
             let hashes = transactions.iter().filter_map(|tx| tx.blob_versioned_hashes()).flatten();
             if !hashes.eq(&expected) {
-                return Err(PayloadError::VersionedHashes);
+                return Err(InvalidPayloadError::VersionedHashesMismatch);
             }
         }
         let withdrawals = self.withdrawals.map(Withdrawals::new);
@@ -169,34 +173,35 @@ impl PayloadParam {
 /// Decodes a block access list without validating its contents.
 pub(super) fn decode_access_list(
     rlp: Option<&Bytes>,
-) -> Result<Option<BlockAccessList>, PayloadError> {
-    rlp.map(alloy_rlp::decode_exact).transpose().map_err(PayloadError::AccessList)
+) -> Result<Option<BlockAccessList>, InvalidPayloadError> {
+    rlp.map(alloy_rlp::decode_exact).transpose().map_err(InvalidPayloadError::UndecodableAccessList)
 }
 
-fn decode_transactions(raw: &[Bytes]) -> Result<Vec<TxEnvelope>, PayloadError> {
+fn decode_transactions(raw: &[Bytes]) -> Result<Vec<TxEnvelope>, InvalidPayloadError> {
     let decode = |(index, raw): (usize, &Bytes)| {
         if raw.is_empty() {
             let problem = "no bytes".to_owned();
-            return Err(PayloadError::Transaction { index, problem });
+            return Err(InvalidPayloadError::UndecodableTransaction { index, problem });
         }
-        TxEnvelope::decode_2718_exact(raw)
-            .map_err(|error| PayloadError::Transaction { index, problem: error.to_string() })
+        TxEnvelope::decode_2718_exact(raw).map_err(|error| {
+            InvalidPayloadError::UndecodableTransaction { index, problem: error.to_string() }
+        })
     };
     raw.iter().enumerate().map(decode).collect()
 }
 
 /// Encodes a payload as the result of the newest `engine_getPayload` version of its hardfork.
-pub(crate) fn newest_answer(
+pub(crate) fn encode_payload_in_newest_version(
     payload: &BuiltPayload,
     spec: &ChainSpec,
 ) -> serde_json::Result<Box<RawValue>> {
-    let hardfork = Fork::at(spec, payload.block.header.timestamp);
+    let hardfork = EngineHardfork::active_at(spec, payload.block.header.timestamp);
     let version = match hardfork {
-        Fork::Paris | Fork::Shanghai => 2,
-        Fork::Cancun => 3,
-        Fork::Prague => 4,
-        Fork::Osaka => 5,
-        Fork::Amsterdam => 6,
+        EngineHardfork::Paris | EngineHardfork::Shanghai => 2,
+        EngineHardfork::Cancun => 3,
+        EngineHardfork::Prague => 4,
+        EngineHardfork::Osaka => 5,
+        EngineHardfork::Amsterdam => 6,
     };
     encode_payload(payload, version, hardfork)
 }
@@ -205,27 +210,27 @@ pub(crate) fn newest_answer(
 pub(super) fn encode_payload(
     built: &BuiltPayload,
     version: u8,
-    hardfork: Fork,
+    hardfork: EngineHardfork,
 ) -> serde_json::Result<Box<RawValue>> {
     let hash = built.hash;
     let block = &built.block;
     let v3 = || ExecutionPayloadEnvelopeV3 {
         execution_payload: ExecutionPayloadV3::from_block_unchecked(hash, block),
-        block_value: built.value,
-        blobs_bundle: blob_proofs(built),
+        block_value: built.block_value,
+        blobs_bundle: blobs_bundle_v1(built),
         should_override_builder: false,
     };
     match version {
         1 => to_raw_value(&ExecutionPayloadV1::from_block_unchecked(hash, block)),
         2 => to_raw_value(&ExecutionPayloadEnvelopeV2 {
-            execution_payload: if hardfork >= Fork::Shanghai {
+            execution_payload: if hardfork >= EngineHardfork::Shanghai {
                 let payload = ExecutionPayloadV2::from_block_unchecked(hash, block);
                 ExecutionPayloadFieldV2::V2(payload)
             } else {
                 let payload = ExecutionPayloadV1::from_block_unchecked(hash, block);
                 ExecutionPayloadFieldV2::V1(payload)
             },
-            block_value: built.value,
+            block_value: built.block_value,
         }),
         3 => to_raw_value(&v3()),
         4 => to_raw_value(&ExecutionPayloadEnvelopeV4 {
@@ -234,8 +239,8 @@ pub(super) fn encode_payload(
         }),
         5 => to_raw_value(&ExecutionPayloadEnvelopeV5 {
             execution_payload: ExecutionPayloadV3::from_block_unchecked(hash, block),
-            block_value: built.value,
-            blobs_bundle: cell_proofs(built),
+            block_value: built.block_value,
+            blobs_bundle: blobs_bundle_v2(built),
             should_override_builder: false,
             execution_requests: built.requests.clone(),
         }),
@@ -245,8 +250,8 @@ pub(super) fn encode_payload(
                 block_access_list: built.access_list.clone().unwrap_or_default(),
                 slot_number: block.header.slot_number.unwrap_or_default(),
             },
-            block_value: built.value,
-            blobs_bundle: cell_proofs(built),
+            block_value: built.block_value,
+            blobs_bundle: blobs_bundle_v2(built),
             should_override_builder: false,
             execution_requests: built.requests.clone(),
         }),
@@ -255,14 +260,14 @@ pub(super) fn encode_payload(
 
 /// Returns the blobs with one proof each (EIP-4844). The builder takes no other sidecars before
 /// Osaka.
-fn blob_proofs(built: &BuiltPayload) -> BlobsBundleV1 {
-    let sidecars = built.blobs.iter().filter_map(BlobTransactionSidecarVariant::as_eip4844);
+fn blobs_bundle_v1(built: &BuiltPayload) -> BlobsBundleV1 {
+    let sidecars = built.blob_sidecars.iter().filter_map(BlobTransactionSidecarVariant::as_eip4844);
     BlobsBundleV1::new(sidecars.cloned())
 }
 
 /// Returns the blobs with a proof for each cell (EIP-7594). The builder takes no other sidecars
 /// from Osaka on.
-fn cell_proofs(built: &BuiltPayload) -> BlobsBundleV2 {
-    let sidecars = built.blobs.iter().filter_map(BlobTransactionSidecarVariant::as_eip7594);
+fn blobs_bundle_v2(built: &BuiltPayload) -> BlobsBundleV2 {
+    let sidecars = built.blob_sidecars.iter().filter_map(BlobTransactionSidecarVariant::as_eip7594);
     BlobsBundleV2::new(sidecars.cloned())
 }

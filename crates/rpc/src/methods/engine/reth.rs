@@ -2,16 +2,16 @@
 //! `ExecutionData`, and no versions.
 
 use super::{
-    payload::{PayloadError, PayloadParam, decode_access_list},
-    task_handle::Engine,
+    payload::{InvalidPayloadError, PayloadParam, decode_access_list},
+    task_handle::EngineTaskHandle,
 };
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
         declaration::ENGINE_COMMAND,
-        module::Module,
-        params::{Deferred, Param},
+        module::MethodRegistry,
+        params::{DeferredParams, RpcParam},
     },
 };
 use alloy_consensus::{Block, TxEnvelope, proofs::calculate_transaction_root};
@@ -27,13 +27,13 @@ use tokio::time::Instant;
 
 /// The block parameter of `reth_newPayload`: a block's RLP, with or without that of its access
 /// list, or alloy's `ExecutionData`.
-enum BlockParam {
-    Alone(Bytes),
-    WithList { block: Bytes, bal: Option<Bytes> },
+enum RethBlockParam {
+    Rlp(Bytes),
+    RlpWithBal { block: Bytes, bal: Option<Bytes> },
     ExecutionData { payload: Box<PayloadParam>, sidecar: ExecutionPayloadSidecar },
 }
 
-impl Param for BlockParam {
+impl RpcParam for RethBlockParam {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         #[derive(Deserialize)]
         struct BlockObject {
@@ -43,10 +43,10 @@ impl Param for BlockParam {
             sidecar: Option<ExecutionPayloadSidecar>,
         }
         if !json.starts_with('{') {
-            return Param::decode(index, json).map(Self::Alone);
+            return RpcParam::decode(index, json).map(Self::Rlp);
         }
-        match Param::decode(index, json)? {
-            BlockObject { block: Some(block), bal, .. } => Ok(Self::WithList { block, bal }),
+        match RpcParam::decode(index, json)? {
+            BlockObject { block: Some(block), bal, .. } => Ok(Self::RlpWithBal { block, bal }),
             BlockObject { payload: Some(payload), sidecar: Some(sidecar), .. } => {
                 Ok(Self::ExecutionData { payload, sidecar })
             }
@@ -59,43 +59,50 @@ impl Param for BlockParam {
 }
 
 /// A block with its hash and its access list, or the reason why it is invalid.
-type Decoded = Result<(B256, Block<TxEnvelope>, Option<BlockAccessList>), PayloadError>;
+type DecodedBlockResult =
+    Result<(B256, Block<TxEnvelope>, Option<BlockAccessList>), InvalidPayloadError>;
 
 /// The parameters of `reth_newPayload`: the block, and whether to wait for persistence and for
 /// caches. Both flags are irrelevant here: a block is reported valid only once it is in a
 /// majority's log, and no cache is locked.
-type Params = (BlockParam, Option<bool>, Option<bool>);
+type RethNewPayloadParams = (RethBlockParam, Option<bool>, Option<bool>);
 
 #[derive(Serialize)]
-struct TimedStatus {
+struct TimedPayloadStatus {
     #[serde(flatten)]
     status: PayloadStatus,
     latency_us: u64,
     persistence_wait_us: u64,
 }
 
-pub(super) fn register(module: &mut Module) {
-    module.add_async_with("reth_newPayload", ENGINE_COMMAND, new_payload);
-    module.add_async_with(
+pub(super) fn register(module: &mut MethodRegistry) {
+    module.add_async_with_service("reth_newPayload", ENGINE_COMMAND, new_payload);
+    module.add_async_with_service(
         "reth_forkchoiceUpdated",
         ENGINE_COMMAND,
-        |_, engine: Engine, (state,): (ForkchoiceState,)| async move {
+        |_, engine: EngineTaskHandle, (state,): (ForkchoiceState,)| async move {
             engine
-                .ask(|responder| EngineCall::Forkchoice { state, build: None, reply: responder })
+                .request(|responder| EngineCall::ForkchoiceUpdated {
+                    state,
+                    payload_request: None,
+                    responder,
+                })
                 .await
         },
     );
 }
 
 async fn new_payload(
-    api: Arc<Api>,
-    engine: Engine,
-    params: Deferred<Params>,
-) -> RpcResult<TimedStatus> {
-    let decoded = api.workers.read(move || match params.parse()?.0 {
-        BlockParam::Alone(block) => decode_rlp(&block, None),
-        BlockParam::WithList { block, bal } => decode_rlp(&block, bal.as_ref()),
-        BlockParam::ExecutionData { payload, sidecar } => Ok(decode_payload(*payload, &sidecar)),
+    api: Arc<RpcApi>,
+    engine: EngineTaskHandle,
+    params: DeferredParams<RethNewPayloadParams>,
+) -> RpcResult<TimedPayloadStatus> {
+    let decoded = api.workers.run_read(move || match params.parse()?.0 {
+        RethBlockParam::Rlp(block) => decode_rlp_block(&block, None),
+        RethBlockParam::RlpWithBal { block, bal } => decode_rlp_block(&block, bal.as_ref()),
+        RethBlockParam::ExecutionData { payload, sidecar } => {
+            Ok(decode_payload(*payload, &sidecar))
+        }
     });
     let decoded = decoded.await?;
     let started_at = Instant::now();
@@ -103,40 +110,35 @@ async fn new_payload(
         Ok((hash, block, access_list)) => {
             let block = Box::new(block);
             engine
-                .ask(|responder| EngineCall::NewPayload {
-                    hash,
-                    block,
-                    access_list,
-                    reply: responder,
-                })
+                .request(|responder| EngineCall::NewPayload { hash, block, access_list, responder })
                 .await?
         }
         Err(error) => PayloadStatus::from_status(PayloadStatusEnum::Invalid {
             validation_error: error.to_string(),
         }),
     };
-    Ok(TimedStatus {
+    Ok(TimedPayloadStatus {
         status,
         latency_us: started_at.elapsed().as_micros() as u64,
         persistence_wait_us: 0,
     })
 }
 
-fn decode_rlp(rlp: &[u8], bal: Option<&Bytes>) -> RpcResult<Decoded> {
+fn decode_rlp_block(rlp: &[u8], bal: Option<&Bytes>) -> RpcResult<DecodedBlockResult> {
     let block: Block<TxEnvelope> =
         alloy_rlp::decode_exact(rlp).map_err(|error| RpcError::invalid_argument(0, error))?;
     if bal.is_some_and(|bal| Some(keccak256(bal)) != block.header.block_access_list_hash) {
-        return Ok(Err(PayloadError::OtherAccessList));
+        return Ok(Err(InvalidPayloadError::AccessListHashMismatch));
     }
     Ok(decode_access_list(bal).and_then(|bal| {
-        check_body(&block)?;
+        check_body_roots(&block)?;
         Ok((block.header.hash_slow(), block, bal))
     }))
 }
 
-fn decode_payload(payload: PayloadParam, sidecar: &ExecutionPayloadSidecar) -> Decoded {
+fn decode_payload(payload: PayloadParam, sidecar: &ExecutionPayloadSidecar) -> DecodedBlockResult {
     let bal = decode_access_list(payload.block_access_list.as_ref())?;
-    let (hash, block) = payload.into_block_with(
+    let (hash, block) = payload.into_block_with_requests_hash(
         sidecar.versioned_hashes().cloned(),
         sidecar.parent_beacon_block_root(),
         sidecar.requests_hash(),
@@ -146,9 +148,9 @@ fn decode_payload(payload: PayloadParam, sidecar: &ExecutionPayloadSidecar) -> D
 
 /// Checks that the body matches the header. A mismatching body must not reach the engine, which
 /// would cache the hash of a possibly valid block as invalid.
-fn check_body(Block { header, body }: &Block<TxEnvelope>) -> Result<(), PayloadError> {
+fn check_body_roots(Block { header, body }: &Block<TxEnvelope>) -> Result<(), InvalidPayloadError> {
     let roots_match = calculate_transaction_root(&body.transactions) == header.transactions_root
         && body.calculate_withdrawals_root() == header.withdrawals_root
         && body.calculate_ommers_root() == header.ommers_hash;
-    if roots_match { Ok(()) } else { Err(PayloadError::OtherBody) }
+    if roots_match { Ok(()) } else { Err(InvalidPayloadError::BodyRootMismatch) }
 }

@@ -2,8 +2,8 @@
 //! arguments.
 
 use super::{
-    hardfork::Fork,
-    payload::{PayloadExtras, PayloadParam},
+    hardfork::EngineHardfork,
+    payload::{NewPayloadExtraParams, PayloadParam},
 };
 use alloy_primitives::Bytes;
 use alloy_rpc_types_engine::PayloadAttributes;
@@ -12,16 +12,16 @@ use blockraft_api::EngineError;
 /// Checks the shape of `engine_newPayloadV<version>`'s arguments.
 pub(super) fn check_new_payload(
     version: u8,
-    hardfork: Fork,
+    hardfork: EngineHardfork,
     payload: &PayloadParam,
-    extra_params: &PayloadExtras,
+    extra_params: &NewPayloadExtraParams,
 ) -> Result<(), EngineError> {
-    if version == 2 && hardfork >= Fork::Cancun {
-        return Err(wrong_fork("newPayloadV2", hardfork));
+    if version == 2 && hardfork >= EngineHardfork::Cancun {
+        return Err(unsupported_hardfork_error("newPayloadV2", hardfork));
     }
     let withdrawals = match version {
         1 => false,
-        2 => hardfork >= Fork::Shanghai,
+        2 => hardfork >= EngineHardfork::Shanghai,
         _ => true,
     };
     let cancun = version >= 3;
@@ -43,18 +43,18 @@ pub(super) fn check_new_payload(
     }
     let is_supported = match version {
         1 | 2 => true,
-        3 => hardfork == Fork::Cancun,
-        4 => matches!(hardfork, Fork::Prague | Fork::Osaka),
-        _ => hardfork == Fork::Amsterdam,
+        3 => hardfork == EngineHardfork::Cancun,
+        4 => matches!(hardfork, EngineHardfork::Prague | EngineHardfork::Osaka),
+        _ => hardfork == EngineHardfork::Amsterdam,
     };
     if !is_supported {
-        return Err(wrong_fork(&format!("newPayloadV{version}"), hardfork));
+        return Err(unsupported_hardfork_error(&format!("newPayloadV{version}"), hardfork));
     }
-    check_requests(extra_params.requests.as_deref().unwrap_or_default())
+    check_execution_requests(extra_params.requests.as_deref().unwrap_or_default())
 }
 
 /// Checks that execution requests have one non-empty entry per type, in ascending order (EIP-7685).
-fn check_requests(requests: &[Bytes]) -> Result<(), EngineError> {
+fn check_execution_requests(requests: &[Bytes]) -> Result<(), EngineError> {
     let mut last = None;
     for request in requests {
         let [request_type, _, ..] = request[..] else {
@@ -71,14 +71,14 @@ fn check_requests(requests: &[Bytes]) -> Result<(), EngineError> {
 }
 
 /// Checks the attributes of `engine_forkchoiceUpdatedV<version>`.
-pub(super) fn check_attributes(
+pub(super) fn check_payload_attributes(
     version: u8,
-    hardfork: Fork,
+    hardfork: EngineHardfork,
     attributes: &PayloadAttributes,
 ) -> Result<(), EngineError> {
     let withdrawals = match version {
         1 => false,
-        2 => hardfork >= Fork::Shanghai,
+        2 => hardfork >= EngineHardfork::Shanghai,
         _ => true,
     };
     let fields = [
@@ -89,51 +89,55 @@ pub(super) fn check_attributes(
     ];
     for (field, is_present, is_required) in fields {
         // V1 and V2 report an unsupported hardfork in preference to a wrong field from Cancun on.
-        if is_present != is_required && (version >= 3 || hardfork < Fork::Cancun) {
+        if is_present != is_required && (version >= 3 || hardfork < EngineHardfork::Cancun) {
             let problem = if is_present { "unexpected" } else { "missing" };
             return Err(EngineError::InvalidAttributes(format!("{problem} {field}")));
         }
     }
     let is_supported = match version {
-        1 => hardfork == Fork::Paris,
-        2 => hardfork <= Fork::Shanghai,
-        3 => (Fork::Cancun..=Fork::Osaka).contains(&hardfork),
-        _ => hardfork == Fork::Amsterdam,
+        1 => hardfork == EngineHardfork::Paris,
+        2 => hardfork <= EngineHardfork::Shanghai,
+        3 => (EngineHardfork::Cancun..=EngineHardfork::Osaka).contains(&hardfork),
+        _ => hardfork == EngineHardfork::Amsterdam,
     };
     if is_supported {
         Ok(())
     } else {
-        Err(wrong_fork(&format!("forkchoiceUpdatedV{version}"), hardfork))
+        Err(unsupported_hardfork_error(&format!("forkchoiceUpdatedV{version}"), hardfork))
     }
 }
 
 /// Checks that `engine_getPayloadV<version>` may return a block of this hardfork.
-pub(super) fn check_get_payload(version: u8, hardfork: Fork) -> Result<(), EngineError> {
+pub(super) fn check_get_payload(version: u8, hardfork: EngineHardfork) -> Result<(), EngineError> {
     let is_supported = match version {
-        1 => hardfork == Fork::Paris,
-        2 => hardfork <= Fork::Shanghai,
-        3 => hardfork == Fork::Cancun,
-        4 => hardfork == Fork::Prague,
-        5 => hardfork == Fork::Osaka,
-        _ => hardfork == Fork::Amsterdam,
+        1 => hardfork == EngineHardfork::Paris,
+        2 => hardfork <= EngineHardfork::Shanghai,
+        3 => hardfork == EngineHardfork::Cancun,
+        4 => hardfork == EngineHardfork::Prague,
+        5 => hardfork == EngineHardfork::Osaka,
+        _ => hardfork == EngineHardfork::Amsterdam,
     };
-    if is_supported { Ok(()) } else { Err(wrong_fork(&format!("getPayloadV{version}"), hardfork)) }
+    if is_supported {
+        Ok(())
+    } else {
+        Err(unsupported_hardfork_error(&format!("getPayloadV{version}"), hardfork))
+    }
 }
 
-fn wrong_fork(method: &str, hardfork: Fork) -> EngineError {
-    EngineError::UnsupportedFork(format!("{method} is not for blocks of {hardfork}"))
+fn unsupported_hardfork_error(method: &str, hardfork: EngineHardfork) -> EngineError {
+    EngineError::UnsupportedHardfork(format!("{method} is not for blocks of {hardfork}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Fork::{Amsterdam, Cancun, Osaka, Paris, Prague, Shanghai};
+    use EngineHardfork::{Amsterdam, Cancun, Osaka, Paris, Prague, Shanghai};
     use alloy_primitives::{B256, bytes};
 
-    const FORKS: [Fork; 6] = [Paris, Shanghai, Cancun, Prague, Osaka, Amsterdam];
+    const HARDFORKS: [EngineHardfork; 6] = [Paris, Shanghai, Cancun, Prague, Osaka, Amsterdam];
 
     /// Returns a payload and its extra parameters with the fields that `hardfork` requires.
-    fn of(hardfork: Fork) -> (PayloadParam, PayloadExtras) {
+    fn payload_for_hardfork(hardfork: EngineHardfork) -> (PayloadParam, NewPayloadExtraParams) {
         let cancun = hardfork >= Cancun;
         let payload = PayloadParam {
             withdrawals: (hardfork >= Shanghai).then(Vec::new),
@@ -143,7 +147,7 @@ mod tests {
             slot_number: (hardfork >= Amsterdam).then_some(0),
             ..PayloadParam::default()
         };
-        let extra_params = PayloadExtras {
+        let extra_params = NewPayloadExtraParams {
             versioned_hashes: cancun.then(Vec::new),
             beacon_root: cancun.then_some(B256::ZERO),
             requests: (hardfork >= Prague).then(Vec::new),
@@ -151,12 +155,12 @@ mod tests {
         (payload, extra_params)
     }
 
-    fn code(result: Result<(), EngineError>) -> i32 {
+    fn error_code(result: Result<(), EngineError>) -> i32 {
         match result {
             Ok(()) => 0,
             Err(EngineError::InvalidParams(_)) => -32602,
             Err(EngineError::InvalidAttributes(_)) => -38003,
-            Err(EngineError::UnsupportedFork(_)) => -38005,
+            Err(EngineError::UnsupportedHardfork(_)) => -38005,
             Err(error) => panic!("{error}"),
         }
     }
@@ -172,31 +176,31 @@ mod tests {
             (5, [-32602, -32602, -32602, -32602, -32602, 0]),
         ];
         for (version, codes) in expected {
-            for (hardfork, expected) in FORKS.into_iter().zip(codes) {
-                let (payload, extra_params) = of(hardfork);
-                let got = code(check_new_payload(version, hardfork, &payload, &extra_params));
+            for (hardfork, expected) in HARDFORKS.into_iter().zip(codes) {
+                let (payload, extra_params) = payload_for_hardfork(hardfork);
+                let got = error_code(check_new_payload(version, hardfork, &payload, &extra_params));
                 assert_eq!(got, expected, "V{version} of {hardfork}");
             }
         }
         // Cancun's fields with a timestamp of another hardfork.
-        let (payload, extra_params) = of(Cancun);
+        let (payload, extra_params) = payload_for_hardfork(Cancun);
         for hardfork in [Shanghai, Prague, Osaka] {
             assert_eq!(
-                code(check_new_payload(3, hardfork, &payload, &extra_params)),
+                error_code(check_new_payload(3, hardfork, &payload, &extra_params)),
                 -38005,
                 "{hardfork}"
             );
         }
-        let (payload, extra_params) = of(Prague);
+        let (payload, extra_params) = payload_for_hardfork(Prague);
         for hardfork in [Cancun, Amsterdam] {
             assert_eq!(
-                code(check_new_payload(4, hardfork, &payload, &extra_params)),
+                error_code(check_new_payload(4, hardfork, &payload, &extra_params)),
                 -38005,
                 "{hardfork}"
             );
         }
-        let (payload, extra_params) = of(Amsterdam);
-        assert_eq!(code(check_new_payload(5, Osaka, &payload, &extra_params)), -38005);
+        let (payload, extra_params) = payload_for_hardfork(Amsterdam);
+        assert_eq!(error_code(check_new_payload(5, Osaka, &payload, &extra_params)), -38005);
     }
 
     #[test]
@@ -210,7 +214,7 @@ mod tests {
             (vec![bytes!("0101"), bytes!("0102")], -32602),
         ];
         for (requests, expected) in rows {
-            assert_eq!(code(check_requests(&requests)), expected, "{requests:?}");
+            assert_eq!(error_code(check_execution_requests(&requests)), expected, "{requests:?}");
         }
     }
 
@@ -230,16 +234,35 @@ mod tests {
             (4, [-38003, -38003, -38003, -38003, -38003, 0]),
         ];
         for (version, codes) in expected {
-            for (hardfork, expected) in FORKS.into_iter().zip(codes) {
-                let got = code(check_attributes(version, hardfork, &attributes_for(hardfork)));
+            for (hardfork, expected) in HARDFORKS.into_iter().zip(codes) {
+                let got = error_code(check_payload_attributes(
+                    version,
+                    hardfork,
+                    &attributes_for(hardfork),
+                ));
                 assert_eq!(got, expected, "V{version} of {hardfork}");
             }
         }
-        assert_eq!(code(check_attributes(2, Shanghai, &attributes_for(Paris))), -38003);
-        assert_eq!(code(check_attributes(2, Paris, &attributes_for(Shanghai))), -38003);
-        assert_eq!(code(check_attributes(3, Shanghai, &attributes_for(Cancun))), -38005);
-        assert_eq!(code(check_attributes(3, Amsterdam, &attributes_for(Osaka))), -38005);
-        assert_eq!(code(check_attributes(4, Osaka, &attributes_for(Amsterdam))), -38005);
+        assert_eq!(
+            error_code(check_payload_attributes(2, Shanghai, &attributes_for(Paris))),
+            -38003
+        );
+        assert_eq!(
+            error_code(check_payload_attributes(2, Paris, &attributes_for(Shanghai))),
+            -38003
+        );
+        assert_eq!(
+            error_code(check_payload_attributes(3, Shanghai, &attributes_for(Cancun))),
+            -38005
+        );
+        assert_eq!(
+            error_code(check_payload_attributes(3, Amsterdam, &attributes_for(Osaka))),
+            -38005
+        );
+        assert_eq!(
+            error_code(check_payload_attributes(4, Osaka, &attributes_for(Amsterdam))),
+            -38005
+        );
     }
 
     #[test]
@@ -252,10 +275,10 @@ mod tests {
             (5, &[Osaka]),
             (6, &[Amsterdam]),
         ] {
-            for hardfork in FORKS {
+            for hardfork in HARDFORKS {
                 let expected = if hardforks.contains(&hardfork) { 0 } else { -38005 };
                 assert_eq!(
-                    code(check_get_payload(version, hardfork)),
+                    error_code(check_get_payload(version, hardfork)),
                     expected,
                     "V{version} of {hardfork}"
                 );

@@ -1,15 +1,15 @@
 //! `eth_createAccessList`: generates the access list of a call (EIP-2930).
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::state_at,
+        declaration::state_read_at_param,
         eth::{
-            call::invalid_call,
-            evm::{CallParams, DynInspector, Simulation},
+            call::invalid_call_error,
+            evm::{CallSimulation, DynInspector, EthCallParams},
         },
-        module::{Module, Run},
+        module::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_primitives::U256;
@@ -20,23 +20,29 @@ use revm_inspectors::access_list::AccessListInspector;
 
 /// Maximum number of runs for an access list to converge. Each run may reach further with the gas
 /// that the previous list saved.
-const ROUND_COUNT_MAX: usize = 16;
+const ACCESS_LIST_RUN_COUNT_MAX: usize = 16;
 
-pub(crate) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_createAccessList", state_at(1), create_access_list);
+pub(crate) fn register(module: &mut MethodRegistry) {
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "eth_createAccessList",
+        state_read_at_param(1),
+        create_access_list,
+    );
 }
 
 /// Reruns the call with the previous run's access list until the list converges. A failing call
 /// returns its list along with the failure, unless the rules make it an error.
 fn create_access_list(
-    api: &Api,
-    (request, block, state_overrides, block_overrides): CallParams,
+    api: &RpcApi,
+    (request, block, state_overrides, block_overrides): EthCallParams,
     cancel: &CancelToken,
 ) -> RpcResult<AccessListResult> {
     let overrides = (state_overrides, block_overrides);
-    let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
-    let request = request.resolve()?;
-    let mut tx = simulation.transaction(request.clone())?;
+    let mut simulation =
+        CallSimulation::at_block(api, block.unwrap_or_default(), overrides, cancel)?;
+    let request = request.into_call_request()?;
+    let mut tx = simulation.build_tx_env(request.clone())?;
     if request.nonce.is_none() {
         // The address of a created contract depends on the nonce.
         let sender = simulation.state.db.reader().account(tx.caller)?;
@@ -45,16 +51,18 @@ fn create_access_list(
     let mut rounds = 0;
     loop {
         let collector = AccessListInspector::new(tx.access_list.clone());
-        let mut inspector = (collector, simulation.stopper());
-        let outcome = simulation.run_with::<DynInspector<'_>>(tx.clone(), &mut inspector)?;
-        let result = outcome.map_err(|invalid| invalid_call(&simulation, &invalid, &tx))?.result;
+        let mut inspector = (collector, simulation.cancel_inspector());
+        let outcome =
+            simulation.run_with_inspector::<DynInspector<'_>>(tx.clone(), &mut inspector)?;
+        let result =
+            outcome.map_err(|invalid| invalid_call_error(&simulation, &invalid, &tx))?.result;
         let access_list = inspector.0.into_access_list();
         rounds += 1;
-        if access_list == tx.access_list || rounds == ROUND_COUNT_MAX {
+        if access_list == tx.access_list || rounds == ACCESS_LIST_RUN_COUNT_MAX {
             return match (&result, api.rules.calls.access_list_needs_success) {
                 (ExecutionResult::Revert { output, .. }, true) => Err(RpcError::revert(output)),
                 (ExecutionResult::Halt { reason, .. }, true) => Err(simulation.halt_error(reason)),
-                _ => Ok(answer(&simulation, access_list, &result)),
+                _ => Ok(access_list_result(&simulation, access_list, &result)),
             };
         }
         tx.access_list = access_list;
@@ -65,8 +73,8 @@ fn create_access_list(
     }
 }
 
-fn answer(
-    simulation: &Simulation<'_>,
+fn access_list_result(
+    simulation: &CallSimulation<'_>,
     access_list: AccessList,
     result: &ExecutionResult,
 ) -> AccessListResult {

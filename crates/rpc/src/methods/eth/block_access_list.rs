@@ -1,11 +1,11 @@
 //! Block access lists: the reads and writes of each step of a block (EIP-7928).
 
 use crate::{
-    context::api::Api,
-    error::{PRUNED_HISTORY, RESOURCE_NOT_FOUND, RpcError, RpcResult},
+    context::api::RpcApi,
+    error::{PRUNED_HISTORY_CODE, RESOURCE_NOT_FOUND_CODE, RpcError, RpcResult},
     methods::{
-        declaration::block_at,
-        module::{Module, Run},
+        declaration::block_read_at_param,
+        module::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_eips::{
@@ -16,32 +16,42 @@ use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use alloy_rlp::Decodable;
 use serde::Serialize;
 
-pub(crate) fn register(module: &mut Module) {
-    module.add(Run::BULK, "eth_getBlockAccessList", block_at(0), get);
-    module.add(Run::BULK, "debug_getRawBlockAccessList", block_at(0), get_raw);
+pub(crate) fn register(module: &mut MethodRegistry) {
+    module.add(
+        MethodRunMode::LONG_BULK_READ,
+        "eth_getBlockAccessList",
+        block_read_at_param(0),
+        get_block_access_list,
+    );
+    module.add(
+        MethodRunMode::LONG_BULK_READ,
+        "debug_getRawBlockAccessList",
+        block_read_at_param(0),
+        get_raw_block_access_list,
+    );
 }
 
 /// The reads and writes of one account in the result of `eth_getBlockAccessList`.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct AccountAccesses {
+pub(crate) struct BalAccountJson {
     address: Address,
     storage_changes: Vec<SlotChanges>,
     storage_reads: Vec<B256>,
-    balance_changes: Vec<Change<U256>>,
-    nonce_changes: Vec<Change<U64>>,
+    balance_changes: Vec<BalValueChange<U256>>,
+    nonce_changes: Vec<BalValueChange<U64>>,
     code_changes: Vec<CodeChange>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct SlotChanges {
     key: B256,
-    changes: Vec<Change<B256>>,
+    changes: Vec<BalValueChange<B256>>,
 }
 
 /// The new value of a balance, nonce or slot, with the block access index at which it was written.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct Change<T> {
+struct BalValueChange<T> {
     index: U64,
     value: T,
 }
@@ -52,19 +62,23 @@ struct CodeChange {
     code: Bytes,
 }
 
-pub(crate) fn get(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<Vec<AccountAccesses>>> {
-    let Some(bytes) = access_list_rlp(api, id)? else { return Ok(None) };
+pub(crate) fn get_block_access_list(
+    api: &RpcApi,
+    (id,): (BlockId,),
+) -> RpcResult<Option<Vec<BalAccountJson>>> {
+    let Some(bytes) = block_access_list_rlp(api, id)? else { return Ok(None) };
     let list = BlockAccessList::decode(&mut bytes.as_ref())
         .map_err(|error| RpcError::server(format!("stored block access list: {error}")))?;
-    Ok(Some(list.into_iter().map(AccountAccesses::from).collect()))
+    Ok(Some(list.into_iter().map(BalAccountJson::from).collect()))
 }
 
-fn get_raw(api: &Api, (id,): (BlockId,)) -> RpcResult<Bytes> {
-    access_list_rlp(api, id)?.ok_or_else(|| RpcError::new(RESOURCE_NOT_FOUND, "block not found"))
+fn get_raw_block_access_list(api: &RpcApi, (id,): (BlockId,)) -> RpcResult<Bytes> {
+    block_access_list_rlp(api, id)?
+        .ok_or_else(|| RpcError::new(RESOURCE_NOT_FOUND_CODE, "block not found"))
 }
 
 /// Returns the RLP of a block's access list, or `None` if the block is unknown.
-pub(crate) fn access_list_rlp(api: &Api, id: BlockId) -> RpcResult<Option<Bytes>> {
+pub(crate) fn block_access_list_rlp(api: &RpcApi, id: BlockId) -> RpcResult<Option<Bytes>> {
     if id == BlockId::pending() {
         return Ok(None);
     }
@@ -72,34 +86,34 @@ pub(crate) fn access_list_rlp(api: &Api, id: BlockId) -> RpcResult<Option<Bytes>
     match header.block_access_list_hash {
         None => {
             let text = format!("block {} is of before block access lists", header.number);
-            Err(RpcError::new(RESOURCE_NOT_FOUND, text))
+            Err(RpcError::new(RESOURCE_NOT_FOUND_CODE, text))
         }
         Some(EMPTY_BLOCK_ACCESS_LIST_HASH) => Ok(Some(alloy_rlp::encode::<Vec<u8>>(vec![]).into())),
-        Some(_) => match api.store.access_list(header.number)? {
+        Some(_) => match api.store.block_access_list(header.number)? {
             Some(list) => Ok(Some(list)),
-            None => Err(RpcError::new(PRUNED_HISTORY, "pruned history unavailable")),
+            None => Err(RpcError::new(PRUNED_HISTORY_CODE, "pruned history unavailable")),
         },
     }
 }
 
-impl From<AccountChanges> for AccountAccesses {
+impl From<AccountChanges> for BalAccountJson {
     fn from(account: AccountChanges) -> Self {
         let slot = |slot: alloy_eips::eip7928::SlotChanges| SlotChanges {
             key: slot.slot.into(),
             changes: slot
                 .changes
                 .iter()
-                .map(|change| Change {
+                .map(|change| BalValueChange {
                     index: U64::from(change.block_access_index.get()),
                     value: change.new_value.into(),
                 })
                 .collect(),
         };
-        let balances = account.balance_changes.iter().map(|change| Change {
+        let balances = account.balance_changes.iter().map(|change| BalValueChange {
             index: U64::from(change.block_access_index.get()),
             value: change.post_balance,
         });
-        let nonces = account.nonce_changes.iter().map(|change| Change {
+        let nonces = account.nonce_changes.iter().map(|change| BalValueChange {
             index: U64::from(change.block_access_index.get()),
             value: U64::from(change.new_nonce),
         });
@@ -149,8 +163,8 @@ mod tests {
             "nonceChanges": [{"index": "0x11", "value": "0x1"}],
             "codeChanges": [{"index": "0x1", "code": "0xfe"}],
         });
-        assert_eq!(serde_json::to_value(AccountAccesses::from(account)).unwrap(), expected);
-        let empty = AccountAccesses::from(AccountChanges::new(Address::ZERO));
+        assert_eq!(serde_json::to_value(BalAccountJson::from(account)).unwrap(), expected);
+        let empty = BalAccountJson::from(AccountChanges::new(Address::ZERO));
         assert_eq!(serde_json::to_value(empty).unwrap()["codeChanges"], json!([]));
     }
 }

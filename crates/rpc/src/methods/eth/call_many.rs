@@ -2,14 +2,14 @@
 //! with it.
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
-    error::{REQUEST_TOO_LARGE, RpcError, RpcResult, revert_text},
+    context::{api::RpcApi, workers::CancelToken},
+    error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult, revert_message},
     methods::{
-        declaration::{BlockParam, Declaration, ForkRoute, read_of},
-        eth::{evm::Simulation, overrides::StateOverrides, replay::state_inside_block},
-        lists::{ListLimit, Scope, Step},
-        module::{Module, Run},
-        params::{Ignored, LazyList},
+        declaration::{BlockParamLocation, ForkRoute, MethodDeclaration, read_with_block_param},
+        eth::{evm::CallSimulation, overrides::StateOverrides, replay::state_inside_block},
+        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
+        module::{MethodRegistry, MethodRunMode},
+        params::{IgnoredParam, LazyParamList},
         request::TransactionArgs,
     },
 };
@@ -20,47 +20,56 @@ use blockraft_primitives::limits::RPC_SIMULATED_CALL_COUNT_MAX;
 use revm::context::{TxEnv, result::ExecutionResult};
 
 /// The bundles of a request. Their calls are limited, but any number of them may be empty.
-pub(crate) type BundleList = LazyList<Bundle<TransactionArgs>>;
+pub(crate) type CallBundleList = LazyParamList<Bundle<TransactionArgs>>;
 
-/// The declaration of a method that takes a [`BundleList`] and a [`StateContext`].
-pub(crate) const BUNDLES: Declaration = Declaration {
-    lists: &[call_limit(&[Step::Index(0), Step::Each, Step::Field("transactions")])],
-    ..read_of(
-        BlockParam::Field(1, "blockNumber"),
-        ForkRoute::StateOrPosition(1, "transactionIndex"),
+/// The declaration of a method that takes a [`CallBundleList`] and a [`StateUpdateContext`].
+pub(crate) const CALL_BUNDLES_DECLARATION: MethodDeclaration = MethodDeclaration {
+    list_limits: &[total_call_count_limit(&[
+        JsonPathStep::Index(0),
+        JsonPathStep::Each,
+        JsonPathStep::Field("transactions"),
+    ])],
+    ..read_with_block_param(
+        BlockParamLocation::Field(1, "blockNumber"),
+        ForkRoute::StateOrTxIndex(1, "transactionIndex"),
     )
 };
 
 /// Returns the limit on all calls of a request, which are in the lists at `path`.
-pub(crate) const fn call_limit(path: &'static [Step]) -> ListLimit {
-    ListLimit {
-        items: "calls",
+pub(crate) const fn total_call_count_limit(path: &'static [JsonPathStep]) -> ParamListLimit {
+    ParamListLimit {
+        item_name: "calls",
         count_max: RPC_SIMULATED_CALL_COUNT_MAX,
         path,
-        scope: Scope::AllLists,
+        scope: ListLimitScope::AllLists,
         error: |count| {
             let text = format!("too many calls: {count} > {RPC_SIMULATED_CALL_COUNT_MAX}");
-            RpcError::new(REQUEST_TOO_LARGE, text)
+            RpcError::new(CLIENT_LIMIT_EXCEEDED_CODE, text)
         },
     }
 }
 
-pub(crate) fn register(module: &mut Module) {
-    module.add_cancellable(Run::Call, "eth_callMany", BUNDLES, call_many);
+pub(crate) fn register(module: &mut MethodRegistry) {
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "eth_callMany",
+        CALL_BUNDLES_DECLARATION,
+        call_many,
+    );
 }
 
 /// Executes bundles of calls in sequence, each call on the state left by the previous ones.
-pub(crate) struct Bundles<'a> {
-    simulation: Simulation<'a>,
-    bundles: BundleList,
+pub(crate) struct CallBundleRunner<'a> {
+    simulation: CallSimulation<'a>,
+    bundles: CallBundleList,
 }
 
-impl<'a> Bundles<'a> {
+impl<'a> CallBundleRunner<'a> {
     /// Prepares the state on which the first bundle executes. `context` names the block and the
     /// position in it; the default is after its last transaction.
     pub(crate) fn prepare(
-        api: &Api,
-        bundles: BundleList,
+        api: &RpcApi,
+        bundles: CallBundleList,
         context: Option<StateContext>,
         overrides: (Option<StateOverrides>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
@@ -79,7 +88,9 @@ impl<'a> Bundles<'a> {
             Some(TransactionIndex::Index(index)) => {
                 state_inside_block(api, block, index, overrides, cancel)?
             }
-            Some(TransactionIndex::All) | None => Simulation::at(api, block, overrides, cancel)?,
+            Some(TransactionIndex::All) | None => {
+                CallSimulation::at_block(api, block, overrides, cancel)?
+            }
         };
         Ok(Self { simulation, bundles })
     }
@@ -88,7 +99,7 @@ impl<'a> Bundles<'a> {
     /// changes, so that later calls see them.
     pub(crate) fn run<T>(
         self,
-        mut run: impl FnMut(&mut Simulation<'a>, TxEnv) -> RpcResult<T>,
+        mut run: impl FnMut(&mut CallSimulation<'a>, TxEnv) -> RpcResult<T>,
     ) -> RpcResult<Vec<Vec<T>>> {
         let Self { mut simulation, bundles } = self;
         let env = simulation.env.clone();
@@ -101,7 +112,7 @@ impl<'a> Bundles<'a> {
                 // Restore the environment, because a call without a gas price sets the base fee to
                 // zero.
                 simulation.env = env.clone();
-                let tx = simulation.transaction(request.resolve()?)?;
+                let tx = simulation.build_tx_env(request.into_call_request()?)?;
                 run(&mut simulation, tx)
             };
             results.push(transactions.into_iter().map(&mut run_one).collect::<RpcResult<_>>()?);
@@ -112,27 +123,29 @@ impl<'a> Bundles<'a> {
 }
 
 fn call_many(
-    api: &Api,
+    api: &RpcApi,
     (bundles, context, overrides, _): (
-        BundleList,
+        CallBundleList,
         Option<StateContext>,
         Option<StateOverrides>,
-        Ignored,
+        IgnoredParam,
     ),
     cancel: &CancelToken,
 ) -> RpcResult<Vec<Vec<EthCallResponse>>> {
-    Bundles::prepare(api, bundles, context, (overrides, None), cancel)?.run(|simulation, tx| {
-        let failed = |text| EthCallResponse { value: None, error: Some(text) };
-        let result = match simulation.commit(tx.clone())? {
-            Ok(result) => result,
-            Err(invalid) => return Ok(failed(simulation.invalid_text(&invalid, &tx))),
-        };
-        Ok(match result {
-            ExecutionResult::Success { output, .. } => {
-                EthCallResponse { value: Some(output.into_data()), error: None }
-            }
-            ExecutionResult::Revert { output, .. } => failed(revert_text(&output)),
-            ExecutionResult::Halt { reason, .. } => failed(simulation.halt_text(&reason)),
-        })
-    })
+    CallBundleRunner::prepare(api, bundles, context, (overrides, None), cancel)?.run(
+        |simulation, tx| {
+            let failed = |text| EthCallResponse { value: None, error: Some(text) };
+            let result = match simulation.run_and_commit(tx.clone())? {
+                Ok(result) => result,
+                Err(invalid) => return Ok(failed(simulation.invalid_tx_text(&invalid, &tx))),
+            };
+            Ok(match result {
+                ExecutionResult::Success { output, .. } => {
+                    EthCallResponse { value: Some(output.into_data()), error: None }
+                }
+                ExecutionResult::Revert { output, .. } => failed(revert_message(&output)),
+                ExecutionResult::Halt { reason, .. } => failed(simulation.halt_text(&reason)),
+            })
+        },
+    )
 }

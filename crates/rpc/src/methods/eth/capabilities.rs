@@ -1,40 +1,42 @@
 //! `eth_capabilities`: describes the data that this node can serve, for request routers.
 
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     error::RpcResult,
     methods::{
         declaration::LOCAL_READ,
-        module::{Module, Run},
+        module::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_primitives::{B256, U64};
 use serde::Serialize;
 
-pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "eth_capabilities", LOCAL_READ, |api, ()| capabilities(api));
+pub(crate) fn register(module: &mut MethodRegistry) {
+    module.add(MethodRunMode::Inline, "eth_capabilities", LOCAL_READ, |api, ()| {
+        eth_capabilities(api)
+    });
 }
 
 #[derive(Debug, Serialize)]
-struct Capabilities {
-    head: Head,
-    state: Resource,
-    tx: Resource,
-    logs: Resource,
-    receipts: Resource,
-    blocks: Resource,
-    stateproofs: Resource,
+struct EthCapabilitiesResponse {
+    head: HeadNumberAndHash,
+    state: ResourceAvailability,
+    tx: ResourceAvailability,
+    logs: ResourceAvailability,
+    receipts: ResourceAvailability,
+    blocks: ResourceAvailability,
+    stateproofs: ResourceAvailability,
 }
 
 #[derive(Debug, Serialize)]
-struct Head {
+struct HeadNumberAndHash {
     number: U64,
     hash: B256,
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Resource {
+struct ResourceAvailability {
     disabled: bool,
     oldest_block: U64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -50,18 +52,18 @@ enum DeleteStrategy {
 
 /// Returns the available history of each resource. The operator sets the retention of states and of
 /// blocks separately.
-fn capabilities(api: &Api) -> RpcResult<Capabilities> {
-    let resource = |oldest: u64, retention: u64| Resource {
+fn eth_capabilities(api: &RpcApi) -> RpcResult<EthCapabilitiesResponse> {
+    let resource = |oldest: u64, retention: u64| ResourceAvailability {
         disabled: false,
         oldest_block: U64::from(oldest),
         delete_strategy: (retention != u64::MAX)
             .then(|| DeleteStrategy::Window { retention_blocks: U64::from(retention) }),
     };
     let head = api.store.head();
-    let blocks = resource(api.store.first_block()?, api.store.blocks_kept());
-    let state = resource(api.store.oldest_state(), api.store.history_blocks());
-    Ok(Capabilities {
-        head: Head { number: U64::from(head.number), hash: head.hash() },
+    let blocks = resource(api.store.first_available_block()?, api.store.retained_block_count());
+    let state = resource(api.store.oldest_state_block(), api.store.state_retention_blocks());
+    Ok(EthCapabilitiesResponse {
+        head: HeadNumberAndHash { number: U64::from(head.number), hash: head.hash() },
         state,
         tx: blocks,
         logs: blocks,

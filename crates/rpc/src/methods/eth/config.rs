@@ -1,10 +1,10 @@
 //! `eth_config`: the current, next and last scheduled hardfork (EIP-7910).
 
 use crate::{
-    context::api::Api,
+    context::api::RpcApi,
     methods::{
         declaration::LOCAL_READ,
-        module::{Module, Run},
+        module::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::Header;
@@ -19,20 +19,20 @@ use std::collections::BTreeMap;
 
 /// The result of `eth_config`.
 #[derive(Debug, Serialize)]
-struct Config {
+struct EthConfigResponse {
     /// The active hardfork, or `None` if no timestamp-based hardfork has activated.
-    current: Option<ForkConfig>,
-    next: Option<ForkConfig>,
+    current: Option<HardforkConfig>,
+    next: Option<HardforkConfig>,
     /// The last scheduled hardfork. Present only if there is a next one.
-    last: Option<ForkConfig>,
+    last: Option<HardforkConfig>,
 }
 
 /// The chain parameters that apply from a hardfork's activation time.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ForkConfig {
+struct HardforkConfig {
     activation_time: u64,
-    blob_schedule: Option<BlobSchedule>,
+    blob_schedule: Option<HardforkBlobParams>,
     chain_id: U64,
     fork_id: Bytes,
     precompiles: BTreeMap<String, Address>,
@@ -41,23 +41,23 @@ struct ForkConfig {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct BlobSchedule {
+struct HardforkBlobParams {
     target: u64,
     max: u64,
     base_fee_update_fraction: u64,
 }
 
-pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "eth_config", LOCAL_READ, |api, ()| Ok(config(api)));
+pub(crate) fn register(module: &mut MethodRegistry) {
+    module.add(MethodRunMode::Inline, "eth_config", LOCAL_READ, |api, ()| Ok(eth_config(api)));
 }
 
-fn config(api: &Api) -> Config {
-    let spec = api.spec();
+fn eth_config(api: &RpcApi) -> EthConfigResponse {
+    let spec = api.chain_spec();
     let now = api.store.head().timestamp;
-    let times = times(&spec);
-    let config_at = |time: Option<&u64>| time.map(|time| fork_config(api, *time));
+    let times = hardfork_timestamps(&spec);
+    let config_at = |time: Option<&u64>| time.map(|time| hardfork_config_at(api, *time));
     let next = times.iter().find(|time| **time > now);
-    Config {
+    EthConfigResponse {
         current: config_at(times.iter().rfind(|time| **time <= now)),
         last: config_at(times.last().filter(|_| next.is_some())),
         next: config_at(next),
@@ -65,19 +65,19 @@ fn config(api: &Api) -> Config {
 }
 
 /// Returns the distinct activation timestamps of the hardforks, in ascending order.
-fn times(spec: &ChainSpec) -> Vec<u64> {
-    let time = |hardfork| spec.activation(hardfork).as_timestamp();
+fn hardfork_timestamps(spec: &ChainSpec) -> Vec<u64> {
+    let time = |hardfork| spec.hardfork_condition(hardfork).as_timestamp();
     let mut times: Vec<u64> = Hardfork::all().filter_map(time).collect();
     times.sort_unstable();
     times.dedup();
     times
 }
 
-fn fork_config(api: &Api, time: u64) -> ForkConfig {
-    let spec = api.spec();
+fn hardfork_config_at(api: &RpcApi, time: u64) -> HardforkConfig {
+    let spec = api.chain_spec();
     let genesis = api.store.genesis();
     let is_active_at_genesis = time <= genesis.header.timestamp;
-    let blobs = spec.blob_params(time).map(|params| BlobSchedule {
+    let blobs = spec.blob_params(time).map(|params| HardforkBlobParams {
         target: params.target_blob_count,
         max: params.max_blob_count,
         base_fee_update_fraction: params.update_fraction.try_into().unwrap_or(u64::MAX),
@@ -86,11 +86,11 @@ fn fork_config(api: &Api, time: u64) -> ForkConfig {
     let spec_id = evm_env(&spec, &header).cfg_env.spec;
     let precompiles = Precompiles::new(PrecompileSpecId::from_spec_id(spec_id));
     let precompiles = precompiles.inner().iter();
-    ForkConfig {
+    HardforkConfig {
         activation_time: if is_active_at_genesis { 0 } else { time },
         blob_schedule: blobs,
         chain_id: U64::from(spec.chain_id),
-        fork_id: fork_id(api, time),
+        fork_id: fork_hash_at(api, time),
         precompiles: precompiles
             .map(|(address, precompile)| (precompile.id().name().to_owned(), *address))
             .collect(),
@@ -117,18 +117,21 @@ fn system_contracts(spec: &ChainSpec, time: u64) -> BTreeMap<String, Address> {
 
 /// Returns the fork hash of EIP-6122: a checksum of the genesis hash and of every distinct hardfork
 /// activation up to `time`.
-fn fork_id(api: &Api, time: u64) -> Bytes {
+fn fork_hash_at(api: &RpcApi, time: u64) -> Bytes {
     let genesis = api.store.genesis();
-    let spec = api.spec();
-    let keys =
-        Hardfork::all().filter(|hardfork| !hardfork.begins_at_time()).flat_map(Hardfork::keys);
+    let spec = api.chain_spec();
+    let keys = Hardfork::all()
+        .filter(|hardfork| !hardfork.activates_by_timestamp())
+        .flat_map(Hardfork::activation_keys);
     let mut blocks: Vec<u64> =
         keys.filter_map(|key| key.value(spec.config())).filter(|block| *block > 0).collect();
     blocks.sort_unstable();
     blocks.dedup();
     let is_included = |timestamp: &u64| *timestamp > genesis.header.timestamp && *timestamp <= time;
     let mut hash = ForkHash::from(genesis.hash());
-    for activation in blocks.into_iter().chain(times(&spec).into_iter().filter(is_included)) {
+    for activation in
+        blocks.into_iter().chain(hardfork_timestamps(&spec).into_iter().filter(is_included))
+    {
         hash += activation;
     }
     Bytes::copy_from_slice(&hash.0)

@@ -2,13 +2,13 @@
 
 use crate::{
     context::{
-        api::Api,
+        api::RpcApi,
         call_database::CallDatabase,
-        fork::in_trial,
+        fork::attach_current_trial,
         rules::CallRules,
-        workers::{CancelToken, timeout_error},
+        workers::{CancelToken, evm_timeout_error},
     },
-    error::{ErrorKind, RpcError, RpcResult},
+    error::{RpcError, RpcErrorKind, RpcResult},
     methods::{eth::overrides::StateOverrides, request::TransactionArgs},
 };
 use alloy_consensus::Header;
@@ -40,88 +40,95 @@ use revm::{
 use std::sync::Arc;
 
 /// The highest gas limit of a transaction from Amsterdam on.
-pub(crate) const TX_GAS_MAX_AMSTERDAM: u64 = u32::MAX as u64;
+pub(crate) const AMSTERDAM_TX_GAS_LIMIT_MAX: u64 = u32::MAX as u64;
 
 /// The state that calls run on, with a cache of their reads.
-pub(crate) type CallState = CacheDB<CallDatabase>;
+pub(crate) type CachedCallState = CacheDB<CallDatabase>;
 
 /// The parameters of `eth_call` and similar methods: the call, its block, and overrides of the
 /// state and of the block.
-pub(crate) type CallParams =
+pub(crate) type EthCallParams =
     (TransactionArgs, Option<BlockId>, Option<StateOverrides>, Option<BlockOverrides>);
 
 /// Executes the calls of one request on a state and a block environment, with the request's
 /// overrides. Changes stay in its cache.
-pub(crate) struct Simulation<'a> {
-    pub(crate) state: CallState,
+pub(crate) struct CallSimulation<'a> {
+    pub(crate) state: CachedCallState,
     pub(crate) env: EvmEnv,
     /// The overridden accounts, each with the address to which its precompile is moved, if any.
-    pub(crate) overridden: Vec<(Address, Option<Address>)>,
+    pub(crate) overridden_accounts: Vec<(Address, Option<Address>)>,
     spec: Arc<ChainSpec>,
     /// The header from which `env` was derived, without overrides.
     header: Header,
     /// The opcode at which the last run halted, if it is not an instruction under its rules.
     unknown_opcode: Option<u8>,
-    rules: CallRules,
+    call_rules: CallRules,
     cancel: &'a CancelToken,
 }
 
 /// The outcome of running a transaction. The inner error is for a transaction that no block could
 /// include, which each method reports in its own way. The outer error ends the request.
-pub(crate) type RunResult<T> = RpcResult<Result<T, InvalidTransaction>>;
+pub(crate) type SimulationResult<T> = RpcResult<Result<T, InvalidTransaction>>;
 
-/// A type-erased inspector for a [`Simulation`].
-pub(crate) type DynInspector<'a> = dyn for<'s> Inspector<EthEvmContext<&'s mut CallState>> + 'a;
+/// A type-erased inspector for a [`CallSimulation`].
+pub(crate) type DynInspector<'a> =
+    dyn for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + 'a;
 
-impl<'a> Simulation<'a> {
+impl<'a> CallSimulation<'a> {
     /// Creates a simulation on the state at a block, with state and block overrides.
-    pub(crate) fn at(
-        api: &Api,
+    pub(crate) fn at_block(
+        api: &RpcApi,
         id: BlockId,
         overrides: (Option<StateOverrides>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
-        if id.is_pending() && api.pool.read().status().0 > 0 {
+        if id.is_pending() && api.pool.read().executable_and_queued_counts().0 > 0 {
             let (view, header) = api.pending_state()?;
-            return Self::of_call(api, in_trial(view), &header, overrides, cancel);
+            return Self::with_overrides(
+                api,
+                attach_current_trial(view),
+                &header,
+                overrides,
+                cancel,
+            );
         }
-        let block_state = api.state(id)?;
+        let block_state = api.state_at(id)?;
         let header = if id.is_pending() {
             api.next_header(&block_state.header)
         } else {
             block_state.header.into_inner()
         };
-        Self::of_call(api, block_state.view, &header, overrides, cancel)
+        Self::with_overrides(api, block_state.view, &header, overrides, cancel)
     }
 
     /// Creates a simulation for calls on `view` in the environment of `header`, with state and
     /// block overrides.
-    pub(crate) fn of_call(
-        api: &Api,
+    pub(crate) fn with_overrides(
+        api: &RpcApi,
         view: StateView,
         header: &Header,
         overrides: (Option<StateOverrides>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
         let mut simulation = Self::new(api, view, header, cancel);
-        simulation.prepare_calls(overrides.0, overrides.1)?;
+        simulation.prepare_for_calls(overrides.0, overrides.1)?;
         Ok(simulation)
     }
 
     /// Switches from the rules of a block's transactions to those of calls, and applies overrides.
-    pub(crate) fn prepare_calls(
+    pub(crate) fn prepare_for_calls(
         &mut self,
         state_overrides: Option<StateOverrides>,
         block_overrides: Option<BlockOverrides>,
     ) -> RpcResult<()> {
-        self.env.cfg_env.disable_base_fee = self.rules.waives_base_fee;
-        self.relax_checks();
+        self.env.cfg_env.disable_base_fee = self.call_rules.waives_base_fee;
+        self.disable_inclusion_checks();
         self.override_block(block_overrides);
         self.override_state(state_overrides.unwrap_or_default())
     }
 
     /// Replaces the environment with that of a block.
-    pub(crate) fn enter_block(&mut self, header: &Header) {
+    pub(crate) fn set_block_env(&mut self, header: &Header) {
         self.env = evm_env(&self.spec, header);
         self.header = header.clone();
     }
@@ -129,29 +136,29 @@ impl<'a> Simulation<'a> {
     /// Creates a simulation on `view` in the environment of `header`, without overrides and with
     /// all checks of a block's transactions.
     pub(crate) fn new(
-        api: &Api,
+        api: &RpcApi,
         view: StateView,
         header: &Header,
         cancel: &'a CancelToken,
     ) -> Self {
-        let spec = api.spec();
+        let spec = api.chain_spec();
         let env = evm_env(&spec, header);
-        let state = CallState::new(CallDatabase::new(api, view, env.cfg_env.spec));
+        let state = CachedCallState::new(CallDatabase::new(api, view, env.cfg_env.spec));
         Self {
             state,
             env,
-            overridden: Vec::new(),
+            overridden_accounts: Vec::new(),
             spec,
             header: header.clone(),
             unknown_opcode: None,
-            rules: api.rules.calls,
+            call_rules: api.rules.calls,
             cancel,
         }
     }
 
     /// Disables the checks that only apply to transactions in a block: of the nonce, the sender's
     /// code and the gas limit.
-    pub(crate) fn relax_checks(&mut self) {
+    pub(crate) fn disable_inclusion_checks(&mut self) {
         let gas_max = self.execution_gas_cap();
         let cfg = &mut self.env.cfg_env;
         cfg.disable_nonce_check = true;
@@ -166,13 +173,13 @@ impl<'a> Simulation<'a> {
     /// Returns the most gas that one request may execute, be it a call, an estimate or a
     /// simulation.
     pub(crate) fn execution_gas_cap(&self) -> u64 {
-        self.rules.gas_max
+        self.call_rules.gas_max
     }
 
     /// Returns the highest gas limit of a call. From Amsterdam on, state gas may take it up to the
     /// block's limit.
-    pub(crate) fn gas_cap(&self) -> u64 {
-        if self.env.cfg_env.spec >= SpecId::AMSTERDAM && self.rules.adds_state_gas {
+    pub(crate) fn call_gas_cap(&self) -> u64 {
+        if self.env.cfg_env.spec >= SpecId::AMSTERDAM && self.call_rules.adds_state_gas {
             self.env.block_env.gas_limit.max(self.execution_gas_cap())
         } else {
             self.execution_gas_cap()
@@ -187,14 +194,14 @@ impl<'a> Simulation<'a> {
             let block = &self.env.block_env;
             let number = overrides.number.unwrap_or(block.number).saturating_to();
             let timestamp = overrides.time.unwrap_or_else(|| block.timestamp.saturating_to());
-            self.adopt_rules_at(number, timestamp);
+            self.switch_to_hardfork_at(number, timestamp);
         }
         apply_block_overrides(overrides, &mut self.state, &mut self.env.block_env);
     }
 
     /// Switches to the rules of another block, and adds the fields of the environment that they
     /// need.
-    fn adopt_rules_at(&mut self, number: u64, timestamp: u64) {
+    fn switch_to_hardfork_at(&mut self, number: u64, timestamp: u64) {
         let excess_blob_gas = Some(self.header.excess_blob_gas.unwrap_or(0));
         let header = Header { number, timestamp, excess_blob_gas, ..self.header.clone() };
         let EvmEnv { cfg_env, block_env: derived } = evm_env(&self.spec, &header);
@@ -207,12 +214,12 @@ impl<'a> Simulation<'a> {
             block.blob_excess_gas_and_price = derived.blob_excess_gas_and_price;
         }
         self.env.cfg_env = cfg_env;
-        self.env.cfg_env.disable_base_fee = self.rules.waives_base_fee;
-        self.relax_checks();
+        self.env.cfg_env.disable_base_fee = self.call_rules.waives_base_fee;
+        self.disable_inclusion_checks();
     }
 
     /// Sets the blob base fee to zero for a blob transaction that offers nothing for its blobs.
-    pub(crate) fn waive_unpriced_blobs(&mut self, tx: &TxEnv) {
+    pub(crate) fn waive_blob_fee_if_unpriced(&mut self, tx: &TxEnv) {
         if !tx.blob_hashes.is_empty()
             && tx.max_fee_per_blob_gas == 0
             && let Some(blobs) = &mut self.env.block_env.blob_excess_gas_and_price
@@ -224,15 +231,15 @@ impl<'a> Simulation<'a> {
     /// Applies overrides to accounts. Precompiles that earlier overrides moved return to their
     /// addresses.
     pub(crate) fn override_state(&mut self, overrides: StateOverrides) -> RpcResult<()> {
-        self.overridden = overrides.moves();
-        if !self.overridden.is_empty() {
+        self.overridden_accounts = overrides.accounts_with_precompile_moves();
+        if !self.overridden_accounts.is_empty() {
             // This only validates the overrides, because each run creates its own precompiles.
             let env = self.env.clone();
             let mut evm = EthEvmFactory::default().create_evm(&mut self.state, env);
-            replace_precompiles(evm.precompiles_mut(), &self.overridden)?;
+            apply_precompile_overrides(evm.precompiles_mut(), &self.overridden_accounts)?;
         }
         // A table that grows holds its old and its new entries at once.
-        self.state.cache.accounts.reserve(self.overridden.len());
+        self.state.cache.accounts.reserve(self.overridden_accounts.len());
         overrides.into_accounts().try_for_each(|account| {
             apply_state_overrides(StateOverride::from_iter([account]), &mut self.state)
                 .map_err(RpcError::server)
@@ -245,24 +252,27 @@ impl<'a> Simulation<'a> {
     }
 
     /// Returns an error if the client has disconnected or the request has timed out.
-    pub(crate) fn check_time(&self) -> RpcResult<()> {
-        if self.cancel.is_set() { Err(timeout_error()) } else { Ok(()) }
+    pub(crate) fn check_not_cancelled(&self) -> RpcResult<()> {
+        if self.cancel.should_stop() { Err(evm_timeout_error()) } else { Ok(()) }
     }
 
     /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and
     /// a request without a gas price pays nothing and sees a base fee of zero. The same holds for
     /// blobs.
-    pub(crate) fn transaction(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
+    pub(crate) fn build_tx_env(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
         let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
-        if self.rules.charges_fee_cap && request.max_fee_per_gas.is_some_and(is_tip_above) {
+        if self.call_rules.charges_fee_cap && request.max_fee_per_gas.is_some_and(is_tip_above) {
             let text = "Invalid input: `max_priority_fee_per_gas` greater than `max_fee_per_gas`";
             return Err(RpcError::invalid_params(text));
         }
-        let default =
-            if self.rules.defaults_to_block_gas { self.env.block_env.gas_limit } else { u64::MAX };
-        let gas = request.gas.unwrap_or(default).min(self.gas_cap());
+        let default = if self.call_rules.defaults_to_block_gas {
+            self.env.block_env.gas_limit
+        } else {
+            u64::MAX
+        };
+        let gas = request.gas.unwrap_or(default).min(self.call_gas_cap());
         let mut request = TransactionRequest { gas: Some(gas), ..request };
-        if self.rules.charges_fee_cap && request.max_fee_per_gas.is_some() {
+        if self.call_rules.charges_fee_cap && request.max_fee_per_gas.is_some() {
             // The conversion refuses a request with both prices.
             request.gas_price = None;
         }
@@ -287,29 +297,31 @@ impl<'a> Simulation<'a> {
         }
         tx.gas_price = cap_below_base_fee.unwrap_or(tx.gas_price);
         tx.max_fee_per_blob_gas = blob_fee_cap.unwrap_or(0);
-        self.waive_unpriced_blobs(&tx);
+        self.waive_blob_fee_if_unpriced(&tx);
         if tx.kind.is_create() && self.env.cfg_env.spec >= SpecId::AMSTERDAM {
             // The contract's address follows from the sender's nonce in the state, but revm uses
             // this one to decide whether the new account costs state gas.
             tx.nonce = self.account(tx.caller)?.nonce;
         }
-        if let Some(cap) = cap.filter(|_| self.rules.charges_fee_cap) {
+        if let Some(cap) = cap.filter(|_| self.call_rules.charges_fee_cap) {
             (tx.gas_price, tx.gas_priority_fee) = (cap, tip);
         }
-        if tx.gas_price == 0 && !self.rules.waives_base_fee {
+        if tx.gas_price == 0 && !self.call_rules.waives_base_fee {
             self.env.block_env.basefee = 0;
         }
         Ok(tx)
     }
 
     /// Runs a transaction without committing its state changes.
-    pub(crate) fn run(&mut self, tx: TxEnv) -> RunResult<ExecutionResult> {
-        Ok(self.run_with(tx, &mut self.stopper())?.map(|executed| executed.result))
+    pub(crate) fn run(&mut self, tx: TxEnv) -> SimulationResult<ExecutionResult> {
+        Ok(self
+            .run_with_inspector(tx, &mut self.cancel_inspector())?
+            .map(|executed| executed.result))
     }
 
     /// Runs a transaction and commits its state changes.
-    pub(crate) fn commit(&mut self, tx: TxEnv) -> RunResult<ExecutionResult> {
-        Ok(self.run_with(tx, &mut self.stopper())?.map(|executed| {
+    pub(crate) fn run_and_commit(&mut self, tx: TxEnv) -> SimulationResult<ExecutionResult> {
+        Ok(self.run_with_inspector(tx, &mut self.cancel_inspector())?.map(|executed| {
             self.state.commit(executed.state);
             executed.result
         }))
@@ -320,9 +332,13 @@ impl<'a> Simulation<'a> {
     ///
     /// The EVM's loop is compiled again for each `I`. Use [`DynInspector`] unless a dynamic call
     /// per instruction matters.
-    pub(crate) fn run_with<I>(&mut self, tx: TxEnv, inspector: &mut I) -> RunResult<ResultAndState>
+    pub(crate) fn run_with_inspector<I>(
+        &mut self,
+        tx: TxEnv,
+        inspector: &mut I,
+    ) -> SimulationResult<ResultAndState>
     where
-        I: for<'s> Inspector<EthEvmContext<&'s mut CallState>> + ?Sized,
+        I: for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + ?Sized,
     {
         let outcome = self.transact(tx.clone(), inspector)?;
         self.unknown_opcode = None;
@@ -330,30 +346,30 @@ impl<'a> Simulation<'a> {
             && matches!(reason, HaltReason::OpcodeNotFound | HaltReason::NotActivated)
         {
             // revm does not report the opcode. A second run finds it, at no cost to other calls.
-            let mut recorder = (LastOpcode(None), self.stopper());
+            let mut recorder = (LastOpcodeInspector(None), self.cancel_inspector());
             let _same_outcome = self.transact::<DynInspector<'_>>(tx, &mut recorder)?;
             self.unknown_opcode = recorder.0.0;
         }
         Ok(outcome)
     }
 
-    fn transact<I>(&mut self, tx: TxEnv, inspector: &mut I) -> RunResult<ResultAndState>
+    fn transact<I>(&mut self, tx: TxEnv, inspector: &mut I) -> SimulationResult<ResultAndState>
     where
-        I: for<'s> Inspector<EthEvmContext<&'s mut CallState>> + ?Sized,
+        I: for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + ?Sized,
     {
         let env = self.env.clone();
         let factory = EthEvmFactory::default();
         let evm = factory.create_evm_with_inspector(&mut self.state, env, inspector);
-        let mut evm = blockraft_execution::with_block_instructions(evm, true);
-        if !self.overridden.is_empty() {
+        let mut evm = blockraft_execution::with_block_execution_opcodes(evm, true);
+        if !self.overridden_accounts.is_empty() {
             // As in geth, the standard precompile addresses are warm whatever runs there, and the
             // target of a move is cold.
             let standard_addresses = evm.precompiles().addresses().copied().collect();
             evm.ctx_mut().journaled_state.warm_precompiles(&standard_addresses);
-            replace_precompiles(evm.precompiles_mut(), &self.overridden)?;
+            apply_precompile_overrides(evm.precompiles_mut(), &self.overridden_accounts)?;
         }
         let outcome = evm.transact_raw(tx);
-        self.check_time()?;
+        self.check_not_cancelled()?;
         match outcome {
             Ok(executed) => Ok(Ok(executed)),
             Err(EVMError::Transaction(invalid)) => Ok(Err(invalid)),
@@ -365,7 +381,7 @@ impl<'a> Simulation<'a> {
 
     /// Returns geth's text for the reason why the last run halted.
     pub(crate) fn halt_text(&self, reason: &HaltReason) -> String {
-        let text = halt_text(reason);
+        let text = halt_reason_text(reason);
         match self.unknown_opcode.map(|byte| (byte, OpCode::new(byte))) {
             Some((_, Some(opcode))) => format!("{text}: {}", opcode.as_str()),
             Some((byte, None)) => format!("{text}: opcode {byte:#x} not defined"),
@@ -375,11 +391,11 @@ impl<'a> Simulation<'a> {
 
     /// Returns the error for the reason why the last run halted.
     pub(crate) fn halt_error(&self, reason: &HaltReason) -> RpcError {
-        RpcError::server(self.halt_text(reason)).with_kind(ErrorKind::Halt(reason.clone()))
+        RpcError::server(self.halt_text(reason)).with_kind(RpcErrorKind::Halt(reason.clone()))
     }
 
     /// Returns geth's error text for a transaction that no block could include.
-    pub(crate) fn invalid_text(&self, invalid: &InvalidTransaction, tx: &TxEnv) -> String {
+    pub(crate) fn invalid_tx_text(&self, invalid: &InvalidTransaction, tx: &TxEnv) -> String {
         let from = tx.caller;
         match invalid {
             InvalidTransaction::LackOfFundForMaxFee { fee, balance } => format!(
@@ -418,13 +434,13 @@ impl<'a> Simulation<'a> {
     }
 
     /// Returns an inspector that aborts execution when the request is cancelled.
-    pub(crate) fn stopper(&self) -> CancelInspector {
+    pub(crate) fn cancel_inspector(&self) -> CancelInspector {
         CancelInspector { cancel: self.cancel.clone(), step_count: 0 }
     }
 }
 
 /// Moves precompiles as the overrides specify, and removes those at overridden addresses.
-pub(crate) fn replace_precompiles(
+pub(crate) fn apply_precompile_overrides(
     precompiles: &mut PrecompilesMap,
     overridden: &[(Address, Option<Address>)],
 ) -> RpcResult<()> {
@@ -462,8 +478,8 @@ impl<CTX> Inspector<CTX> for CancelInspector {
         // Check only every 256th instruction, because the check costs more than most instructions
         // do.
         self.step_count = self.step_count.wrapping_add(1);
-        if self.step_count == 0 && self.cancel.is_set() {
-            // All parent frames halt in the same way. `run_with` reports the real reason.
+        if self.step_count == 0 && self.cancel.should_stop() {
+            // All parent frames halt in the same way. `run_with_inspector` reports the real reason.
             interpreter.halt(InstructionResult::OutOfGas);
             // Make the calling frame's next step check for cancellation again.
             self.step_count = u8::MAX;
@@ -472,9 +488,9 @@ impl<CTX> Inspector<CTX> for CancelInspector {
 }
 
 /// An inspector that records the opcode of the last step.
-struct LastOpcode(Option<u8>);
+struct LastOpcodeInspector(Option<u8>);
 
-impl<CTX> Inspector<CTX> for LastOpcode {
+impl<CTX> Inspector<CTX> for LastOpcodeInspector {
     fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
         self.0 = Some(interpreter.bytecode.opcode());
     }
@@ -482,7 +498,7 @@ impl<CTX> Inspector<CTX> for LastOpcode {
 
 /// Returns geth's error text for an exceptional halt (`core/vm/errors.go`).
 /// [`Simulation::halt_text`] adds the opcode.
-pub(crate) fn halt_text(reason: &HaltReason) -> String {
+pub(crate) fn halt_reason_text(reason: &HaltReason) -> String {
     match reason {
         HaltReason::OutOfGas(_) => "out of gas",
         HaltReason::OpcodeNotFound | HaltReason::NotActivated => "invalid opcode",
@@ -510,6 +526,6 @@ pub(crate) fn halt_text(reason: &HaltReason) -> String {
 
 /// Returns the price per gas that the sender must be able to pay, or zero if the request names
 /// none.
-pub(crate) fn fee_cap(request: &TransactionRequest) -> U256 {
+pub(crate) fn request_fee_cap(request: &TransactionRequest) -> U256 {
     U256::from(request.max_fee_per_gas.or(request.gas_price).unwrap_or(0))
 }

@@ -2,16 +2,17 @@
 
 use crate::{
     context::{
-        api::Api,
+        api::RpcApi,
         workers::{CancelToken, read_timeout_error},
     },
     error::{RpcError, RpcResult},
     methods::{
         declaration::{
-            BlockParam, Declaration, FollowerRoute, ForkRoute, LOCAL_READ, RangeRoute, read_of,
+            BlockParamLocation, BlockRangeQuery, FollowerRoute, ForkRoute, LOCAL_READ,
+            MethodDeclaration, read_with_block_param,
         },
-        lists::{ListLimit, Scope, Step},
-        module::{Module, Run},
+        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
+        module::{MethodRegistry, MethodRunMode},
         params,
     },
 };
@@ -28,24 +29,24 @@ use jsonrpsee::types::Params;
 use std::sync::Arc;
 
 /// Number of recent blocks that the gas price oracle samples (geth: 20).
-const ORACLE_BLOCK_COUNT: u64 = 20;
+const GAS_ORACLE_BLOCK_COUNT: u64 = 20;
 /// How many of each block's lowest tips the gas price oracle samples (geth: 3).
-const ORACLE_TIPS_PER_BLOCK: usize = 3;
+const GAS_ORACLE_TIPS_PER_BLOCK: usize = 3;
 /// The percentile of the sampled tips that the gas price oracle suggests (geth: 60 %).
-const ORACLE_PERCENTILE: usize = 60;
+const GAS_ORACLE_PERCENTILE: usize = 60;
 /// The suggested tip in wei when a higher tip would bring no advantage.
-const TIP_DEFAULT: u128 = 1;
+const DEFAULT_TIP_WEI: u128 = 1;
 /// Maximum number of blocks in an `eth_feeHistory` request that counts as a short read.
-const SHORT_HISTORY_BLOCK_COUNT_MAX: u64 = 32;
+const SHORT_FEE_HISTORY_BLOCK_COUNT_MAX: u64 = 32;
 
-type HistoryParams = (Quantity, BlockNumberOrTag, Option<Vec<f64>>);
+type FeeHistoryParams = (Quantity, BlockNumberOrTag, Option<Vec<f64>>);
 
 /// The limit on the number of reward percentiles in `eth_feeHistory`.
-const PERCENTILE_LIMIT: ListLimit = ListLimit {
-    items: "percentiles",
+const REWARD_PERCENTILE_LIMIT: ParamListLimit = ParamListLimit {
+    item_name: "percentiles",
     count_max: RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX,
-    path: &[Step::Index(2)],
-    scope: Scope::EachList,
+    path: &[JsonPathStep::Index(2)],
+    scope: ListLimitScope::EachList,
     error: |_| {
         RpcError::server(format!(
             "invalid reward percentile: over the query limit {RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX}"
@@ -53,15 +54,20 @@ const PERCENTILE_LIMIT: ListLimit = ListLimit {
     },
 };
 
-pub(crate) fn register(module: &mut Module) {
-    let suggestion = Declaration { follower: FollowerRoute::Fee, ..LOCAL_READ };
-    let history = Declaration {
-        lists: &[PERCENTILE_LIMIT],
-        ..read_of(BlockParam::At(1), ForkRoute::Range(RangeRoute::FeeHistory))
+pub(crate) fn register(module: &mut MethodRegistry) {
+    let suggestion =
+        MethodDeclaration { follower_route: FollowerRoute::FeeSuggestion, ..LOCAL_READ };
+    let history = MethodDeclaration {
+        list_limits: &[REWARD_PERCENTILE_LIMIT],
+        ..read_with_block_param(
+            BlockParamLocation::Index(1),
+            ForkRoute::SplitRange(BlockRangeQuery::FeeHistory),
+        )
     };
-    let short_if_cached = Run::ShortReadIf(|api, _| {
+    let short_if_cached = MethodRunMode::ShortReadIf(|api, _| {
         let head = api.store.shared_head().hash();
-        api.finality().is_none() || api.tip_at.lock().is_some_and(|(hash, _)| hash == head)
+        api.finality().is_none()
+            || api.suggested_tip_cache.lock().is_some_and(|(hash, _)| hash == head)
     });
     module.add(short_if_cached, "eth_gasPrice", suggestion, |api, ()| {
         let base_fee = u128::from(api.next_base_fee().unwrap_or(0));
@@ -70,21 +76,21 @@ pub(crate) fn register(module: &mut Module) {
     module.add(short_if_cached, "eth_maxPriorityFeePerGas", suggestion, |api, ()| {
         Ok(U256::from(api.suggested_tip()?))
     });
-    module.add(Run::Inline, "eth_baseFee", LOCAL_READ, |api, ()| {
+    module.add(MethodRunMode::Inline, "eth_baseFee", LOCAL_READ, |api, ()| {
         Ok(api.next_base_fee().map(U256::from))
     });
-    module.add(Run::Inline, "eth_blobBaseFee", LOCAL_READ, |api, ()| {
+    module.add(MethodRunMode::Inline, "eth_blobBaseFee", LOCAL_READ, |api, ()| {
         Ok(U256::from(api.blob_base_fee()))
     });
     module.add_cancellable(
-        Run::ShortReadIf(is_short_history),
+        MethodRunMode::ShortReadIf(is_short_fee_history),
         "eth_feeHistory",
         history,
         fee_history,
     );
 }
 
-impl Api {
+impl RpcApi {
     /// Returns the suggested priority fee in wei per gas. A cluster orders transactions by age, so
     /// its minimum tip is enough. Recent tips matter only where a consensus client drives the
     /// chain, because other nodes build blocks there.
@@ -93,84 +99,88 @@ impl Api {
             return Ok(0);
         }
         let head = self.store.shared_head();
-        let tip_min = self.next_options().min_priority_fee;
+        let tip_min = self.next_block_options().min_priority_fee;
         if self.finality().is_none() {
-            return Ok(TIP_DEFAULT.max(tip_min.into()));
+            return Ok(DEFAULT_TIP_WEI.max(tip_min.into()));
         }
         // Cache the result: wallets request it before every transaction, and scanning large blocks
         // is slow.
-        let cached = self.tip_at.lock().filter(|(hash, _)| *hash == head.hash());
+        let cached = self.suggested_tip_cache.lock().filter(|(hash, _)| *hash == head.hash());
         let tip = match cached {
             Some((_, tip)) => tip,
             None => {
-                let tip = self.recent_tip(head.number)?;
-                *self.tip_at.lock() = Some((head.hash(), tip));
+                let tip = self.tip_from_recent_blocks(head.number)?;
+                *self.suggested_tip_cache.lock() = Some((head.hash(), tip));
                 tip
             }
         };
         Ok(tip.max(tip_min.into()))
     }
 
-    fn recent_tip(&self, head: u64) -> RpcResult<u128> {
+    fn tip_from_recent_blocks(&self, head: u64) -> RpcResult<u128> {
         let mut tips = Vec::new();
-        for number in
-            head.saturating_sub(ORACLE_BLOCK_COUNT - 1).max(self.store.first_block()?)..=head
+        for number in head
+            .saturating_sub(GAS_ORACLE_BLOCK_COUNT - 1)
+            .max(self.store.first_available_block()?)..=head
         {
             let Some(block) = self.store.block(number)? else { continue };
-            let mut block_tips: Vec<u128> =
-                (0..block.transactions.len()).filter_map(|index| tip(&block, index)).collect();
+            let mut block_tips: Vec<u128> = (0..block.transactions.len())
+                .filter_map(|index| effective_tip_at(&block, index))
+                .collect();
             block_tips.sort_unstable();
             // A block with fewer transactions had room for one with any tip.
             let paid = block_tips.into_iter().filter(|tip| *tip > 0);
-            tips.extend(paid.chain(std::iter::repeat(TIP_DEFAULT)).take(ORACLE_TIPS_PER_BLOCK));
+            tips.extend(
+                paid.chain(std::iter::repeat(DEFAULT_TIP_WEI)).take(GAS_ORACLE_TIPS_PER_BLOCK),
+            );
         }
         tips.sort_unstable();
-        let rank = tips.len().saturating_sub(1) * ORACLE_PERCENTILE / 100;
-        Ok(tips.get(rank).copied().unwrap_or(TIP_DEFAULT))
+        let rank = tips.len().saturating_sub(1) * GAS_ORACLE_PERCENTILE / 100;
+        Ok(tips.get(rank).copied().unwrap_or(DEFAULT_TIP_WEI))
     }
 
     /// Returns the next block's base fee, or `None` before London.
     pub(crate) fn next_base_fee(&self) -> Option<u64> {
         let head = self.store.head();
-        let base_fee_override = self.store.development().controls.next.base_fee;
+        let base_fee_override = self.store.development_state().controls.next.base_fee;
         if base_fee_override.is_some() {
             return base_fee_override;
         }
         if self.is_gasless() {
             return head.base_fee_per_gas.map(|_| 0);
         }
-        self.spec().next_base_fee(&head)
+        self.chain_spec().next_base_fee(&head)
     }
 
     /// Returns the next block's blob base fee in wei, or 0 before Cancun.
     pub(crate) fn blob_base_fee(&self) -> u128 {
         let head = self.store.head();
-        let params = self.spec().blob_params(head.timestamp);
+        let params = self.chain_spec().blob_params(head.timestamp);
         params.and_then(|params| head.next_block_blob_fee(params)).unwrap_or(0)
     }
 }
 
-fn tip(block: &SealedBlock, index: usize) -> Option<u128> {
+fn effective_tip_at(block: &SealedBlock, index: usize) -> Option<u128> {
     block.transactions[index].effective_tip_per_gas(block.header.base_fee_per_gas.unwrap_or(0))
 }
 
 /// Returns whether an `eth_feeHistory` request covers few blocks and needs none of their bodies.
-fn is_short_history(api: &Api, params: &Params<'_>) -> bool {
-    let parsed: RpcResult<HistoryParams> = params::parse(params);
+fn is_short_fee_history(api: &RpcApi, params: &Params<'_>) -> bool {
+    let parsed: RpcResult<FeeHistoryParams> = params::parse_strict(params);
     let Ok((Quantity(count), newest, percentiles)) = parsed else { return true };
-    let newest = api.number(newest, api.store.head_number());
+    let newest = api.resolve_block_tag(newest, api.store.head_number());
     let has_tips = |number| {
         let header = api.store.header(number).ok().flatten();
-        header.is_some_and(|it| it.gas_used == 0 || api.caches.tips.get(&it.hash()).is_some())
+        header.is_some_and(|it| it.gas_used == 0 || api.caches.block_tips.get(&it.hash()).is_some())
     };
-    count <= SHORT_HISTORY_BLOCK_COUNT_MAX
+    count <= SHORT_FEE_HISTORY_BLOCK_COUNT_MAX
         && (percentiles.is_none_or(|it| it.is_empty())
             || (0..=newest).rev().take(count as usize).all(has_tips))
 }
 
 fn fee_history(
-    api: &Api,
-    (Quantity(block_count), newest, percentiles): HistoryParams,
+    api: &RpcApi,
+    (Quantity(block_count), newest, percentiles): FeeHistoryParams,
     cancel: &CancelToken,
 ) -> RpcResult<FeeHistory> {
     let percentiles = percentiles.unwrap_or_default();
@@ -179,33 +189,35 @@ fn fee_history(
         return Ok(FeeHistory::default());
     }
     let head = api.store.head_number();
-    let newest = api.number(newest, head);
+    let newest = api.resolve_block_tag(newest, head);
     if newest > head {
         let text = format!("request beyond head block: requested {newest}, head {head}");
         return Err(RpcError::server(text));
     }
     let count = block_count.min(RPC_FEE_HISTORY_BLOCK_COUNT_MAX).min(newest + 1);
-    let oldest = (newest + 1 - count).max(api.store.first_block()?.min(newest));
+    let oldest = (newest + 1 - count).max(api.store.first_available_block()?.min(newest));
 
     let mut history = FeeHistory { oldest_block: oldest, ..Default::default() };
     let mut rewards = Vec::new();
     for number in oldest..=newest {
-        if cancel.is_set() {
+        if cancel.should_stop() {
             return Err(read_timeout_error());
         }
         let header = api.store.header(number)?.ok_or_else(RpcError::header_not_found)?;
         history.base_fee_per_gas.push(header.base_fee_per_gas.unwrap_or(0).into());
-        history.gas_used_ratio.push(ratio(header.gas_used, header.gas_limit));
-        let params = api.spec().blob_params(header.timestamp);
+        history.gas_used_ratio.push(gas_usage_ratio(header.gas_used, header.gas_limit));
+        let params = api.chain_spec().blob_params(header.timestamp);
         let blob_fee = params.and_then(|params| header.blob_fee(params)).unwrap_or(0);
         history.base_fee_per_blob_gas.push(blob_fee);
         let blob_gas_max = params.map_or(0, |params| params.max_blob_gas_per_block());
-        history.blob_gas_used_ratio.push(ratio(header.blob_gas_used.unwrap_or(0), blob_gas_max));
+        history
+            .blob_gas_used_ratio
+            .push(gas_usage_ratio(header.blob_gas_used.unwrap_or(0), blob_gas_max));
         if !percentiles.is_empty() {
-            rewards.push(block_rewards(api, &header, &percentiles)?);
+            rewards.push(tips_at_percentiles(api, &header, &percentiles)?);
         }
         if number == newest {
-            let (base_fee, blob_fee) = next_fees(api, &header)?;
+            let (base_fee, blob_fee) = base_fees_after(api, &header)?;
             history.base_fee_per_gas.push(base_fee);
             history.base_fee_per_blob_gas.push(blob_fee);
         }
@@ -233,24 +245,29 @@ fn check_percentiles(percentiles: &[f64]) -> RpcResult<()> {
 }
 
 /// Returns the base fee and the blob base fee of the block after `header`.
-fn next_fees(api: &Api, header: &Header) -> RpcResult<(u128, u128)> {
+fn base_fees_after(api: &RpcApi, header: &Header) -> RpcResult<(u128, u128)> {
     // Read before the child, which may be applied in between.
     let pending = api.next_base_fee();
     let base_fee =
         api.store.header(header.number + 1)?.map_or(pending, |child| child.base_fee_per_gas);
-    let params = api.spec().blob_params(header.timestamp);
+    let params = api.chain_spec().blob_params(header.timestamp);
     let blob_fee = params.and_then(|params| header.next_block_blob_fee(params)).unwrap_or(0);
     Ok((base_fee.unwrap_or(0).into(), blob_fee))
 }
 
 /// Returns the tip at each percentile of a block's gas, with its transactions ordered by tip.
-fn block_rewards(api: &Api, header: &Sealed<Header>, percentiles: &[f64]) -> RpcResult<Vec<u128>> {
+fn tips_at_percentiles(
+    api: &RpcApi,
+    header: &Sealed<Header>,
+    percentiles: &[f64],
+) -> RpcResult<Vec<u128>> {
     if header.gas_used == 0 {
         return Ok(vec![0; percentiles.len()]);
     }
     let key = (header.hash(), percentiles.iter().copied().map(f64::to_bits).collect());
-    let rewards = api.caches.rewards.get_or_load(key, || {
-        let tips = api.caches.tips.get_or_load(header.hash(), || load_tips(api, header))?;
+    let rewards = api.caches.fee_rewards.get_or_load(key, || {
+        let tips =
+            api.caches.block_tips.get_or_load(header.hash(), || load_block_tips(api, header))?;
         // From Amsterdam on, the header's `gasUsed` is not the sum of the receipts.
         let paid_gas = tips.last().map_or(0, |(_, gas)| *gas);
         let reward = |percentile: &f64| {
@@ -265,11 +282,13 @@ fn block_rewards(api: &Api, header: &Sealed<Header>, percentiles: &[f64]) -> Rpc
 
 /// Returns a block's entry for the tip cache and its size in bytes. The entry lists the distinct
 /// tips in ascending order, each with the cumulative gas used.
-fn load_tips(api: &Api, header: &Sealed<Header>) -> RpcResult<(Vec<(u128, u64)>, usize)> {
+fn load_block_tips(api: &RpcApi, header: &Sealed<Header>) -> RpcResult<(Vec<(u128, u64)>, usize)> {
     let block = api.store.block(header.number)?.filter(|block| block.hash() == header.hash());
     let block = block.ok_or_else(RpcError::header_not_found)?;
     let mut by_tip: Vec<(u128, u64)> = (0..block.transactions.len())
-        .map(|index| (tip(&block, index).unwrap_or(0), block.gas_used_by(index)))
+        .map(|index| {
+            (effective_tip_at(&block, index).unwrap_or(0), block.transaction_gas_used(index))
+        })
         .collect();
     by_tip.sort_unstable();
     let mut tips = Vec::new();
@@ -283,6 +302,6 @@ fn load_tips(api: &Api, header: &Sealed<Header>) -> RpcResult<(Vec<(u128, u64)>,
     Ok((tips, bytes))
 }
 
-fn ratio(used: u64, limit: u64) -> f64 {
+fn gas_usage_ratio(used: u64, limit: u64) -> f64 {
     if limit == 0 { 0.0 } else { used as f64 / limit as f64 }
 }

@@ -3,15 +3,18 @@
 
 use crate::{
     context::{
-        api::Api,
+        api::RpcApi,
         convert,
-        head_event::{AllowedValues, LogPosition},
+        head_event::{EventLogPosition, LogFilterValues},
         workers::{CancelToken, read_timeout_error},
     },
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{BlockParam, Declaration, ForkRoute, RangeRoute, ResponseLimit, read_of},
-        module::{Module, Run},
+        declaration::{
+            BlockParamLocation, BlockRangeQuery, ForkRoute, MethodDeclaration, ResponseSizeLimit,
+            read_with_block_param,
+        },
+        module::{MethodRegistry, MethodRunMode},
         params,
     },
 };
@@ -25,7 +28,7 @@ use blockraft_primitives::{
         RPC_RESPONSE_BYTES_MAX,
     },
 };
-use blockraft_storage::{BlockExcerpt, LogMatcher, LogQuery, Selector};
+use blockraft_storage::{BlockExcerpt, EventLogMatcher, EventLogQuery, TransactionSelector};
 use jsonrpsee::types::Params;
 use serde::{
     Deserialize, Deserializer,
@@ -35,46 +38,50 @@ use serde_json::{Value, value::RawValue};
 use std::ops::RangeInclusive;
 
 /// Maximum size of a log in a response, in bytes, excluding its data.
-const LOG_BYTES: usize = 900;
+const LOG_JSON_OVERHEAD_BYTES_MAX: usize = 900;
 /// Minimum size of a log in a response, in bytes.
-const LOG_BYTES_MIN: usize = 400;
+const LOG_JSON_BYTES_MIN: usize = 400;
 /// A search with this many results yields before they are encoded, which takes milliseconds and
 /// cannot yield.
 const YIELDING_LOG_COUNT_MIN: usize = 1000;
 /// Maximum number of blocks that a log search may read and still count as small.
 const SMALL_SEARCH_BLOCK_COUNT_MAX: usize = 64;
 
-pub(crate) fn register(module: &mut Module) {
-    let range = read_of(BlockParam::Range(0), ForkRoute::Range(RangeRoute::Logs));
-    let declaration = Declaration { response: ResponseLimit::WholeBlock, ..range };
+pub(crate) fn register(module: &mut MethodRegistry) {
+    let range = read_with_block_param(
+        BlockParamLocation::Range(0),
+        ForkRoute::SplitRange(BlockRangeQuery::Logs),
+    );
+    let declaration = MethodDeclaration { response_limit: ResponseSizeLimit::WholeBlock, ..range };
     module.add_cancellable(
-        Run::Search(is_small_search),
+        MethodRunMode::Search(is_small_log_search),
         "eth_getLogs",
         declaration,
-        |api, (filter,): (LogFilter,), cancel| api.logs(&filter.checked()?, cancel),
+        |api, (filter,): (LogFilter,), cancel| api.get_logs(&filter.validated()?, cancel),
     );
 }
 
 /// Returns whether a search reads few blocks and finds few logs. A call that will fail is small
 /// too.
-pub(crate) fn is_small_search(api: &Api, params: &Params<'_>, cancel: &CancelToken) -> bool {
+pub(crate) fn is_small_log_search(api: &RpcApi, params: &Params<'_>, cancel: &CancelToken) -> bool {
     let check = || -> RpcResult<bool> {
-        let (filter,): (LogFilter,) = params::parse_for(api, params)?;
+        let (filter,): (LogFilter,) = params::parse_with_server_rules(api, params)?;
         let head = api.store.head_number();
-        let (from, to) = match filter.blocks() {
+        let (from, to) = match filter.block_option() {
             FilterBlockOption::AtBlockHash(hash) => {
-                let Some(number) = api.store.number_of(&hash)? else { return Ok(true) };
+                let Some(number) = api.store.block_number_by_hash(&hash)? else { return Ok(true) };
                 (number, number)
             }
             FilterBlockOption::Range { from_block, to_block } => {
-                let number = |tag: Option<_>| api.number(tag.unwrap_or_default(), head).min(head);
+                let number =
+                    |tag: Option<_>| api.resolve_block_tag(tag.unwrap_or_default(), head).min(head);
                 (number(from_block), number(to_block))
             }
         };
         if from > to {
             return Ok(true);
         }
-        let mut candidates = api.store.blocks_with_logs(&filter.query(from, to))?;
+        let mut candidates = api.store.blocks_with_logs(&filter.index_query(from, to))?;
         if candidates.nth(SMALL_SEARCH_BLOCK_COUNT_MAX).is_some() {
             return Ok(false);
         }
@@ -101,13 +108,14 @@ pub(crate) struct LogFilter {
 impl<'de> Deserialize<'de> for LogFilter {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
-        struct Positions {
+        struct TopicPositions {
             topics: Option<Vec<IgnoredAny>>,
         }
         let json = Box::<RawValue>::deserialize(deserializer)?;
         let json = params::without_repeated_keys(json);
         let filter = serde_json::from_str(json.get()).map_err(D::Error::custom)?;
-        let Positions { topics } = serde_json::from_str(json.get()).map_err(D::Error::custom)?;
+        let TopicPositions { topics } =
+            serde_json::from_str(json.get()).map_err(D::Error::custom)?;
         let topic_count = topics.map_or(0, |topics| topics.len());
         Ok(Self { filter, topic_count })
     }
@@ -125,7 +133,7 @@ impl serde::Serialize for LogFilter {
 
 impl LogFilter {
     /// Returns the filter if it is within the limits and its range is in order.
-    pub(crate) fn checked(self) -> RpcResult<Self> {
+    pub(crate) fn validated(self) -> RpcResult<Self> {
         let filter = &self.filter;
         let longest = filter.topics.iter().map(|topic| topic.len()).max().unwrap_or(0);
         if longest.max(filter.address.len()) > RPC_FILTER_ITEM_COUNT_MAX {
@@ -136,13 +144,13 @@ impl LogFilter {
         }
         let range = filter.get_from_block().zip(filter.get_to_block());
         if range.is_some_and(|(from, to)| from > to) {
-            return Err(reversed_range());
+            return Err(reversed_range_error());
         }
         Ok(self)
     }
 
     /// Returns the filter's block range or block hash.
-    pub(crate) fn blocks(&self) -> FilterBlockOption {
+    pub(crate) fn block_option(&self) -> FilterBlockOption {
         self.filter.block_option
     }
 
@@ -152,20 +160,25 @@ impl LogFilter {
         block: &'a SealedBlock,
     ) -> impl Iterator<Item = Log> + 'a {
         let possible = self.filter.matches_bloom(block.header.logs_bloom);
-        let positions = possible.then(|| LogPosition::all(block)).into_iter().flatten();
+        let positions =
+            possible.then(|| EventLogPosition::all_in_block(block)).into_iter().flatten();
         positions.filter_map(|position| self.matching_log(block, position))
     }
 
     /// Returns the log at a position, if it matches.
-    pub(crate) fn matching_log(&self, block: &SealedBlock, position: LogPosition) -> Option<Log> {
+    pub(crate) fn matching_log(
+        &self,
+        block: &SealedBlock,
+        position: EventLogPosition,
+    ) -> Option<Log> {
         let log = position.log(block);
         self.matches(log)
-            .then(|| convert::place(block, position.tx_index, position.log_index, log.clone()))
+            .then(|| convert::to_rpc_log(block, position.tx_index, position.log_index, log.clone()))
     }
 
     /// Returns the addresses and topics that the filter names.
-    pub(crate) fn allowed_values(&self) -> AllowedValues {
-        let LogQuery { addresses, topics: [a, b, c, d], .. } = self.query(0, 0);
+    pub(crate) fn allowed_values(&self) -> LogFilterValues {
+        let EventLogQuery { addresses, topics: [a, b, c, d], .. } = self.index_query(0, 0);
         [addresses.iter().map(Address::into_word).collect(), a, b, c, d]
     }
 
@@ -175,13 +188,16 @@ impl LogFilter {
             && self.filter.matches_topics(log.topics())
     }
 
-    fn logs_of(&self, BlockExcerpt { header, transactions, .. }: BlockExcerpt) -> Vec<Log> {
-        let logs = transactions.into_iter().flat_map(|tx| convert::logs_in(&header, tx));
+    fn matching_logs_in_excerpt(
+        &self,
+        BlockExcerpt { header, transactions, .. }: BlockExcerpt,
+    ) -> Vec<Log> {
+        let logs = transactions.into_iter().flat_map(|tx| convert::to_rpc_logs(&header, tx));
         logs.filter(|log| self.matches(&log.inner)).collect()
     }
 
     /// Returns the query for the log index, sorted so that equal filters give equal queries.
-    fn query(&self, from: u64, to: u64) -> LogQuery {
+    fn index_query(&self, from_block: u64, to_block: u64) -> EventLogQuery {
         let mut addresses: Vec<Address> = self.filter.address.iter().copied().collect();
         addresses.sort_unstable();
         let topics = self.filter.topics.each_ref().map(|topic| {
@@ -189,13 +205,13 @@ impl LogFilter {
             topics.sort_unstable();
             topics
         });
-        LogQuery { from, to, addresses, topics }
+        EventLogQuery { from_block, to_block, addresses, topics }
     }
 }
 
-impl Api {
+impl RpcApi {
     /// Returns the logs that match a filter, in chain order.
-    pub(crate) fn logs(&self, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
+    pub(crate) fn get_logs(&self, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
         let logs = self.find_logs(filter, cancel)?;
         if logs.len() >= YIELDING_LOG_COUNT_MIN {
             cancel.yield_now();
@@ -204,23 +220,25 @@ impl Api {
     }
 
     fn find_logs(&self, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
-        match filter.blocks() {
+        match filter.block_option() {
             FilterBlockOption::AtBlockHash(hash) => {
                 let unknown = || RpcError::server("unknown block");
-                let number = self.store.number_of(&hash)?.ok_or_else(unknown)?;
-                let matcher = LogMatcher::new(filter.query(number, number));
-                let excerpt = self.store.excerpt(number, Selector::Logs(&matcher))?;
-                Ok(filter
-                    .logs_of(excerpt.filter(|it| it.header.hash() == hash).ok_or_else(unknown)?))
+                let number = self.store.block_number_by_hash(&hash)?.ok_or_else(unknown)?;
+                let matcher = EventLogMatcher::new(filter.index_query(number, number));
+                let excerpt =
+                    self.store.block_excerpt(number, TransactionSelector::Logs(&matcher))?;
+                Ok(filter.matching_logs_in_excerpt(
+                    excerpt.filter(|it| it.header.hash() == hash).ok_or_else(unknown)?,
+                ))
             }
             FilterBlockOption::Range { from_block, to_block } => {
                 let head = self.store.head_number();
-                let from = from_block.map_or(head, |tag| self.number(tag, head));
-                let to = to_block.map_or(head, |tag| self.number(tag, head));
+                let from = from_block.map_or(head, |tag| self.resolve_block_tag(tag, head));
+                let to = to_block.map_or(head, |tag| self.resolve_block_tag(tag, head));
                 if self.rules.clamps_log_ranges {
                     return self.logs_up_to_head(filter, from..=to, head, cancel);
                 }
-                check_range(from, to, head)?;
+                check_block_range(from, to, head)?;
                 if from_block == Some(BlockNumberOrTag::Pending) {
                     let block = self.pending_block()?;
                     let logs = filter.matching_logs(&block);
@@ -242,7 +260,7 @@ impl Api {
         // With an address or a topic, the index makes the cost depend on the results and not on the
         // range.
         if filter.filter.address.is_empty() && !filter.filter.has_topics() {
-            check_range_len(from, to, RPC_LOGS_BLOCK_RANGE_MAX)?;
+            check_block_range_len(from, to, RPC_LOGS_BLOCK_RANGE_MAX)?;
         }
         let mut logs = Vec::new();
         let mut data_bytes = 0;
@@ -257,10 +275,13 @@ impl Api {
             }
             let suggested_range = || from..=number.saturating_sub(1).max(from);
             if logs.len() > RPC_LOGS_COUNT_MAX {
-                return Err(too_wide(&format!("results {RPC_LOGS_COUNT_MAX}"), &suggested_range()));
+                return Err(range_too_wide_error(
+                    &format!("results {RPC_LOGS_COUNT_MAX}"),
+                    &suggested_range(),
+                ));
             }
             if data_bytes > RPC_RESPONSE_BYTES_MAX as usize {
-                return Err(too_wide(
+                return Err(range_too_wide_error(
                     &format!("log data {RPC_RESPONSE_BYTES_MAX} bytes"),
                     &suggested_range(),
                 ));
@@ -287,7 +308,7 @@ impl Api {
         if from <= to {
             for found in self.logs_by_block(filter, from, to, cancel)? {
                 logs.extend(found?.1);
-                if logs.len() > bytes_max / LOG_BYTES_MIN {
+                if logs.len() > bytes_max / LOG_JSON_BYTES_MIN {
                     return Err(RpcError::response_too_large(bytes_max));
                 }
             }
@@ -304,22 +325,25 @@ impl Api {
         to: u64,
         cancel: &CancelToken,
     ) -> RpcResult<impl Iterator<Item = RpcResult<(u64, Vec<Log>)>>> {
-        let query = filter.query(from, to);
+        let query = filter.index_query(from, to);
         let numbers = self.store.blocks_with_logs(&query)?;
-        let matcher = LogMatcher::new(query);
+        let matcher = EventLogMatcher::new(query);
         Ok(numbers.map(move |number| {
-            if cancel.is_set() {
+            if cancel.should_stop() {
                 return Err(read_timeout_error());
             }
             let number = number?;
-            let excerpt = self.store.excerpt(number, Selector::Logs(&matcher))?;
-            Ok((number, excerpt.map_or_else(Vec::new, |excerpt| filter.logs_of(excerpt))))
+            let excerpt = self.store.block_excerpt(number, TransactionSelector::Logs(&matcher))?;
+            Ok((
+                number,
+                excerpt.map_or_else(Vec::new, |excerpt| filter.matching_logs_in_excerpt(excerpt)),
+            ))
         }))
     }
 
     /// Returns the matching logs of as many of `blocks` as fit into one response, and the last
     /// block that was searched. The blocks must exist. The first one is always returned whole.
-    pub(crate) fn logs_that_fit(
+    pub(crate) fn logs_within_response_limit(
         &self,
         filter: &LogFilter,
         blocks: RangeInclusive<u64>,
@@ -331,7 +355,10 @@ impl Api {
         let mut bytes_left = RPC_RESPONSE_BYTES_MAX as usize;
         for found in self.logs_by_block(filter, from, to, cancel)? {
             let (number, block_logs) = found?;
-            let size = block_logs.iter().map(|log| LOG_BYTES + 2 * log.inner.data.data.len()).sum();
+            let size = block_logs
+                .iter()
+                .map(|log| LOG_JSON_OVERHEAD_BYTES_MAX + 2 * log.inner.data.data.len())
+                .sum();
             let bytes_left_after = bytes_left.checked_sub(size);
             let fits =
                 bytes_left_after.is_some() && logs.len() + block_logs.len() <= RPC_LOGS_COUNT_MAX;
@@ -346,9 +373,9 @@ impl Api {
 }
 
 /// Checks that `from` to `to` is a valid block range for a query.
-pub(crate) fn check_range(from: u64, to: u64, head: u64) -> RpcResult<()> {
+pub(crate) fn check_block_range(from: u64, to: u64, head: u64) -> RpcResult<()> {
     if from > to {
-        return Err(reversed_range());
+        return Err(reversed_range_error());
     }
     // A truncated response would look complete to a client that knows the head from another node.
     if to > head {
@@ -359,21 +386,24 @@ pub(crate) fn check_range(from: u64, to: u64, head: u64) -> RpcResult<()> {
 
 /// Fails if the inclusive range has more than `block_count_max` blocks. The error names a range
 /// that fits.
-pub(crate) fn check_range_len(from: u64, to: u64, block_count_max: u64) -> RpcResult<()> {
+pub(crate) fn check_block_range_len(from: u64, to: u64, block_count_max: u64) -> RpcResult<()> {
     if to - from < block_count_max {
         return Ok(());
     }
-    Err(too_wide(&format!("block range {block_count_max}"), &(from..=from + block_count_max - 1)))
+    Err(range_too_wide_error(
+        &format!("block range {block_count_max}"),
+        &(from..=from + block_count_max - 1),
+    ))
 }
 
 /// Returns the error for a query that exceeds a limit. It has reth's text, from which indexers
 /// parse the suggested range as decimal numbers.
-fn too_wide(limit: &str, suggested_range: &RangeInclusive<u64>) -> RpcError {
+fn range_too_wide_error(limit: &str, suggested_range: &RangeInclusive<u64>) -> RpcError {
     let from = suggested_range.start();
     let to = suggested_range.end();
     RpcError::invalid_params(format!("query exceeds max {limit}, retry with the range {from}-{to}"))
 }
 
-fn reversed_range() -> RpcError {
+fn reversed_range_error() -> RpcError {
     RpcError::invalid_params("invalid block range params")
 }

@@ -10,25 +10,26 @@ use std::collections::BTreeMap;
 /// empty one takes hundreds of bytes when it is decoded.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct StateOverrides(BTreeMap<Address, EncodedOverride>);
+pub(crate) struct StateOverrides(BTreeMap<Address, EncodedAccountOverride>);
 
 /// The JSON of a valid [`AccountOverride`].
 #[derive(Clone, Debug)]
-struct EncodedOverride {
+struct EncodedAccountOverride {
     json: Box<RawValue>,
     move_precompile_to: Option<Address>,
 }
 
 impl StateOverrides {
     /// Creates the overrides of one account.
-    pub(crate) fn of_account(address: Address, account: &AccountOverride) -> Self {
+    pub(crate) fn for_account(address: Address, account: &AccountOverride) -> Self {
         let json = to_raw_value(account).expect("plain fields serialise");
-        let encoded = EncodedOverride { json, move_precompile_to: account.move_precompile_to };
+        let encoded =
+            EncodedAccountOverride { json, move_precompile_to: account.move_precompile_to };
         Self(BTreeMap::from([(address, encoded)]))
     }
 
     /// Returns each account with the address to which its precompile is moved, if any.
-    pub(crate) fn moves(&self) -> Vec<(Address, Option<Address>)> {
+    pub(crate) fn accounts_with_precompile_moves(&self) -> Vec<(Address, Option<Address>)> {
         self.0.iter().map(|(address, account)| (*address, account.move_precompile_to)).collect()
     }
 
@@ -42,7 +43,7 @@ impl StateOverrides {
     }
 }
 
-impl<'de> Deserialize<'de> for EncodedOverride {
+impl<'de> Deserialize<'de> for EncodedAccountOverride {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let json = Box::<RawValue>::deserialize(deserializer)?;
         let account: AccountOverride =

@@ -1,14 +1,14 @@
 //! `eth_getProof`: Merkle proofs of an account and its storage slots (EIP-1186).
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{Declaration, proof_at},
-        eth::state::parse_slot,
-        lists::{ListLimit, Scope, Step},
-        module::{Module, Run},
-        params::FreeText,
+        declaration::{MethodDeclaration, proof_read_at_param},
+        eth::state::parse_storage_slot,
+        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
+        module::{MethodRegistry, MethodRunMode},
+        params::FreeTextParam,
     },
 };
 use alloy_eips::BlockId;
@@ -18,37 +18,39 @@ use alloy_serde::JsonStorageKey;
 use blockraft_primitives::limits::RPC_PROOF_KEY_COUNT_MAX;
 
 /// The limit on the number of storage keys in `eth_getProof`.
-const KEY_LIMIT: ListLimit = ListLimit {
-    items: "slots",
+const PROOF_KEY_LIMIT: ParamListLimit = ParamListLimit {
+    item_name: "slots",
     count_max: RPC_PROOF_KEY_COUNT_MAX,
-    path: &[Step::Index(1)],
-    scope: Scope::EachList,
+    path: &[JsonPathStep::Index(1)],
+    scope: ListLimitScope::EachList,
     error: |_| RpcError::invalid_params(format!("too many slots (max {RPC_PROOF_KEY_COUNT_MAX})")),
 };
 
-pub(crate) fn register(module: &mut Module) {
-    let declaration = Declaration { lists: &[KEY_LIMIT], ..proof_at(2) };
-    module.add_cancellable(Run::Call, "eth_getProof", declaration, get_proof);
+pub(crate) fn register(module: &mut MethodRegistry) {
+    let declaration =
+        MethodDeclaration { list_limits: &[PROOF_KEY_LIMIT], ..proof_read_at_param(2) };
+    module.add_cancellable(MethodRunMode::EvmCall, "eth_getProof", declaration, get_proof);
 }
 
 fn get_proof(
-    api: &Api,
-    (address, FreeText(texts), block): (Address, FreeText<Vec<String>>, Option<BlockId>),
+    api: &RpcApi,
+    (address, FreeTextParam(texts), block): (Address, FreeTextParam<Vec<String>>, Option<BlockId>),
     cancel: &CancelToken,
 ) -> RpcResult<EIP1186AccountProofResponse> {
-    let slots: Vec<U256> = texts.iter().map(|text| parse_slot(text)).collect::<RpcResult<_>>()?;
+    let slots: Vec<U256> =
+        texts.iter().map(|text| parse_storage_slot(text)).collect::<RpcResult<_>>()?;
     let block = api
         .stored_header(block.unwrap_or_default())?
         .ok_or_else(RpcError::header_not_found)?
         .number;
-    let proof = api.backend.prove(block, address, &slots, &|| cancel.is_set())?;
+    let proof = api.backend.account_proof(block, address, &slots, &|| cancel.should_stop())?;
     let account = proof.account.unwrap_or_default();
     let storage_proof = proof
         .slots
         .into_iter()
         .zip(&texts)
         .map(|(slot, text)| EIP1186StorageProof {
-            key: storage_key(text, slot.slot),
+            key: json_storage_key(text, slot.slot),
             value: slot.value,
             proof: slot.nodes,
         })
@@ -66,7 +68,7 @@ fn get_proof(
 
 /// Returns a storage key as geth echoes it: as a hash if the request gave all 32 bytes, and as a
 /// number otherwise.
-fn storage_key(text: &str, slot: U256) -> JsonStorageKey {
+fn json_storage_key(text: &str, slot: U256) -> JsonStorageKey {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     if digits.len() == 64 {
         JsonStorageKey::Hash(slot.into())

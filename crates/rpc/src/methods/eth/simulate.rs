@@ -8,13 +8,13 @@ mod plan;
 mod simulator;
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
-    error::{REQUEST_TOO_LARGE, RpcError, RpcResult},
+    context::{api::RpcApi, workers::CancelToken},
+    error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult},
     methods::{
-        declaration::{Declaration, state_at},
-        eth::{call_many::call_limit, overrides::StateOverrides},
-        lists::{ListLimit, Scope, Step},
-        module::{Module, Run},
+        declaration::{MethodDeclaration, state_read_at_param},
+        eth::{call_many::total_call_count_limit, overrides::StateOverrides},
+        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
+        module::{MethodRegistry, MethodRunMode},
         request::TransactionArgs,
     },
 };
@@ -24,53 +24,61 @@ use blockraft_primitives::limits::{
     RPC_SIMULATED_BLOCK_CALL_COUNT_MAX, RPC_SIMULATED_BLOCK_COUNT_MAX,
 };
 use serde::Deserialize;
-use simulator::Simulator;
+use simulator::BlockSimulator;
 
-pub(crate) use changes::changes;
+pub(crate) use changes::cached_state_diff;
 
 /// The JSON path to the calls of each simulated block.
-const CALLS: &[Step] =
-    &[Step::Index(0), Step::Field("blockStateCalls"), Step::Each, Step::Field("calls")];
-
-const LIST_LIMITS: [ListLimit; 3] = [
-    ListLimit {
-        items: "blocks",
-        count_max: RPC_SIMULATED_BLOCK_COUNT_MAX as usize,
-        path: &[Step::Index(0), Step::Field("blockStateCalls")],
-        scope: Scope::EachList,
-        error: |_| RpcError::new(REQUEST_TOO_LARGE, "too many blocks"),
-    },
-    ListLimit {
-        items: "calls in a block",
-        count_max: RPC_SIMULATED_BLOCK_CALL_COUNT_MAX,
-        path: CALLS,
-        scope: Scope::EachList,
-        error: |count| {
-            let limit = RPC_SIMULATED_BLOCK_CALL_COUNT_MAX;
-            RpcError::new(REQUEST_TOO_LARGE, format!("too many calls in block: {count} > {limit}"))
-        },
-    },
-    call_limit(CALLS),
+const BLOCK_CALLS_PATH: &[JsonPathStep] = &[
+    JsonPathStep::Index(0),
+    JsonPathStep::Field("blockStateCalls"),
+    JsonPathStep::Each,
+    JsonPathStep::Field("calls"),
 ];
 
-pub(crate) fn register(module: &mut Module) {
-    let declaration = Declaration { lists: &LIST_LIMITS, ..state_at(1) };
-    module.add_cancellable(Run::Call, "eth_simulateV1", declaration, simulate);
+const SIMULATE_LIST_LIMITS: [ParamListLimit; 3] = [
+    ParamListLimit {
+        item_name: "blocks",
+        count_max: RPC_SIMULATED_BLOCK_COUNT_MAX as usize,
+        path: &[JsonPathStep::Index(0), JsonPathStep::Field("blockStateCalls")],
+        scope: ListLimitScope::EachList,
+        error: |_| RpcError::new(CLIENT_LIMIT_EXCEEDED_CODE, "too many blocks"),
+    },
+    ParamListLimit {
+        item_name: "calls in a block",
+        count_max: RPC_SIMULATED_BLOCK_CALL_COUNT_MAX,
+        path: BLOCK_CALLS_PATH,
+        scope: ListLimitScope::EachList,
+        error: |count| {
+            let limit = RPC_SIMULATED_BLOCK_CALL_COUNT_MAX;
+            RpcError::new(
+                CLIENT_LIMIT_EXCEEDED_CODE,
+                format!("too many calls in block: {count} > {limit}"),
+            )
+        },
+    },
+    total_call_count_limit(BLOCK_CALLS_PATH),
+];
+
+pub(crate) fn register(module: &mut MethodRegistry) {
+    let declaration =
+        MethodDeclaration { list_limits: &SIMULATE_LIST_LIMITS, ..state_read_at_param(1) };
+    module.add_cancellable(MethodRunMode::EvmCall, "eth_simulateV1", declaration, simulate_v1);
 }
 
 /// The parameters of `eth_simulateV1`.
 #[derive(Debug, Deserialize)]
 // `expecting` fixes the text that clients see in decoding errors.
 #[serde(rename_all = "camelCase", expecting = "struct Payload")]
-struct Payload {
+struct SimulatePayload {
     block_state_calls: Vec<BlockCalls>,
     #[serde(flatten)]
-    options: Options,
+    options: SimulateOptions,
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Options {
+struct SimulateOptions {
     /// Whether value transfers are reported as logs of a call.
     trace_transfers: bool,
     /// Whether nonces and base fees are validated as in a real block.
@@ -95,17 +103,17 @@ struct HeaderOverrides {
     withdrawals: Option<Withdrawals>,
 }
 
-fn simulate(
-    api: &Api,
-    (payload, block): (Payload, Option<BlockId>),
+fn simulate_v1(
+    api: &RpcApi,
+    (payload, block): (SimulatePayload, Option<BlockId>),
     cancel: &CancelToken,
 ) -> RpcResult<Vec<SimulatedBlock>> {
-    let Payload { block_state_calls: blocks, options } = payload;
+    let SimulatePayload { block_state_calls: blocks, options } = payload;
     if blocks.is_empty() {
         return Err(RpcError::invalid_params("empty input"));
     }
-    let base = api.state(block.unwrap_or_default())?;
-    let blocks = plan::plan(&base.header, blocks)?;
-    let mut simulator = Simulator::new(api, base, options, cancel);
-    blocks.into_iter().map(|block| simulator.run(block)).collect()
+    let base = api.state_at(block.unwrap_or_default())?;
+    let blocks = plan::plan_simulated_blocks(&base.header, blocks)?;
+    let mut simulator = BlockSimulator::new(api, base, options, cancel);
+    blocks.into_iter().map(|block| simulator.simulate_block(block)).collect()
 }

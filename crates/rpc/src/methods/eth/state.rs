@@ -1,13 +1,13 @@
 //! Methods that read balances, nonces, code and storage at a block.
 
 use crate::{
-    context::{api::Api, fork::in_trial, workers::CancelToken},
+    context::{api::RpcApi, fork::attach_current_trial, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{Declaration, FollowerRoute, proof_at, state_at},
-        lists::{ListLimit, Scope, Step},
-        module::{Module, Run},
-        params::FreeText,
+        declaration::{FollowerRoute, MethodDeclaration, proof_read_at_param, state_read_at_param},
+        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
+        module::{MethodRegistry, MethodRunMode},
+        params::FreeTextParam,
     },
 };
 use alloy_consensus::TrieAccount;
@@ -22,57 +22,81 @@ use jsonrpsee::types::Params;
 use std::collections::BTreeMap;
 
 /// The limit on the number of slots in `eth_getStorageValues`.
-const SLOT_LIMIT: ListLimit = ListLimit {
-    items: "slots",
+const STORAGE_VALUES_SLOT_LIMIT: ParamListLimit = ParamListLimit {
+    item_name: "slots",
     count_max: RPC_STORAGE_VALUE_COUNT_MAX,
-    path: &[Step::Index(0), Step::Each],
-    scope: Scope::AllLists,
+    path: &[JsonPathStep::Index(0), JsonPathStep::Each],
+    scope: ListLimitScope::AllLists,
     error: |_| {
         RpcError::invalid_params(format!("too many slots (max {RPC_STORAGE_VALUE_COUNT_MAX})"))
     },
 };
 
-pub(crate) fn register(module: &mut Module) {
-    let nonce = Declaration { follower: FollowerRoute::PendingNonce, ..state_at(1) };
-    let values = Declaration { lists: &[SLOT_LIMIT], ..state_at(1) };
-    module.add(Run::ShortReadIf(is_short), "eth_getBalance", state_at(1), get_balance);
-    module.add(Run::ShortRead, "eth_getTransactionCount", nonce, get_transaction_count);
-    module.add(Run::ShortReadIf(is_short), "eth_getCode", state_at(1), get_code);
-    module.add(Run::ShortReadIf(is_short), "eth_getStorageAt", state_at(2), get_storage_at);
-    module.add(Run::Read, "eth_getStorageValues", values, get_storage_values);
-    module.add_cancellable(Run::Read, "eth_getAccount", proof_at(1), get_account);
-    module.add(Run::Read, "eth_getAccountInfo", state_at(1), get_account_info);
+pub(crate) fn register(module: &mut MethodRegistry) {
+    let nonce =
+        MethodDeclaration { follower_route: FollowerRoute::PendingNonce, ..state_read_at_param(1) };
+    let values =
+        MethodDeclaration { list_limits: &[STORAGE_VALUES_SLOT_LIMIT], ..state_read_at_param(1) };
+    module.add(
+        MethodRunMode::ShortReadIf(is_not_pending_read),
+        "eth_getBalance",
+        state_read_at_param(1),
+        get_balance,
+    );
+    module.add(MethodRunMode::ShortRead, "eth_getTransactionCount", nonce, get_transaction_count);
+    module.add(
+        MethodRunMode::ShortReadIf(is_not_pending_read),
+        "eth_getCode",
+        state_read_at_param(1),
+        get_code,
+    );
+    module.add(
+        MethodRunMode::ShortReadIf(is_not_pending_read),
+        "eth_getStorageAt",
+        state_read_at_param(2),
+        get_storage_at,
+    );
+    module.add(MethodRunMode::Read, "eth_getStorageValues", values, get_storage_values);
+    module.add_cancellable(
+        MethodRunMode::Read,
+        "eth_getAccount",
+        proof_read_at_param(1),
+        get_account,
+    );
+    module.add(MethodRunMode::Read, "eth_getAccountInfo", state_read_at_param(1), get_account_info);
 }
 
 /// Returns whether the request certainly does not name the `pending` block, whose state requires
 /// executing the pool's transactions.
-fn is_short(_: &Api, params: &Params<'_>) -> bool {
+fn is_not_pending_read(_: &RpcApi, params: &Params<'_>) -> bool {
     // No address or slot has a `p`, or an escape that may stand for one.
     !params.as_str().is_some_and(|json| json.contains(['p', 'P', '\\']))
 }
 
-fn get_balance(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResult<U256> {
-    let view = api.view(block)?;
+fn get_balance(api: &RpcApi, (address, block): (Address, Option<BlockId>)) -> RpcResult<U256> {
+    let view = api.state_view_at(block)?;
     Ok(view.account(address)?.unwrap_or_default().balance)
 }
 
 fn get_transaction_count(
-    api: &Api,
+    api: &RpcApi,
     (address, block): (Address, Option<BlockId>),
 ) -> RpcResult<U64> {
     let block = block.unwrap_or_default();
     if block == BlockId::pending() {
         return api.pending_nonce(address).map(U64::from);
     }
-    Ok(U64::from(api.state(block)?.view.account(address)?.unwrap_or_default().nonce))
+    Ok(U64::from(api.state_at(block)?.view.account(address)?.unwrap_or_default().nonce))
 }
 
-impl Api {
+impl RpcApi {
     /// Returns an account's next nonce after its executable transactions in the pool.
     pub(crate) fn pending_nonce(&self, address: Address) -> RpcResult<u64> {
         let base_fee = self.next_base_fee().unwrap_or(0).into();
-        let read = || in_trial(self.store.view(self.store.head_number())?).account(address);
-        if self.fork().is_some() {
+        let read = || {
+            attach_current_trial(self.store.state_view(self.store.head_number())?).account(address)
+        };
+        if self.fork_backend().is_some() {
             // A fetch must not wait under the lock.
             read()?;
         }
@@ -83,18 +107,18 @@ impl Api {
     }
 
     /// Returns the state at a block; at `pending`, with the pool applied.
-    pub(crate) fn view(&self, block: Option<BlockId>) -> RpcResult<StateView> {
+    pub(crate) fn state_view_at(&self, block: Option<BlockId>) -> RpcResult<StateView> {
         match block.unwrap_or_default() {
-            id if id.is_pending() && self.pool.read().status().0 > 0 => {
-                Ok(in_trial(self.pending_state()?.0))
+            id if id.is_pending() && self.pool.read().executable_and_queued_counts().0 > 0 => {
+                Ok(attach_current_trial(self.pending_state()?.0))
             }
-            id => Ok(self.state(id)?.view),
+            id => Ok(self.state_at(id)?.view),
         }
     }
 }
 
-fn get_code(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResult<Bytes> {
-    let view = api.view(block)?;
+fn get_code(api: &RpcApi, (address, block): (Address, Option<BlockId>)) -> RpcResult<Bytes> {
+    let view = api.state_view_at(block)?;
     match view.account(address)? {
         Some(account) if account.has_code() => Ok(view.code(account.code_hash)?),
         _ => Ok(Bytes::new()),
@@ -104,57 +128,60 @@ fn get_code(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResul
 /// Returns an account as the state trie holds it. An absent account yields `None`, or an empty
 /// account if the RPC rules require that.
 fn get_account(
-    api: &Api,
+    api: &RpcApi,
     (address, block): (Address, Option<BlockId>),
     cancel: &CancelToken,
 ) -> RpcResult<Option<TrieAccount>> {
-    let state = api.state(block.unwrap_or_default())?;
+    let state = api.state_at(block.unwrap_or_default())?;
     if state.view.account(address)?.is_none() {
         return Ok(api.rules.absent_account_is_empty.then(TrieAccount::default));
     }
     let AccountProof { account, storage_root, .. } =
-        api.backend.prove(state.header.number, address, &[], &|| cancel.is_set())?;
+        api.backend.account_proof(state.header.number, address, &[], &|| cancel.should_stop())?;
     let Account { nonce, balance, code_hash } = account.unwrap_or_default();
     Ok(Some(TrieAccount { nonce, balance, code_hash, storage_root }))
 }
 
 fn get_account_info(
-    api: &Api,
+    api: &RpcApi,
     (address, block): (Address, Option<BlockId>),
 ) -> RpcResult<AccountInfo> {
-    let view = api.view(block)?;
+    let view = api.state_view_at(block)?;
     let account = view.account(address)?.unwrap_or_default();
     let code = if account.has_code() { view.code(account.code_hash)? } else { Bytes::new() };
     Ok(AccountInfo { balance: account.balance, nonce: account.nonce, code })
 }
 
 fn get_storage_at(
-    api: &Api,
-    (address, FreeText(slot), block): (Address, FreeText<String>, Option<BlockId>),
+    api: &RpcApi,
+    (address, FreeTextParam(slot), block): (Address, FreeTextParam<String>, Option<BlockId>),
 ) -> RpcResult<B256> {
-    let slot = parse_slot(&slot)?;
-    let view = api.view(block)?;
+    let slot = parse_storage_slot(&slot)?;
+    let view = api.state_view_at(block)?;
     Ok(view.storage(address, slot)?.into())
 }
 
 fn get_storage_values(
-    api: &Api,
-    (FreeText(request), block): (FreeText<BTreeMap<Address, Vec<String>>>, Option<BlockId>),
+    api: &RpcApi,
+    (FreeTextParam(request), block): (
+        FreeTextParam<BTreeMap<Address, Vec<String>>>,
+        Option<BlockId>,
+    ),
 ) -> RpcResult<BTreeMap<Address, Vec<B256>>> {
     if request.values().all(Vec::is_empty) {
         return Err(RpcError::invalid_params("empty request"));
     }
-    let view = api.view(block)?;
+    let view = api.state_view_at(block)?;
     let mut values = BTreeMap::new();
     for (address, slots) in request {
-        let read = |slot: &String| Ok(view.storage(address, parse_slot(slot)?)?.into());
+        let read = |slot: &String| Ok(view.storage(address, parse_storage_slot(slot)?)?.into());
         values.insert(address, slots.iter().map(read).collect::<RpcResult<Vec<B256>>>()?);
     }
     Ok(values)
 }
 
 /// Parses a storage slot as geth does: hex of up to 32 bytes, with or without `0x`.
-pub(crate) fn parse_slot(text: &str) -> RpcResult<U256> {
+pub(crate) fn parse_storage_slot(text: &str) -> RpcResult<U256> {
     let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text);
     if digits.len() > 64 {
         let message = format!("storage key too long (want at most 32 bytes): {text:?}");
@@ -174,12 +201,12 @@ mod tests {
     fn storage_slot_arguments_parse_as_in_geth() {
         let rows = [("0x0", 0), ("0x00", 0), ("1f", 31), ("0x", 0), ("0x123", 0x123)];
         for (text, slot) in rows {
-            assert_eq!(parse_slot(text).expect(text), U256::from(slot));
+            assert_eq!(parse_storage_slot(text).expect(text), U256::from(slot));
         }
         let long = format!("0x{}", "0".repeat(65));
-        let error = parse_slot(&long).expect_err("33 bytes");
+        let error = parse_storage_slot(&long).expect_err("33 bytes");
         let message = format!("storage key too long (want at most 32 bytes): {long:?}");
-        assert_eq!(error.parts(), (-32602, message.as_str()));
-        assert!(parse_slot("0xzz").is_err());
+        assert_eq!(error.code_and_message(), (-32602, message.as_str()));
+        assert!(parse_storage_slot("0xzz").is_err());
     }
 }

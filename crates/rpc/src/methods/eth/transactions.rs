@@ -1,14 +1,14 @@
 //! Methods for transactions and receipts. An unknown transaction yields `null`, never an error.
 
 use crate::{
-    context::{api::Api, block_id::SHORT_BLOCK_GAS_MAX, convert, search::Located},
+    context::{api::RpcApi, block_id::SMALL_BLOCK_GAS_MAX, convert, search::LocatedTransaction},
     error::RpcResult,
     methods::{
         declaration::{
-            Declaration, FollowerRoute, ForkRoute, MINED_TRANSACTION, POOL_READ, PoolRead,
-            ResponseLimit, block_at,
+            FollowerRoute, ForkRoute, MINED_TX_READ, MethodDeclaration, POOL_READ,
+            PoolReadCondition, ResponseSizeLimit, block_read_at_param,
         },
-        module::{Module, Run},
+        module::{MethodRegistry, MethodRunMode},
         params::{self},
     },
 };
@@ -19,19 +19,19 @@ use alloy_rpc_types_eth::{Transaction as RpcTransaction, TransactionReceipt};
 use blockraft_api::Quantity;
 use jsonrpsee::types::Params;
 
-pub(crate) fn register(module: &mut Module) {
-    let lookup = Declaration {
-        follower: FollowerRoute::UnknownTransaction,
-        pool: PoolRead::UnknownHash,
-        ..MINED_TRANSACTION
+pub(crate) fn register(module: &mut MethodRegistry) {
+    let lookup = MethodDeclaration {
+        follower_route: FollowerRoute::UnknownTransaction,
+        pool_read: PoolReadCondition::IfUnknownHash,
+        ..MINED_TX_READ
     };
-    let receipt = Declaration {
-        fork: ForkRoute::Receipt,
-        response: ResponseLimit::WholeBlock,
-        ..MINED_TRANSACTION
+    let receipt = MethodDeclaration {
+        fork_route: ForkRoute::Receipt,
+        response_limit: ResponseSizeLimit::WholeBlock,
+        ..MINED_TX_READ
     };
-    let short = Run::Excerpt(is_short);
-    let stored = Run::Excerpt(|_, _| false);
+    let short = MethodRunMode::TransactionRead(is_short_transaction_read);
+    let stored = MethodRunMode::TransactionRead(|_, _| false);
     module.add(short, "eth_getTransactionByHash", lookup, |api, (hash,): (B256,)| {
         api.transaction_by_hash(&hash)
     });
@@ -40,95 +40,115 @@ pub(crate) fn register(module: &mut Module) {
     });
     let names =
         ["eth_getTransactionByBlockHashAndIndex", "eth_getTransactionByBlockNumberAndIndex"];
-    module.add(stored, names, block_at(0), by_index);
-    module.add(Run::Read, "eth_getTransactionBySenderAndNonce", POOL_READ, by_sender_and_nonce);
-    module.add(Run::BULK, "eth_pendingTransactions", POOL_READ, |api, ()| {
+    module.add(stored, names, block_read_at_param(0), get_transaction_by_index);
+    module.add(
+        MethodRunMode::Read,
+        "eth_getTransactionBySenderAndNonce",
+        POOL_READ,
+        get_transaction_by_sender_and_nonce,
+    );
+    module.add(MethodRunMode::LONG_BULK_READ, "eth_pendingTransactions", POOL_READ, |api, ()| {
         Ok(pending_transactions(api))
     });
-    module.add(stored, ["eth_getRawTransactionByHash", "debug_getRawTransaction"], lookup, raw);
+    module.add(
+        stored,
+        ["eth_getRawTransactionByHash", "debug_getRawTransaction"],
+        lookup,
+        get_raw_transaction,
+    );
     let names =
         ["eth_getRawTransactionByBlockHashAndIndex", "eth_getRawTransactionByBlockNumberAndIndex"];
-    module.add(stored, names, block_at(0), raw_at);
+    module.add(stored, names, block_read_at_param(0), get_raw_transaction_by_index);
 }
 
 /// Returns whether the transaction named by the first parameter is pooled, or is a small one of a
 /// block in memory.
-fn is_short(api: &Api, params: &Params<'_>) -> bool {
-    params::first(params).is_ok_and(|hash| match api.store.recent_transaction(&hash) {
-        Some((block, index)) => block.gas_used_by(index) <= SHORT_BLOCK_GAS_MAX,
-        None => api.pool.read().by_hash(&hash).is_some(),
+fn is_short_transaction_read(api: &RpcApi, params: &Params<'_>) -> bool {
+    params::parse_first(params).is_ok_and(|hash| match api.store.recent_transaction(&hash) {
+        Some((block, index)) => block.transaction_gas_used(index) <= SMALL_BLOCK_GAS_MAX,
+        None => api.pool.read().get_by_hash(&hash).is_some(),
     })
 }
 
-impl Api {
+impl RpcApi {
     /// Returns a transaction's receipt, or `None` if no block includes it.
     pub(crate) fn receipt(&self, hash: &B256) -> RpcResult<Option<TransactionReceipt>> {
-        Ok(self
-            .locate(hash)?
-            .map(|(header, included)| convert::receipt_in(&self.spec(), &header, included)))
+        Ok(self.find_transaction(hash)?.map(|(header, included)| {
+            convert::to_rpc_receipt_with_header(&self.chain_spec(), &header, included)
+        }))
     }
 
     /// Looks up a transaction in the pool and then in the chain. A transaction leaves the pool only
     /// after its block is visible, so this order cannot miss one that is included concurrently.
     fn transaction_by_hash(&self, hash: &B256) -> RpcResult<Option<RpcTransaction>> {
-        let pooled = self.pool.read().by_hash(hash).map(|(_, tx)| tx.clone());
+        let pooled = self.pool.read().get_by_hash(hash).map(|(_, tx)| tx.clone());
         Ok(self
-            .locate(hash)?
-            .map(to_json)
-            .or_else(|| pooled.as_ref().map(convert::pending_transaction)))
+            .find_transaction(hash)?
+            .map(to_rpc_transaction)
+            .or_else(|| pooled.as_ref().map(convert::to_rpc_pool_transaction)))
     }
 }
 
 /// Returns the transaction at an index of a block, if there is one.
-fn at(api: &Api, block: BlockId, index: Quantity) -> RpcResult<Option<RpcTransaction>> {
+fn transaction_at_index(
+    api: &RpcApi,
+    block: BlockId,
+    index: Quantity,
+) -> RpcResult<Option<RpcTransaction>> {
     let index = usize::try_from(index.0).unwrap_or(usize::MAX);
     if block.is_pending() {
         let pending = api.pending_block()?;
         let exists = index < pending.transactions.len();
-        return Ok(exists.then(|| convert::pending_block_transaction(&pending, index)));
+        return Ok(exists.then(|| convert::to_rpc_pending_block_transaction(&pending, index)));
     }
-    let Some(number) = api.known_number(block)? else { return Ok(None) };
-    Ok(api.locate_at(number, index)?.map(to_json))
+    let Some(number) = api.resolve_block_id(block)? else { return Ok(None) };
+    Ok(api.find_transaction_at(number, index)?.map(to_rpc_transaction))
 }
 
-fn to_json(located: Located) -> RpcTransaction {
+fn to_rpc_transaction(located: LocatedTransaction) -> RpcTransaction {
     let (header, included) = located;
-    convert::transaction_in(&header, included.index, &included.transaction)
+    convert::to_rpc_transaction_with_header(&header, included.index, &included.transaction)
 }
 
-fn to_raw(located: Located) -> Bytes {
+fn to_raw_transaction(located: LocatedTransaction) -> Bytes {
     let (_, included) = located;
     included.transaction.encoded_2718().into()
 }
 
-fn by_index(api: &Api, (block, index): (BlockId, Quantity)) -> RpcResult<Option<RpcTransaction>> {
-    at(api, block, index)
+fn get_transaction_by_index(
+    api: &RpcApi,
+    (block, index): (BlockId, Quantity),
+) -> RpcResult<Option<RpcTransaction>> {
+    transaction_at_index(api, block, index)
 }
 
-fn by_sender_and_nonce(
-    api: &Api,
+fn get_transaction_by_sender_and_nonce(
+    api: &RpcApi,
     (sender, Quantity(nonce)): (Address, Quantity),
 ) -> RpcResult<Option<RpcTransaction>> {
     let content = api.pool.read().content_from(sender);
-    if let Some(located) = api.locate_by_nonce(sender, nonce)? {
-        return Ok(Some(to_json(located)));
+    if let Some(located) = api.find_transaction_by_nonce(sender, nonce)? {
+        return Ok(Some(to_rpc_transaction(located)));
     }
     let mut pooled = content.executable.iter().chain(&content.queued);
-    Ok(pooled.find(|tx| tx.nonce() == nonce).map(convert::pending_transaction))
+    Ok(pooled.find(|tx| tx.nonce() == nonce).map(convert::to_rpc_pool_transaction))
 }
 
 /// Returns the pool's executable transactions.
-fn pending_transactions(api: &Api) -> Vec<RpcTransaction> {
+fn pending_transactions(api: &RpcApi) -> Vec<RpcTransaction> {
     let content = api.pool.read().content();
     let executable = content.values().flat_map(|sender| &sender.executable);
-    executable.map(convert::pending_transaction).collect()
+    executable.map(convert::to_rpc_pool_transaction).collect()
 }
 
-fn raw(api: &Api, (hash,): (B256,)) -> RpcResult<Option<Bytes>> {
-    let pooled = api.pool.read().by_hash(&hash).map(|(_, tx)| tx.encoded_2718().into());
-    Ok(api.locate(&hash)?.map(to_raw).or(pooled))
+fn get_raw_transaction(api: &RpcApi, (hash,): (B256,)) -> RpcResult<Option<Bytes>> {
+    let pooled = api.pool.read().get_by_hash(&hash).map(|(_, tx)| tx.encoded_2718().into());
+    Ok(api.find_transaction(&hash)?.map(to_raw_transaction).or(pooled))
 }
 
-fn raw_at(api: &Api, (block, index): (BlockId, Quantity)) -> RpcResult<Option<Bytes>> {
-    Ok(at(api, block, index)?.map(|tx| tx.inner.encoded_2718().into()))
+fn get_raw_transaction_by_index(
+    api: &RpcApi,
+    (block, index): (BlockId, Quantity),
+) -> RpcResult<Option<Bytes>> {
+    Ok(transaction_at_index(api, block, index)?.map(|tx| tx.inner.encoded_2718().into()))
 }

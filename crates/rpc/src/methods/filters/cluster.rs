@@ -1,24 +1,25 @@
 //! Filters across members (decision 0030).
 //!
-//! One member owns a filter, and the others relay calls to it. The owner publishes a [`Record`]
-//! with the position before its last poll, whose response may never reach the client. A member that
-//! cannot reach the owner continues the filter from that record. `delivery_tracking.rs` avoids that
-//! repetition for polls through the cluster address.
+//! One member owns a filter, and the others relay calls to it. The owner publishes a
+//! [`FilterRecord`] with the position before its last poll, whose response may never reach the
+//! client. A member that cannot reach the owner continues the filter from that record.
+//! `delivery_tracking.rs` avoids that repetition for polls through the cluster address.
 
 use super::{
-    FilterMethod, Filters, Kind, Position, has_events, not_found,
-    records::{Process, Record, Records},
+    FilterKind, FilterMethod, FilterProgressSnapshot, LocalFilters, filter_not_found_error,
+    has_events,
+    records::{FilterRecord, FilterRecordTable, MemberProcessId},
 };
 use crate::{
     context::{
-        abandonment::unless_abandoned,
-        api::Api,
-        retry::is_retry,
-        retry::stamp::{RequestId, request_id},
-        workers::ReadClass,
+        abandonment::cancel_if_abandoned,
+        api::RpcApi,
+        retry::is_retried_request,
+        retry::stamp::{ForwardedRequestId, forwarded_request_id},
+        workers::ReadCostClass,
     },
     error::{RpcError, RpcResult},
-    methods::module::raw_json,
+    methods::module::to_raw_json,
 };
 use alloy_primitives::{B64, U128};
 use futures::future::{join, join_all};
@@ -39,24 +40,24 @@ const PING_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum time between two publications of a filter without events.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between removals of idle filters in a cluster. The same ticks also detect stalls.
-const CLUSTER_TICK: Duration = Duration::from_millis(250);
+const CLUSTER_SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between removals of idle filters on a standalone node.
-const SINGLE_TICK: Duration = Duration::from_secs(1);
+const STANDALONE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest pause of this process that counts as a stall. A load balancer may have given up on
 /// it by then.
-const STALL_MIN: Duration = Duration::from_millis(1250);
+const STALL_DURATION_MIN: Duration = Duration::from_millis(1250);
 /// Time after a stall in which the requests that queued up during it arrive.
-const STALL_BACKLOG: Duration = Duration::from_millis(500);
+const STALL_BACKLOG_WINDOW: Duration = Duration::from_millis(500);
 /// The maximum number of owner changes that one call follows.
-const ATTEMPT_COUNT_MAX: usize = 4;
+const OWNER_CHANGE_COUNT_MAX: usize = 4;
 
 /// A message about filters between members. Members of 0.3.0 and earlier refuse it.
 #[derive(Serialize, Deserialize)]
-enum Message {
-    /// Requests the receiver's [`Process`].
+enum FilterPeerMessage {
+    /// Requests the receiver's [`MemberProcessId`].
     Ping,
     /// Stores a record. Returns the receiver's record if that is newer.
-    Store(Record),
+    Store(FilterRecord),
     /// Requests a filter's record, if there is one.
     Find(U128),
     /// Requests a page of filter records.
@@ -64,54 +65,66 @@ enum Message {
         from: U128,
     },
     Remove(U128),
-    /// Relays a client's call to the filter's owner, which returns a [`CallOutcome`].
-    Call(Call),
+    /// Relays a client's call to the filter's owner, which returns a [`FilterCallOutcome`].
+    Call(FilterCall),
 }
 
 /// A client's call about one filter.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Call {
+struct FilterCall {
     id: U128,
     method: FilterMethod,
     /// The process that has the client's connection.
-    gateway: Process,
+    gateway: MemberProcessId,
     is_retry: bool,
     /// The id that the cluster address gave the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    request: Option<RequestId>,
+    request: Option<ForwardedRequestId>,
 }
 
 #[derive(Serialize, Deserialize)]
-enum CallOutcome<E> {
+enum FilterCallOutcome<E> {
     Served(Result<Box<RawValue>, E>),
     /// This process does not have the filter.
-    NotOwner(Process),
+    NotOwner(MemberProcessId),
 }
 
 /// The filters of this member, and the records of all members' filters.
 pub(crate) struct ClusterFilters {
-    api: Arc<Api>,
-    run: B64,
-    local: Arc<Filters>,
-    records: Mutex<Records>,
-    stalls: Mutex<StallDetector>,
+    api: Arc<RpcApi>,
+    run_id: B64,
+    local: Arc<LocalFilters>,
+    records: Mutex<FilterRecordTable>,
+    stall_detector: Mutex<StallDetector>,
 }
 
 impl ClusterFilters {
-    pub(crate) fn new(api: Arc<Api>) -> Self {
-        let stalls = Mutex::new(StallDetector { ticked_at: Instant::now(), resumed_at: None });
-        Self { api, run: B64::random(), local: Arc::default(), records: Mutex::default(), stalls }
+    pub(crate) fn new(api: Arc<RpcApi>) -> Self {
+        let stall_detector =
+            Mutex::new(StallDetector { ticked_at: Instant::now(), resumed_at: None });
+        Self {
+            api,
+            run_id: B64::random(),
+            local: Arc::default(),
+            records: Mutex::default(),
+            stall_detector,
+        }
     }
 
     /// Removes idle filters, and fetches each other member's records once. Never returns.
-    pub(crate) async fn maintain(self: Arc<Self>) {
+    pub(crate) async fn run_maintenance(self: Arc<Self>) {
         let sweep = async {
             loop {
-                sleep(if self.peers().is_empty() { SINGLE_TICK } else { CLUSTER_TICK }).await;
+                sleep(if self.peers().is_empty() {
+                    STANDALONE_SWEEP_INTERVAL
+                } else {
+                    CLUSTER_SWEEP_INTERVAL
+                })
+                .await;
                 let now = Instant::now();
-                self.stalls.lock().tick(now);
-                self.local.sweep(now);
-                self.records.lock().sweep(now, REFRESH_INTERVAL);
+                self.stall_detector.lock().tick(now);
+                self.local.remove_idle(now);
+                self.records.lock().remove_idle(now, REFRESH_INTERVAL);
             }
         };
         let fetch = async {
@@ -131,41 +144,45 @@ impl ClusterFilters {
     }
 
     /// Returns the response to another member's message; `None` if the text is not one.
-    pub(crate) async fn respond(&self, text: &str) -> Option<String> {
+    pub(crate) async fn handle_peer_message(&self, text: &str) -> Option<String> {
         use serde_json::to_string;
         let response = match serde_json::from_str(text).ok()? {
-            Message::Ping => to_string(&self.process()),
-            Message::Store(record) => {
+            FilterPeerMessage::Ping => to_string(&self.local_process()),
+            FilterPeerMessage::Store(record) => {
                 let id = record.id;
-                to_string(&if self.store(record) { None } else { self.record(id) })
+                to_string(&if self.store_record(record) { None } else { self.record(id) })
             }
-            Message::Find(id) => to_string(&self.record(id)),
-            Message::List { from } => {
+            FilterPeerMessage::Find(id) => to_string(&self.record(id)),
+            FilterPeerMessage::List { from } => {
                 let page = self.records.lock().page(from);
                 to_string(&page)
             }
-            Message::Remove(id) => {
+            FilterPeerMessage::Remove(id) => {
                 self.remove(id);
-                to_string(&None::<Record>)
+                to_string(&None::<FilterRecord>)
             }
-            Message::Call(call) => to_string(&match self.serve(call).await {
-                Some(result) => CallOutcome::<ErrorObjectOwned>::Served(result.map_err(Into::into)),
-                None => CallOutcome::NotOwner(self.process()),
+            FilterPeerMessage::Call(call) => to_string(&match self.serve_if_owner(call).await {
+                Some(result) => {
+                    FilterCallOutcome::<ErrorObjectOwned>::Served(result.map_err(Into::into))
+                }
+                None => FilterCallOutcome::NotOwner(self.local_process()),
             }),
         };
         response.ok()
     }
 
     /// Installs a filter that this member owns.
-    pub(super) async fn install(self: Arc<Self>, kind: Kind) -> RpcResult<U128> {
+    pub(super) async fn install(self: Arc<Self>, kind: FilterKind) -> RpcResult<U128> {
         let criteria = match &kind {
-            Kind::Logs(criteria) => Some(criteria.clone()),
-            Kind::Blocks => None,
-            Kind::Pending { .. } => return Ok(self.local.install(&self.api, kind)?.0),
+            FilterKind::Logs(criteria) => Some(criteria.clone()),
+            FilterKind::Blocks => None,
+            FilterKind::PendingTransactions { .. } => {
+                return Ok(self.local.install(&self.api, kind)?.0);
+            }
         };
         let (id, checkpoint) = self.local.install(&self.api, kind)?;
-        let owner = self.process();
-        self.publish(Record {
+        let owner = self.local_process();
+        self.publish_record(FilterRecord {
             id,
             criteria,
             owner,
@@ -181,136 +198,150 @@ impl ClusterFilters {
 
     /// Executes a client's call at the filter's owner, and takes the filter over if the owner has
     /// failed.
-    pub(super) async fn call(
+    pub(super) async fn handle_client_call(
         self: Arc<Self>,
         id: U128,
         method: FilterMethod,
     ) -> RpcResult<Box<RawValue>> {
-        let local_process = self.process();
-        let is_retry = is_retry();
+        let local_process = self.local_process();
+        let is_retry = is_retried_request();
         // The forwarder cannot track a response that a proxy in front of it has lost.
-        let request = request_id().filter(|request| request.attempt > 0 || !is_retry);
-        let call = Call { id, method, gateway: local_process, is_retry, request };
-        for _ in 0..ATTEMPT_COUNT_MAX {
+        let request = forwarded_request_id().filter(|request| request.attempt > 0 || !is_retry);
+        let call = FilterCall { id, method, gateway: local_process, is_retry, request };
+        for _ in 0..OWNER_CHANGE_COUNT_MAX {
             if self.may_be_abandoned(method) {
-                return raw_json(&[(); 0]);
+                return to_raw_json(&[(); 0]);
             }
-            if let Some(result) = self.serve(call).await {
+            if let Some(result) = self.serve_if_owner(call).await {
                 return result;
             }
             if self.record(id).is_none() {
-                self.broadcast(&Message::Find(id), None, PEER_TIMEOUT).await;
+                self.broadcast(&FilterPeerMessage::Find(id), None, PEER_TIMEOUT).await;
             }
-            let Some(Record { owner, epoch, .. }) = self.record(id) else {
-                return self.call_creator(call).await;
+            let Some(FilterRecord { owner, epoch, .. }) = self.record(id) else {
+                return self.forward_to_creator(call).await;
             };
             let responder = if owner.member == local_process.member {
                 Some(local_process)
             } else {
-                match self.relay(owner.member, call).await {
-                    Some(CallOutcome::Served(result)) => return result,
-                    Some(CallOutcome::NotOwner(process)) => Some(process),
+                match self.relay_to_owner(owner.member, call).await {
+                    Some(FilterCallOutcome::Served(result)) => return result,
+                    Some(FilterCallOutcome::NotOwner(process)) => Some(process),
                     None => None,
                 }
             };
             let failed_member = responder.is_none().then_some(owner.member);
-            self.broadcast(&Message::Find(id), failed_member, PEER_TIMEOUT).await;
+            self.broadcast(&FilterPeerMessage::Find(id), failed_member, PEER_TIMEOUT).await;
             let Some(record) = self.record(id).filter(|it| (it.owner, it.epoch) == (owner, epoch))
             else {
                 continue;
             };
             if responder != Some(owner) {
                 self.take_over(record, request).await?;
-            } else if !self.local.has(id) {
+            } else if !self.local.contains(id) {
                 // The owner is running, and has evicted or uninstalled the filter.
                 break;
             }
         }
-        method.without_filter()
+        method.unknown_filter_response()
     }
 
     /// Returns whether a call is a poll that may have waited out a stall of this process. Its
     /// balancer has then retried it elsewhere, and events in this response would be lost.
     fn may_be_abandoned(&self, method: FilterMethod) -> bool {
         method == FilterMethod::Changes
-            && self.stalls.lock().has_backlog(Instant::now())
+            && self.stall_detector.lock().may_have_backlog(Instant::now())
             && !self.peers().is_empty()
     }
 
     /// Executes a call here; `None` unless this member owns the filter.
-    async fn serve(&self, call: Call) -> Option<RpcResult<Box<RawValue>>> {
-        let Call { id, method, gateway, request, .. } = call;
+    async fn serve_if_owner(&self, call: FilterCall) -> Option<RpcResult<Box<RawValue>>> {
+        let FilterCall { id, method, gateway, request, .. } = call;
         let last_gateway = self.local.last_gateway(id)?;
         if method == FilterMethod::Uninstall {
             self.remove(id);
-            self.broadcast(&Message::Remove(id), None, PUBLISH_TIMEOUT).await;
-            return Some(raw_json(&true));
+            self.broadcast(&FilterPeerMessage::Remove(id), None, PUBLISH_TIMEOUT).await;
+            return Some(to_raw_json(&true));
         }
         let is_poll = method == FilterMethod::Changes;
         let may_be_lost = match last_gateway
-            .filter(|last| ![gateway, self.process()].contains(last))
+            .filter(|last| ![gateway, self.local_process()].contains(last))
         {
             Some(last) if is_poll && !call.is_retry => self.ping(last.member).await != Some(last),
             _ => call.is_retry,
         };
         let api = self.api.clone();
         let local = self.local.clone();
-        let read = self.api.workers.read_as(ReadClass::General, move |cancel| {
+        let read = self.api.workers.run_read_in_class(ReadCostClass::General, move |cancel| {
             if is_poll {
-                local.changes(&api, id, gateway, request, may_be_lost, cancel)
+                local.poll_changes(&api, id, gateway, request, may_be_lost, cancel)
             } else {
-                local.logs(&api, id, cancel)
+                local.all_logs(&api, id, cancel)
             }
         });
         // A poll advances its filter, so it is never cancelled.
         let result =
-            if is_poll { read.await } else { unless_abandoned(&self.api.workers, read).await };
+            if is_poll { read.await } else { cancel_if_abandoned(&self.api.workers, read).await };
         let result = match result {
             Ok((response, position)) => {
                 let has_events = last_gateway.is_some() || (is_poll && has_events(&response));
-                self.refresh(id, position, has_events).await;
+                self.refresh_record(id, position, has_events).await;
                 Ok(response)
             }
             Err(error) => Err(error),
         };
         // The publication may have revealed a newer owner.
-        self.local.has(id).then_some(result)
+        self.local.contains(id).then_some(result)
     }
 
     /// Publishes a filter's checkpoint if one of its last two polls had events, or if its record is
     /// old.
-    async fn refresh(&self, id: U128, position: Position, has_events: bool) {
-        let Position { sequence, checkpoint, delivered } = position;
-        if let Some(record) = self.record(id).filter(|record| record.owner == self.process())
+    async fn refresh_record(&self, id: U128, position: FilterProgressSnapshot, has_events: bool) {
+        let FilterProgressSnapshot { sequence, checkpoint, delivered } = position;
+        if let Some(record) = self.record(id).filter(|record| record.owner == self.local_process())
             && (has_events || Duration::from_millis(record.age_ms) >= REFRESH_INTERVAL)
         {
-            self.publish(Record { sequence, checkpoint, delivered, age_ms: 0, ..record }).await;
+            self.publish_record(FilterRecord {
+                sequence,
+                checkpoint,
+                delivered,
+                age_ms: 0,
+                ..record
+            })
+            .await;
         }
     }
 
-    async fn take_over(&self, record: Record, request: Option<RequestId>) -> RpcResult<()> {
+    async fn take_over(
+        &self,
+        record: FilterRecord,
+        request: Option<ForwardedRequestId>,
+    ) -> RpcResult<()> {
         // The owner may have reported blocks that this member has not applied yet. Without a
         // leader, they are reported again.
         let head = self.api.store.head_number();
         if record.delivered.as_ref().is_some_and(|it| it.end.next_block > head + 1) {
             let _no_leader = self.api.backend.read_barrier().await;
         }
-        let unwind_count = self.records.lock().unwind_count(record.id).ok_or_else(not_found)?;
+        let unwind_count =
+            self.records.lock().unwind_count(record.id).ok_or_else(filter_not_found_error)?;
         let api = self.api.clone();
         let local = self.local.clone();
         let adopted = record.clone();
         self.api
             .workers
-            .read_as(ReadClass::General, move |cancel| {
+            .run_read_in_class(ReadCostClass::General, move |cancel| {
                 local.adopt(&api, adopted, unwind_count, request, cancel)
             })
             .await?;
         let id = record.id;
         let failed_member = record.owner.member;
-        let owner = self.process();
-        let record = Record { owner, epoch: record.epoch + 1, sequence: 0, age_ms: 0, ..record };
-        if self.store(record.clone()) {
-            self.broadcast(&Message::Store(record), Some(failed_member), PUBLISH_TIMEOUT).await;
+        let owner = self.local_process();
+        let record =
+            FilterRecord { owner, epoch: record.epoch + 1, sequence: 0, age_ms: 0, ..record };
+        if self.store_record(record.clone()) {
+            self.broadcast(&FilterPeerMessage::Store(record), Some(failed_member), PUBLISH_TIMEOUT)
+                .await;
         } else if self.record(id).is_none_or(|newer| newer.owner != owner) {
             self.local.uninstall(id);
         }
@@ -319,58 +350,73 @@ impl ClusterFilters {
 
     /// Sends a call to the owner; `None` if it is dead or hangs. A call may take long, so pings
     /// detect the hang.
-    async fn relay(&self, owner: u64, call: Call) -> Option<CallOutcome<RpcError>> {
+    async fn relay_to_owner(
+        &self,
+        owner: u64,
+        call: FilterCall,
+    ) -> Option<FilterCallOutcome<RpcError>> {
         let hangs = async {
             sleep(PING_INTERVAL).await;
             while self.ping(owner).await.is_some() {
                 sleep(PING_INTERVAL).await;
             }
         };
-        let message = Message::Call(call);
+        let message = FilterPeerMessage::Call(call);
         tokio::select! {
             biased;
-            outcome = self.ask(owner, &message) => outcome,
+            outcome = self.query_member(owner, &message) => outcome,
             () = hangs => None,
         }
     }
 
     /// Sends a call to the member that the id names. Filters of pending transactions, and those of
     /// earlier releases, have no record.
-    async fn call_creator(&self, Call { id, method, .. }: Call) -> RpcResult<Box<RawValue>> {
+    async fn forward_to_creator(
+        &self,
+        FilterCall { id, method, .. }: FilterCall,
+    ) -> RpcResult<Box<RawValue>> {
         #[derive(Deserialize)]
-        struct Response {
+        struct ForwardedCallResponse {
             result: Option<Box<RawValue>>,
             error: Option<RpcError>,
         }
         let member = (id & U128::from(u16::MAX)).to::<u64>();
         if !self.peers().contains(&member) {
-            return method.without_filter();
+            return method.unknown_filter_response();
         }
         let request = json!({ "jsonrpc": "2.0", "id": 1, "method": method.name(), "params": [id] });
-        match self.ask(member, &request).await {
-            Some(Response { result: Some(result), .. }) => Ok(result),
-            Some(Response { error: Some(error), .. }) => Err(error),
-            _ => method.without_filter(),
+        match self.query_member(member, &request).await {
+            Some(ForwardedCallResponse { result: Some(result), .. }) => Ok(result),
+            Some(ForwardedCallResponse { error: Some(error), .. }) => Err(error),
+            _ => method.unknown_filter_response(),
         }
     }
 
-    async fn publish(&self, record: Record) {
-        self.store(record.clone());
-        self.broadcast(&Message::Store(record), None, PUBLISH_TIMEOUT).await;
+    async fn publish_record(&self, record: FilterRecord) {
+        self.store_record(record.clone());
+        self.broadcast(&FilterPeerMessage::Store(record), None, PUBLISH_TIMEOUT).await;
     }
 
     /// Sends a message to the other members, and stores the records that they return within
     /// `time_limit`.
-    async fn broadcast(&self, message: &Message, except: Option<u64>, time_limit: Duration) {
+    async fn broadcast(
+        &self,
+        message: &FilterPeerMessage,
+        except: Option<u64>,
+        time_limit: Duration,
+    ) {
         let mut responses = Vec::new();
         for peer in self.peers() {
             if Some(peer) != except {
-                responses.push(timeout(time_limit, self.ask::<Option<Record>>(peer, message)));
+                responses.push(timeout(
+                    time_limit,
+                    self.query_member::<Option<FilterRecord>>(peer, message),
+                ));
             }
         }
         for response in join_all(responses).await {
             if let Ok(Some(Some(record))) = response {
-                self.store(record);
+                self.store_record(record);
             }
         }
     }
@@ -378,35 +424,37 @@ impl ClusterFilters {
     async fn fetch_records(&self, peer: u64) -> Option<()> {
         let mut next = Some(U128::ZERO);
         while let Some(from) = next {
-            let page: Vec<Record> =
-                timeout(PEER_TIMEOUT, self.ask(peer, &Message::List { from })).await.ok()??;
+            let page: Vec<FilterRecord> =
+                timeout(PEER_TIMEOUT, self.query_member(peer, &FilterPeerMessage::List { from }))
+                    .await
+                    .ok()??;
             next = page.last().and_then(|record| record.id.checked_add(U128::ONE));
             for record in page {
-                self.store(record);
+                self.store_record(record);
             }
         }
         Some(())
     }
 
-    async fn ping(&self, member: u64) -> Option<Process> {
-        timeout(PEER_TIMEOUT, self.ask(member, &Message::Ping)).await.ok()?
+    async fn ping(&self, member: u64) -> Option<MemberProcessId> {
+        timeout(PEER_TIMEOUT, self.query_member(member, &FilterPeerMessage::Ping)).await.ok()?
     }
 
-    async fn ask<T: DeserializeOwned>(
+    async fn query_member<T: DeserializeOwned>(
         &self,
         member: u64,
         message: &(impl Serialize + Sync),
     ) -> Option<T> {
         let request = serde_json::to_string(message).ok()?;
-        serde_json::from_str(&self.api.backend.forward(member, request).await?).ok()
+        serde_json::from_str(&self.api.backend.forward_to_member(member, request).await?).ok()
     }
 
     /// Stores a record, and returns whether it is the newest. This member gives up a filter that
     /// has another owner.
-    fn store(&self, record: Record) -> bool {
+    fn store_record(&self, record: FilterRecord) -> bool {
         let id = record.id;
         let owner = record.owner;
-        let local_process = self.process();
+        let local_process = self.local_process();
         let mut records = self.records.lock();
         let was_local_owner = records.get(id).is_some_and(|known| known.owner == local_process);
         let is_newest = records.insert(&self.api, record);
@@ -421,16 +469,16 @@ impl ClusterFilters {
         self.records.lock().remove(id);
     }
 
-    fn record(&self, id: U128) -> Option<Record> {
+    fn record(&self, id: U128) -> Option<FilterRecord> {
         self.records.lock().get(id)
     }
 
-    fn process(&self) -> Process {
-        Process { member: self.api.cluster.borrow().node_id, run: self.run }
+    fn local_process(&self) -> MemberProcessId {
+        MemberProcessId { member: self.api.cluster_status.borrow().node_id, run: self.run_id }
     }
 
     fn peers(&self) -> BTreeSet<u64> {
-        let cluster = self.api.cluster.borrow();
+        let cluster = self.api.cluster_status.borrow();
         cluster.members.iter().map(|member| member.id).filter(|id| *id != cluster.node_id).collect()
     }
 }
@@ -443,15 +491,15 @@ struct StallDetector {
 
 impl StallDetector {
     fn tick(&mut self, now: Instant) {
-        if now - self.ticked_at >= STALL_MIN {
+        if now - self.ticked_at >= STALL_DURATION_MIN {
             self.resumed_at = Some(now);
         }
         self.ticked_at = now;
     }
 
     /// Returns whether a request that is handled now may have arrived during a stall.
-    fn has_backlog(&self, now: Instant) -> bool {
-        now - self.ticked_at >= STALL_MIN
-            || self.resumed_at.is_some_and(|at| now - at < STALL_BACKLOG)
+    fn may_have_backlog(&self, now: Instant) -> bool {
+        now - self.ticked_at >= STALL_DURATION_MIN
+            || self.resumed_at.is_some_and(|at| now - at < STALL_BACKLOG_WINDOW)
     }
 }

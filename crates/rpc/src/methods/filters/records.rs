@@ -2,78 +2,78 @@
 //! outside the Raft log.
 
 use super::{
-    checkpoint::{Checkpoint, parent_hash},
-    deliveries::DeliveryRecord,
+    checkpoint::{FilterCheckpoint, parent_hash},
+    deliveries::PollDeliveryRecord,
 };
-use crate::{context::api::Api, methods::eth::logs::LogFilter};
+use crate::{context::api::RpcApi, methods::eth::logs::LogFilter};
 use alloy_primitives::{B64, U128};
-use blockraft_primitives::limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS};
+use blockraft_primitives::limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The number of filter records in one response to a member that has just started.
-const PAGE_LEN: usize = 16;
+const RECORD_PAGE_LEN: usize = 16;
 
 /// Identifies one run of a member's process. A restart loses the member's filters, and the
 /// responses that it was relaying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Process {
+pub(super) struct MemberProcessId {
     pub(super) member: u64,
     pub(super) run: B64,
 }
 
 /// A filter as its owner publishes it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct FilterRecord {
     pub(super) id: U128,
     /// The criteria of a log filter; `None` for a block filter.
     pub(super) criteria: Option<Arc<LogFilter>>,
-    pub(super) owner: Process,
+    pub(super) owner: MemberProcessId,
     /// The number of changes of owner.
     pub(super) epoch: u64,
     /// Orders the publications of one owner.
     pub(super) sequence: u64,
-    pub(super) checkpoint: Checkpoint,
+    pub(super) checkpoint: FilterCheckpoint,
     /// The tracked responses; `None` unless the last events went through the cluster address.
     /// Members of earlier releases drop it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) delivered: Option<DeliveryRecord>,
+    pub(super) delivered: Option<PollDeliveryRecord>,
     /// The age of the publication when this record was sent.
     pub(super) age_ms: u64,
 }
 
-impl Record {
-    fn version(&self) -> (u64, Process, u64) {
+impl FilterRecord {
+    fn version(&self) -> (u64, MemberProcessId, u64) {
         (self.epoch, self.owner, self.sequence)
     }
 }
 
 /// The newest known record of each filter in the cluster.
 #[derive(Debug, Default)]
-pub(super) struct Records(BTreeMap<U128, StoredRecord>);
+pub(super) struct FilterRecordTable(BTreeMap<U128, StoredFilterRecord>);
 
 #[derive(Debug)]
-struct StoredRecord {
-    record: Record,
+struct StoredFilterRecord {
+    record: FilterRecord,
     received_at: Instant,
     /// The store's count of unwinds when a checkpoint was last seen on this member's chain.
     unwind_count: usize,
 }
 
-impl StoredRecord {
+impl StoredFilterRecord {
     fn age(&self, now: Instant) -> Duration {
         now - self.received_at + Duration::from_millis(self.record.age_ms)
     }
 
-    fn current(&self) -> Record {
-        Record { age_ms: self.age(Instant::now()).as_millis() as u64, ..self.record.clone() }
+    fn with_current_age(&self) -> FilterRecord {
+        FilterRecord { age_ms: self.age(Instant::now()).as_millis() as u64, ..self.record.clone() }
     }
 }
 
-impl Records {
-    pub(super) fn get(&self, id: U128) -> Option<Record> {
-        self.0.get(&id).map(StoredRecord::current)
+impl FilterRecordTable {
+    pub(super) fn get(&self, id: U128) -> Option<FilterRecord> {
+        self.0.get(&id).map(StoredFilterRecord::with_current_age)
     }
 
     /// Returns the count of unwinds after which a filter's checkpoint may have been replaced.
@@ -82,25 +82,29 @@ impl Records {
     }
 
     /// Returns the first records whose id is at least `from`.
-    pub(super) fn page(&self, from: U128) -> Vec<Record> {
-        self.0.range(from..).take(PAGE_LEN).map(|(_, stored)| stored.current()).collect()
+    pub(super) fn page(&self, from: U128) -> Vec<FilterRecord> {
+        self.0
+            .range(from..)
+            .take(RECORD_PAGE_LEN)
+            .map(|(_, stored)| stored.with_current_age())
+            .collect()
     }
 
     /// Stores a record if it is the newest of its filter, and returns whether it is.
-    pub(super) fn insert(&mut self, api: &Api, record: Record) -> bool {
+    pub(super) fn insert(&mut self, api: &RpcApi, record: FilterRecord) -> bool {
         let known = self.0.get(&record.id);
         if known.is_some_and(|known| known.record.version() >= record.version()) {
             return false;
         }
         let now = Instant::now();
         let current_count = api.store.unwind_count();
-        let Checkpoint { next_block, parent, .. } = record.checkpoint;
+        let FilterCheckpoint { next_block, parent, .. } = record.checkpoint;
         let unwind_count = known
             .map(|known| known.unwind_count)
             .filter(|count| *count == current_count || parent_hash(api, next_block) != parent)
             .unwrap_or(current_count);
-        self.0.insert(record.id, StoredRecord { record, received_at: now, unwind_count });
-        if self.0.len() > RPC_FILTER_COUNT_MAX * api.cluster.borrow().members.len().max(1)
+        self.0.insert(record.id, StoredFilterRecord { record, received_at: now, unwind_count });
+        if self.0.len() > RPC_FILTER_COUNT_MAX * api.cluster_status.borrow().members.len().max(1)
             && let Some((_, id)) = self.0.iter().map(|(id, stored)| (stored.age(now), *id)).max()
         {
             self.remove(id);
@@ -114,9 +118,9 @@ impl Records {
 
     /// Removes the records of idle filters. A record may be older than its filter's last poll by
     /// `slack`.
-    pub(super) fn sweep(&mut self, now: Instant, slack: Duration) {
+    pub(super) fn remove_idle(&mut self, now: Instant, slack: Duration) {
         self.0.retain(|_, stored| {
-            stored.age(now) < Duration::from_millis(RPC_FILTER_IDLE_MS) + slack
+            stored.age(now) < Duration::from_millis(RPC_FILTER_IDLE_TIMEOUT_MS) + slack
         });
     }
 }

@@ -4,101 +4,117 @@
 //! A subscription to heads or logs has a cursor in the member's [`HeadHistory`]. It first sends the
 //! changes after that cursor, and then follows new ones. Other kinds of subscriptions start afresh.
 
-use super::{Kind, LogSubscription, TOO_SLOW, follow, notify_head};
+use super::{
+    LogSubscription, SubscriptionKind, TOO_SLOW_MESSAGE, notify_head_change, subscription_task,
+};
 use crate::{
     context::{
-        api::Api,
+        api::RpcApi,
         head_event::HeadEvent,
         relay::next_event,
-        session::resumption::NewSubscription,
-        session::{EndReason, Message, Subscriber},
+        session::resumption::ResumableSubscription,
+        session::{MessageContext, SubscriptionEndReason, SubscriptionSender},
     },
     error::{RpcError, RpcResult},
 };
 use alloy_eips::BlockNumHash;
 use alloy_primitives::U128;
-use blockraft_api::{HeadChange, HeadCursor, HeadHistory};
+use blockraft_api::{HeadChange, HeadHistory, HeadHistoryCursor};
 use blockraft_primitives::SealedBlock;
 use futures::{FutureExt, future::BoxFuture};
 use jsonrpsee::types::Params;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-/// The reason that a client gets for [`EndReason::Missed`].
-const MISSED: &str =
+/// The reason that a client gets for [`EndReason::MissedEvents`].
+const MISSED_EVENTS_MESSAGE: &str =
     "missed events are no longer available: subscribe again, and read what is missing";
 /// A subscription without matching logs advances its cursor at every block whose number is a
 /// multiple of this.
 const CHECKPOINT_BLOCK_INTERVAL: u64 = 64;
 /// The number of attempts to read a block. While it is being unwound, it is briefly neither in the
 /// store nor in the history.
-const READ_ATTEMPT_COUNT: usize = 20;
+const BLOCK_READ_ATTEMPT_COUNT: usize = 20;
 /// The delay between two attempts to read a block.
-const READ_PAUSE: Duration = Duration::from_millis(50);
+const BLOCK_READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Serves `eth_subscribe`, and adds the subscription to the changes that the forwarder gets with
 /// the response.
-pub(super) fn subscribe(api: &Arc<Api>, message: &Message, params: &Params<'_>) -> RpcResult<U128> {
-    let kind = Kind::parse(api, params)?;
-    let follows_head = matches!(kind, Kind::NewHeads | Kind::Logs(_));
-    let cursor = api.backend.head_history().filter(|_| follows_head).map(HeadHistory::latest);
-    let id = message.subscribe(|subscriber| task(api.clone(), subscriber, kind, cursor))?;
+pub(super) fn subscribe(
+    api: &Arc<RpcApi>,
+    message: &MessageContext,
+    params: &Params<'_>,
+) -> RpcResult<U128> {
+    let kind = SubscriptionKind::parse(api, params)?;
+    let follows_head = matches!(kind, SubscriptionKind::NewHeads | SubscriptionKind::Logs(_));
+    let cursor =
+        api.backend.head_history().filter(|_| follows_head).map(HeadHistory::latest_cursor);
+    let id = message.subscribe(|subscriber| {
+        resumable_subscription_task(api.clone(), subscriber, kind, cursor)
+    })?;
     let params = params.as_str().unwrap_or_default().to_owned();
-    message.record_subscription(NewSubscription { id, params, cursor });
+    message.record_subscription(ResumableSubscription { id, params, cursor });
     Ok(id)
 }
 
 /// Continues a subscription that was made on another member, under the same id.
-pub(crate) fn resume(
-    api: &Arc<Api>,
-    message: &Message,
-    subscription: &NewSubscription,
+pub(crate) fn resume_subscription(
+    api: &Arc<RpcApi>,
+    message: &MessageContext,
+    subscription: &ResumableSubscription,
 ) -> RpcResult<()> {
-    if !api.serves("eth") {
+    if !api.serves_namespace("eth") {
         return Err(RpcError::server("this member serves no subscriptions"));
     }
-    let kind = Kind::parse(api, &Params::new(Some(&subscription.params)))?;
-    message.subscribe_as(subscription.id, |subscriber| {
-        task(api.clone(), subscriber, kind, subscription.cursor)
+    let kind = SubscriptionKind::parse(api, &Params::new(Some(&subscription.params)))?;
+    message.subscribe_with_id(subscription.id, |subscriber| {
+        resumable_subscription_task(api.clone(), subscriber, kind, subscription.cursor)
     })
 }
 
-fn task(
-    api: Arc<Api>,
-    subscriber: Subscriber,
-    kind: Kind,
-    cursor: Option<HeadCursor>,
+fn resumable_subscription_task(
+    api: Arc<RpcApi>,
+    subscriber: SubscriptionSender,
+    kind: SubscriptionKind,
+    cursor: Option<HeadHistoryCursor>,
 ) -> BoxFuture<'static, ()> {
     let (logs, cursor) = match (kind, cursor) {
-        (Kind::NewHeads, Some(cursor)) => (None, cursor),
-        (Kind::Logs(filter), Some(cursor)) => (Some(LogSubscription::new(*filter)), cursor),
-        (kind, _) => return follow(api, subscriber, kind),
+        (SubscriptionKind::NewHeads, Some(cursor)) => (None, cursor),
+        (SubscriptionKind::Logs(filter), Some(cursor)) => {
+            (Some(LogSubscription::new(*filter)), cursor)
+        }
+        (kind, _) => return subscription_task(api, subscriber, kind),
     };
     async move {
-        let mut subscription = HeadSubscription { api, subscriber, logs, cursor };
+        let mut subscription = ResumableHeadSubscription { api, subscriber, logs, cursor };
         let Err(end_reason) = subscription.run().await;
         match end_reason {
-            EndReason::Gone => {}
-            EndReason::TooSlow => subscription.subscriber.end(TOO_SLOW).await,
-            EndReason::Missed => subscription.subscriber.end(MISSED).await,
+            SubscriptionEndReason::ClientClosed => {}
+            SubscriptionEndReason::ClientTooSlow => {
+                subscription.subscriber.close_with_error(TOO_SLOW_MESSAGE).await
+            }
+            SubscriptionEndReason::MissedEvents => {
+                subscription.subscriber.close_with_error(MISSED_EVENTS_MESSAGE).await
+            }
         }
     }
     .boxed()
 }
 
 /// A subscription to heads or logs.
-struct HeadSubscription {
-    api: Arc<Api>,
-    subscriber: Subscriber,
+struct ResumableHeadSubscription {
+    api: Arc<RpcApi>,
+    subscriber: SubscriptionSender,
     /// The log filter; `None` for a subscription to heads.
     logs: Option<Arc<LogSubscription>>,
-    cursor: HeadCursor,
+    cursor: HeadHistoryCursor,
 }
 
-impl HeadSubscription {
-    async fn run(&mut self) -> Result<Infallible, EndReason> {
+impl ResumableHeadSubscription {
+    async fn run(&mut self) -> Result<Infallible, SubscriptionEndReason> {
         loop {
             let logs = self.logs.clone();
-            let relay = self.subscriber.cursor_relay().ok_or(EndReason::Missed)?;
+            let relay =
+                self.subscriber.cursor_relay().ok_or(SubscriptionEndReason::MissedEvents)?;
             let mut updates = relay.subscribe(move |update| {
                 update.cursor.head.number % CHECKPOINT_BLOCK_INTERVAL == 0
                     || logs.as_ref().is_none_or(|logs| logs.may_match(&update.event))
@@ -108,11 +124,11 @@ impl HeadSubscription {
             // the gap.
             loop {
                 let update = tokio::select! {
-                    () = self.subscriber.wait_for_close() => return Err(EndReason::Gone),
+                    () = self.subscriber.wait_for_close() => return Err(SubscriptionEndReason::ClientClosed),
                     update = next_event(&mut updates) => update,
                 };
                 let Some(update) = update else { break };
-                if matches!(update.event.change, HeadChange::Jumped { .. }) {
+                if matches!(update.event.change, HeadChange::StateTransferred { .. }) {
                     break;
                 }
                 if update.cursor.position > self.cursor.position {
@@ -124,19 +140,23 @@ impl HeadSubscription {
 
     /// Notifies of the changes between the cursor and this member's head. The cursor may also be
     /// ahead of that head.
-    async fn catch_up(&mut self) -> Result<(), EndReason> {
+    async fn catch_up(&mut self) -> Result<(), SubscriptionEndReason> {
         let api = self.api.clone();
-        let history = api.backend.head_history().ok_or(EndReason::Missed)?;
-        while self.cursor.position < history.latest().position {
+        let history = api.backend.head_history().ok_or(SubscriptionEndReason::MissedEvents)?;
+        while self.cursor.position < history.latest_cursor().position {
             let cursor = self.cursor;
-            let records = self.read(move |api, history| history.replay(&api.store, cursor)).await;
-            for record in records.ok_or(EndReason::Missed)? {
+            let records = self
+                .read_history(move |api, history| history.changes_after(&api.store, cursor))
+                .await;
+            for record in records.ok_or(SubscriptionEndReason::MissedEvents)? {
                 if self.subscriber.wait_for_close().now_or_never().is_some() {
-                    return Err(EndReason::Gone);
+                    return Err(SubscriptionEndReason::ClientClosed);
                 }
-                let change = match record.removed {
-                    Some(blocks) => HeadChange::Removed(blocks),
-                    None => HeadChange::Added(self.block(record.cursor.head).await?),
+                let change = match record.unwound_blocks {
+                    Some(blocks) => HeadChange::BlocksUnwound(blocks),
+                    None => HeadChange::BlockAdded(
+                        self.read_block_with_retries(record.cursor.head).await?,
+                    ),
                 };
                 self.notify(&HeadEvent::new(change), record.cursor).await?;
             }
@@ -144,30 +164,38 @@ impl HeadSubscription {
         Ok(())
     }
 
-    async fn notify(&mut self, event: &HeadEvent, cursor: HeadCursor) -> Result<(), EndReason> {
-        notify_head(&self.api, &self.subscriber, self.logs.as_deref(), event).await?;
+    async fn notify(
+        &mut self,
+        event: &HeadEvent,
+        cursor: HeadHistoryCursor,
+    ) -> Result<(), SubscriptionEndReason> {
+        notify_head_change(&self.api, &self.subscriber, self.logs.as_deref(), event).await?;
         self.cursor = cursor;
-        self.subscriber.checkpoint(cursor).await
+        self.subscriber.send_checkpoint(cursor).await
     }
 
-    async fn block(&self, id: BlockNumHash) -> Result<Arc<SealedBlock>, EndReason> {
-        for _ in 0..READ_ATTEMPT_COUNT {
-            if let Some(block) = self.read(move |api, history| history.block(&api.store, id)).await
+    async fn read_block_with_retries(
+        &self,
+        id: BlockNumHash,
+    ) -> Result<Arc<SealedBlock>, SubscriptionEndReason> {
+        for _ in 0..BLOCK_READ_ATTEMPT_COUNT {
+            if let Some(block) =
+                self.read_history(move |api, history| history.find_block(&api.store, id)).await
             {
                 return Ok(block);
             }
-            tokio::time::sleep(READ_PAUSE).await;
+            tokio::time::sleep(BLOCK_READ_RETRY_DELAY).await;
         }
-        Err(EndReason::Missed)
+        Err(SubscriptionEndReason::MissedEvents)
     }
 
     /// Reads the history on a worker thread.
-    async fn read<T: Send + 'static>(
+    async fn read_history<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&Api, &HeadHistory) -> Option<T> + Send + 'static,
+        read: impl FnOnce(&RpcApi, &HeadHistory) -> Option<T> + Send + 'static,
     ) -> Option<T> {
         let api = self.api.clone();
         let work = move || Ok(api.backend.head_history().and_then(|history| read(&api, history)));
-        self.api.workers.read(work).await.ok()?
+        self.api.workers.run_read(work).await.ok()?
     }
 }

@@ -2,25 +2,24 @@
 //! intermediate roots or state changes.
 
 use super::{
-    env_of,
-    geth::{NamedTrace, trace_transactions},
+    geth::{BlockTransactionTrace, trace_block_transactions},
     options::TracerOptions,
-    state_before_block,
+    state_before_block, tx_env_of,
 };
 use crate::{
     context::{
-        api::Api,
-        block_id::refuse_pending,
+        api::RpcApi,
+        block_id::refuse_pending_block,
         senders,
-        workers::{CancelToken, timeout_error},
+        workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{BlockParam, ForkRoute, block_at, read_of},
-        eth::simulate::changes,
+        declaration::{BlockParamLocation, ForkRoute, block_read_at_param, read_with_block_param},
+        eth::simulate::cached_state_diff,
         lists::check_transaction_count,
-        module::{Module, Run},
-        params::Ignored,
+        module::{MethodRegistry, MethodRunMode},
+        params::IgnoredParam,
     },
 };
 use alloy_consensus::{Block, TxEnvelope};
@@ -28,52 +27,64 @@ use alloy_eips::BlockId;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes};
 use alloy_rlp::{Decodable, Header};
-use blockraft_execution::{BlockAttributes, BuildInput, RingBuffers, execute_block};
+use blockraft_execution::{
+    BlockAttributes, BlockBuildInput, RingBufferSkippingState, execute_block,
+};
 use blockraft_primitives::{SealedBlock, limits::RPC_TRACE_FILTER_COUNT_MAX};
 use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::value::RawValue;
 use std::{collections::BTreeSet, sync::Arc};
 
-pub(super) fn register(module: &mut Module) {
-    let given = read_of(BlockParam::At(0), ForkRoute::EncodedBlock);
-    let pair = read_of(BlockParam::At(0), ForkRoute::BlockPair);
-    module.add_cancellable(Run::Trace, "debug_traceBlock", given, trace_given_block);
-    module.add_cancellable(Run::Call, "debug_intermediateRoots", block_at(0), intermediate_roots);
+pub(super) fn register(module: &mut MethodRegistry) {
+    let given = read_with_block_param(BlockParamLocation::Index(0), ForkRoute::EncodedBlock);
+    let pair = read_with_block_param(BlockParamLocation::Index(0), ForkRoute::BlockPair);
+    module.add_cancellable(MethodRunMode::Trace, "debug_traceBlock", given, trace_raw_block);
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "debug_intermediateRoots",
+        block_read_at_param(0),
+        intermediate_roots,
+    );
     let names = ["debug_getModifiedAccountsByNumber", "debug_getModifiedAccountsByHash"];
-    module.add_cancellable(Run::Call, names, pair, modified_accounts);
+    module.add_cancellable(MethodRunMode::EvmCall, names, pair, modified_accounts);
 }
 
 /// Traces a block that is supplied as RLP. Its parent must be in the chain.
-fn trace_given_block(
-    api: &Api,
+fn trace_raw_block(
+    api: &RpcApi,
     (raw, TracerOptions(options)): (Bytes, TracerOptions),
     cancel: &CancelToken,
-) -> RpcResult<Vec<NamedTrace>> {
+) -> RpcResult<Vec<BlockTransactionTrace>> {
     let invalid = |error: &dyn std::fmt::Display| {
         RpcError::server(format!("could not decode block: {error}"))
     };
-    let count = transaction_count(&raw).map_err(|error| invalid(&error))?;
+    let count = count_rlp_transactions(&raw).map_err(|error| invalid(&error))?;
     check_transaction_count(0, count, raw.len())?;
     let block = Block::<TxEnvelope>::decode(&mut raw.as_ref()).map_err(|error| invalid(&error))?;
-    let signers: Option<Vec<_>> = senders::recover(&block.body.transactions).into_iter().collect();
+    let signers: Option<Vec<_>> =
+        senders::recover_senders(&block.body.transactions).into_iter().collect();
     let signers = signers.ok_or_else(|| invalid(&"invalid transaction v, r, s values"))?;
-    let transactions = senders::attach(&block.body.transactions, signers);
+    let transactions = senders::attach_senders(&block.body.transactions, signers);
     let parent = block.header.parent_hash;
-    if api.store.number_of(&parent)?.is_none_or(|number| number + 1 != block.header.number) {
+    if api
+        .store
+        .block_number_by_hash(&parent)?
+        .is_none_or(|number| number + 1 != block.header.number)
+    {
         return Err(RpcError::server(format!("parent {parent} not found")));
     }
     let block = SealedBlock {
-        header: api.spec().seal_header(block.header),
+        header: api.chain_spec().seal_header(block.header),
         transactions,
         receipts: Vec::new(),
         ommers: block.body.ommers,
         withdrawals: block.body.withdrawals,
     };
-    trace_transactions(api, &Arc::new(block), options, cancel)
+    trace_block_transactions(api, &Arc::new(block), options, cancel)
 }
 
 /// Counts the transactions in a block's RLP, without decoding them.
-fn transaction_count(mut block: &[u8]) -> alloy_rlp::Result<usize> {
+fn count_rlp_transactions(mut block: &[u8]) -> alloy_rlp::Result<usize> {
     let mut fields = Header::decode_bytes(&mut block, true)?;
     let _header = Header::decode_bytes(&mut fields, true)?;
     let mut transactions = Header::decode_bytes(&mut fields, true)?;
@@ -88,8 +99,8 @@ fn transaction_count(mut block: &[u8]) -> alloy_rlp::Result<usize> {
 
 /// Returns the state root after each transaction of a block.
 fn intermediate_roots(
-    api: &Api,
-    (hash, _): (B256, Ignored),
+    api: &RpcApi,
+    (hash, _): (B256, IgnoredParam),
     cancel: &CancelToken,
 ) -> RpcResult<Vec<B256>> {
     let block = api.block(hash.into())?;
@@ -97,27 +108,27 @@ fn intermediate_roots(
     if api.is_genesis(block.number()) {
         return Err(RpcError::server("genesis is not traceable"));
     }
-    let keeps_empty = !api.spec().is_spurious_dragon_active_at_block(block.number());
+    let keeps_empty = !api.chain_spec().is_spurious_dragon_active_at_block(block.number());
     let mut roots = Vec::with_capacity(block.transactions.len());
     let mut simulation = state_before_block(api, &block.header, cancel)?;
     for tx in &block.transactions {
-        simulation.commit(env_of(tx))?.map_err(RpcError::server)?;
-        if cancel.is_set() {
-            return Err(timeout_error());
+        simulation.run_and_commit(tx_env_of(tx))?.map_err(RpcError::server)?;
+        if cancel.should_stop() {
+            return Err(evm_timeout_error());
         }
-        roots.push(api.backend.state_root(
+        roots.push(api.backend.state_root_with_changes(
             block.number() - 1,
-            &changes(&simulation.state, keeps_empty),
-            &|| cancel.is_set(),
+            &cached_state_diff(&simulation.state, keeps_empty),
+            &|| cancel.should_stop(),
         )?);
     }
     Ok(roots)
 }
 
 /// A block id or a decimal block number. geth accepts both in `debug_getModifiedAccountsByNumber`.
-struct NumberOrId(BlockId);
+struct DecimalNumberOrBlockId(BlockId);
 
-impl<'de> Deserialize<'de> for NumberOrId {
+impl<'de> Deserialize<'de> for DecimalNumberOrBlockId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let json = Box::<RawValue>::deserialize(deserializer)?;
         let id = match json.get().parse::<u64>() {
@@ -131,13 +142,13 @@ impl<'de> Deserialize<'de> for NumberOrId {
 /// Returns the accounts modified after block `first`, up to and including block `last`. Without
 /// `last`, returns those modified in `first`.
 fn modified_accounts(
-    api: &Api,
-    (first, last): (NumberOrId, Option<NumberOrId>),
+    api: &RpcApi,
+    (first, last): (DecimalNumberOrBlockId, Option<DecimalNumberOrBlockId>),
     cancel: &CancelToken,
 ) -> RpcResult<BTreeSet<Address>> {
-    let number = |index: usize, NumberOrId(id)| {
-        refuse_pending(id)?;
-        let number = api.known_number(id)?;
+    let number = |index: usize, DecimalNumberOrBlockId(id)| {
+        refuse_pending_block(id)?;
+        let number = api.resolve_block_id(id)?;
         number.ok_or_else(|| RpcError::server(format!("block {index} not found")))
     };
     let first = number(0, first)?;
@@ -153,22 +164,25 @@ fn modified_accounts(
     let mut modified = BTreeSet::new();
     for number in (from..=to).filter(|number| !api.is_genesis(*number)) {
         let Some(block) = api.store.block(number)? else { continue };
-        if cancel.is_set() {
-            return Err(timeout_error());
+        if cancel.should_stop() {
+            return Err(evm_timeout_error());
         }
         let SealedBlock { header, transactions, ommers, withdrawals, .. } = &*block;
         let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-        let spec = api.spec();
-        let parent = api.state((number - 1).into())?;
+        let spec = api.chain_spec();
+        let parent = api.state_at((number - 1).into())?;
         // As when the block was built: a fork does not fetch the old values of the ring buffers.
         let attributes = BlockAttributes { timestamp: header.timestamp, ..Default::default() };
-        let input = BuildInput {
+        let input = BlockBuildInput {
             spec: &spec,
             parent: &parent.header,
             attributes: &attributes,
             candidates: &[],
         };
-        let state = RingBuffers::new(parent.view, api.fork().is_some().then_some(&input));
+        let state = RingBufferSkippingState::new(
+            parent.view,
+            api.fork_backend().is_some().then_some(&input),
+        );
         let executed = execute_block(&spec, &state, header, transactions, ommers, withdrawals)
             .map_err(RpcError::server)?;
         modified.extend(executed.diff.accounts.iter().map(|account| account.address));

@@ -3,14 +3,14 @@
 
 use super::{
     TraceBudget,
-    hooks::{Frame, FrameResult, HookInspector, Hooks},
-    instruction::Instruction,
-    live_state::{LiveState, copy_padded},
-    watch,
+    hooks::{CallFrameResult, CallFrameStart, GethHookInspector, GethTracerHooks},
+    instruction::TracedInstruction,
+    live_state::{InFlightTxState, copy_memory_padded},
+    run_with_tracer,
 };
 use crate::{
     error::{RpcError, RpcResult, revert_reason},
-    methods::{eth::evm::Simulation, module::raw_json},
+    methods::{eth::evm::CallSimulation, module::to_raw_json},
 };
 use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::{Address, B256, Bytes, Log, U8, U64, U256};
@@ -27,15 +27,15 @@ use serde_json::value::RawValue;
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 /// The opcodes that are not counted by default, besides `PUSH`, `DUP` and `SWAP`.
-const IGNORED_OPCODES: [u8; 16] = {
+const DEFAULT_IGNORED_OPCODES: [u8; 16] = {
     use op::*;
     [POP, ADD, SUB, MUL, DIV, EQ, LT, GT, SLT, SGT, SHL, SHR, AND, OR, NOT, ISZERO]
 };
 
 /// Runs a transaction under `erc7562Tracer`. `first_log` is the number of logs that precede it in
 /// its block.
-pub(super) fn trace(
-    simulation: &mut Simulation<'_>,
+pub(super) fn trace_erc7562(
+    simulation: &mut CallSimulation<'_>,
     tx: &TxEnv,
     first_log: u64,
     config: GethDebugTracerConfig,
@@ -43,22 +43,23 @@ pub(super) fn trace(
 ) -> RpcResult<(Box<RawValue>, ResultAndState)> {
     let config: Option<Config> = config.from_value().map_err(RpcError::invalid_params)?;
     let config = config.unwrap_or_default();
-    let bytes_left = budget.bytes;
-    let tracer = Tracer { config, bytes_left, next_log: first_log, ..Tracer::default() };
-    let (HookInspector { mut tracer, .. }, executed) =
-        watch(simulation, tx, HookInspector::new(tracer), None)?;
+    let bytes_left = budget.recorded_bytes_left;
+    let tracer =
+        Erc7562Tracer { config, bytes_left, next_log_index: first_log, ..Erc7562Tracer::default() };
+    let (GethHookInspector { mut tracer, .. }, executed) =
+        run_with_tracer(simulation, tx, GethHookInspector::new(tracer), None)?;
     if let Some(error) = tracer.error {
         return Err(error);
     }
     let mut root = tracer
-        .root
+        .top_frame
         .take()
         .ok_or_else(|| RpcError::server("incorrect number of top-level calls"))?;
     (root.gas, root.gas_used) = (U64::from(tx.gas_limit), U64::from(executed.result.tx_gas_used()));
-    root.keccak = tracer.preimages;
+    root.keccak = tracer.keccak_preimages;
     root.clear_reverted_logs(false);
-    budget.bytes = tracer.bytes_left;
-    Ok((raw_json(&root)?, executed))
+    budget.recorded_bytes_left = tracer.bytes_left;
+    Ok((to_raw_json(&root)?, executed))
 }
 
 /// The `tracerConfig` of `erc7562Tracer`. geth's `stackTopItemsSize` has no effect on the result.
@@ -72,7 +73,7 @@ struct Config {
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct CallFrame {
+struct Erc7562CallFrame {
     #[serde(rename = "type")]
     kind: &'static str,
     from: Address,
@@ -118,37 +119,40 @@ struct AccessedSlots {
 }
 
 #[derive(Default)]
-struct Tracer {
+struct Erc7562Tracer {
     config: Config,
     /// The active frames, outermost first.
-    frames: Vec<CallFrame>,
+    frames: Vec<Erc7562CallFrame>,
     /// The top frame, once it has ended.
-    root: Option<CallFrame>,
+    top_frame: Option<Erc7562CallFrame>,
     /// The previous opcode and its first operand.
-    previous: (u8, U256),
-    preimages: BTreeSet<Bytes>,
-    next_log: u64,
+    previous_instruction: (u8, U256),
+    keccak_preimages: BTreeSet<Bytes>,
+    next_log_index: u64,
     bytes_left: usize,
     /// The error that halts execution and fails the request.
     error: Option<RpcError>,
 }
 
 impl Config {
-    fn ignores(&self, opcode: u8) -> bool {
+    fn ignores_opcode(&self, opcode: u8) -> bool {
         match &self.ignored_opcodes {
             Some(ignored) => ignored.contains(&U8::from(opcode)),
-            None => (op::PUSH0..=op::SWAP16).contains(&opcode) || IGNORED_OPCODES.contains(&opcode),
+            None => {
+                (op::PUSH0..=op::SWAP16).contains(&opcode)
+                    || DEFAULT_IGNORED_OPCODES.contains(&opcode)
+            }
         }
     }
 }
 
-impl CallFrame {
+impl Erc7562CallFrame {
     /// Records the slot or the contract that an instruction of `contract` accesses.
     fn record_access<DB: Database>(
         &mut self,
-        mut state: LiveState<'_, DB>,
+        mut state: InFlightTxState<'_, DB>,
         contract: Address,
-        instruction: &Instruction,
+        instruction: &TracedInstruction,
     ) -> Result<(), DB::Error> {
         let slots = &mut self.accessed_slots;
         let key = instruction.operands[0];
@@ -161,8 +165,8 @@ impl CallFrame {
             op::SSTORE => *slots.writes.entry(key.into()).or_default() += 1,
             op::TLOAD => *slots.transient_reads.entry(key.into()).or_default() += 1,
             op::TSTORE => *slots.transient_writes.entry(key.into()).or_default() += 1,
-            opcode if instruction.is_call() || reads_code(opcode) => {
-                let target = instruction.address(instruction.is_call().into());
+            opcode if instruction.is_call() || is_extcode_opcode(opcode) => {
+                let target = instruction.operand_address(instruction.is_call().into());
                 if let Entry::Vacant(entry) = self.contract_size.entry(target) {
                     entry.insert(ContractSize {
                         contract_size: state.code(target)?.len() as u64,
@@ -192,9 +196,9 @@ impl CallFrame {
     }
 }
 
-impl Tracer {
+impl Erc7562Tracer {
     /// Deducts recorded bytes from the response's budget.
-    fn charge(&mut self, bytes: usize) {
+    fn charge_bytes(&mut self, bytes: usize) {
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
         if self.bytes_left == 0 {
             let text = format!("the trace records more than {} MiB", RPC_TRACE_BYTES_MAX >> 20);
@@ -203,14 +207,14 @@ impl Tracer {
     }
 }
 
-impl<DB: Database> Hooks<DB> for Tracer {
-    fn enter(&mut self, _: &mut EthEvmContext<DB>, frame: Frame) {
-        let Frame { kind, from, to, value, input, gas } = frame;
-        self.charge(size_of::<CallFrame>() + input.len());
+impl<DB: Database> GethTracerHooks<DB> for Erc7562Tracer {
+    fn enter(&mut self, _: &mut EthEvmContext<DB>, frame: CallFrameStart) {
+        let CallFrameStart { kind, from, to, value, input, gas } = frame;
+        self.charge_bytes(size_of::<Erc7562CallFrame>() + input.len());
         let to = Some(to);
         let gas = U64::from(gas);
-        let first_log = self.next_log;
-        self.frames.push(CallFrame {
+        let first_log = self.next_log_index;
+        self.frames.push(Erc7562CallFrame {
             kind,
             from,
             to,
@@ -218,19 +222,19 @@ impl<DB: Database> Hooks<DB> for Tracer {
             input,
             gas,
             first_log,
-            ..CallFrame::default()
+            ..Erc7562CallFrame::default()
         });
     }
 
     fn exit(
         &mut self,
         _: &mut EthEvmContext<DB>,
-        FrameResult { gas_used, output, error }: FrameResult,
+        CallFrameResult { gas_used, output, error }: CallFrameResult,
     ) {
         let Some(mut frame) = self.frames.pop() else { return };
-        self.charge(output.len());
+        self.charge_bytes(output.len());
         if let Some(error) = &error {
-            self.next_log = frame.first_log;
+            self.next_log_index = frame.first_log;
             frame.out_of_gas = !self.frames.is_empty() && error.is_out_of_gas;
             frame.revert_reason = revert_reason(&output).filter(|reason| !reason.is_empty());
             frame.to = frame.to.filter(|_| !frame.kind.starts_with("CREATE"));
@@ -239,7 +243,7 @@ impl<DB: Database> Hooks<DB> for Tracer {
         (frame.gas_used, frame.error) = (U64::from(gas_used), error.map(|error| error.message));
         match self.frames.last_mut() {
             Some(parent) => parent.calls.push(frame),
-            None => self.root = Some(frame),
+            None => self.top_frame = Some(frame),
         }
     }
 
@@ -247,7 +251,7 @@ impl<DB: Database> Hooks<DB> for Tracer {
         &mut self,
         context: &mut EthEvmContext<DB>,
         interpreter: &mut Interpreter,
-        instruction: &Instruction,
+        instruction: &TracedInstruction,
     ) {
         let (Some(frame), None) = (self.frames.last_mut(), &self.error) else {
             // All parent frames halt in the same way.
@@ -256,7 +260,7 @@ impl<DB: Database> Hooks<DB> for Tracer {
         let opcode = instruction.op;
         let entry_count = frame.entry_count();
         let (previous, operand) =
-            std::mem::replace(&mut self.previous, (opcode, instruction.operands[0]));
+            std::mem::replace(&mut self.previous_instruction, (opcode, instruction.operands[0]));
         match (previous, opcode) {
             // Rule OP-051 allows a check for the existence of code.
             (op::EXTCODESIZE, op::ISZERO) | (_, op::RETURN | op::REVERT) => {}
@@ -264,32 +268,32 @@ impl<DB: Database> Hooks<DB> for Tracer {
             (op::GAS, _) if !instruction.is_call() => {
                 *frame.used_opcodes.entry(U8::from(op::GAS)).or_default() += 1
             }
-            _ if reads_code(previous) => {
+            _ if is_extcode_opcode(previous) => {
                 frame.ext_code_access_info.push(Address::from_word(operand.into()))
             }
             _ => {}
         }
-        if opcode != op::GAS && !self.config.ignores(opcode) {
+        if opcode != op::GAS && !self.config.ignores_opcode(opcode) {
             *frame.used_opcodes.entry(U8::from(opcode)).or_default() += 1;
         }
         let contract = interpreter.input.target_address;
         self.error = frame
-            .record_access(LiveState::of(context), contract, instruction)
+            .record_access(InFlightTxState::from_context(context), contract, instruction)
             .err()
             .map(RpcError::server);
         let mut bytes = (frame.entry_count() - entry_count) * size_of::<[B256; 2]>();
         if opcode == op::KECCAK256 {
             let [offset, len] =
                 [0, 1].map(|depth: usize| instruction.operands[depth].saturating_to::<usize>());
-            let preimage = copy_padded(
+            let preimage = copy_memory_padded(
                 &interpreter.memory.context_memory(),
                 offset..offset.saturating_add(len),
             );
-            if preimage.is_some_and(|preimage| self.preimages.insert(preimage.into())) {
+            if preimage.is_some_and(|preimage| self.keccak_preimages.insert(preimage.into())) {
                 bytes += size_of::<Bytes>() + len;
             }
         }
-        self.charge(bytes);
+        self.charge_bytes(bytes);
     }
 
     fn log(&mut self, log: Log) {
@@ -303,13 +307,13 @@ impl<DB: Database> Hooks<DB> for Tracer {
             topics: Some(topics),
             data: Some(data),
             position: Some(frame.calls.len() as u64),
-            index: Some(self.next_log),
+            index: Some(self.next_log_index),
         });
-        self.next_log += 1;
-        self.charge(bytes);
+        self.next_log_index += 1;
+        self.charge_bytes(bytes);
     }
 }
 
-fn reads_code(opcode: u8) -> bool {
+fn is_extcode_opcode(opcode: u8) -> bool {
     matches!(opcode, op::EXTCODESIZE | op::EXTCODECOPY | op::EXTCODEHASH)
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     error::{RpcError, RpcResult},
-    methods::eth::evm::{CallState, Simulation},
+    methods::eth::evm::{CachedCallState, CallSimulation},
 };
 use alloy_evm::{
     EvmFactory,
@@ -27,23 +27,23 @@ use revm::{
 ///   (EIP-2780). geth reports a top frame that fails.
 /// - revm derives a self-destruct from the balance that has moved. It reports none, or no value,
 ///   for a contract that is its own beneficiary.
-pub(super) struct EventCompleter<I> {
+pub(super) struct MissingEventInspector<I> {
     tracer: I,
     has_top_frame: bool,
     /// The beneficiary and the contract's balance, while a `SELFDESTRUCT` runs.
     self_destruct: Option<(Address, U256)>,
 }
 
-impl<I> EventCompleter<I>
+impl<I> MissingEventInspector<I>
 where
-    I: for<'s> Inspector<EthEvmContext<&'s mut CallState>>,
+    I: for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>>,
 {
     pub(super) fn new(tracer: I) -> Self {
         Self { tracer, has_top_frame: false, self_destruct: None }
     }
 
     /// Returns the tracer after `tx` has run, and before its changes are committed.
-    pub(super) fn finish(self, simulation: &mut Simulation<'_>, tx: &TxEnv) -> RpcResult<I> {
+    pub(super) fn finish(self, simulation: &mut CallSimulation<'_>, tx: &TxEnv) -> RpcResult<I> {
         let mut tracer = self.tracer;
         if self.has_top_frame {
             return Ok(tracer);
@@ -94,7 +94,7 @@ where
 
 // revm's `selfdestruct` event is not passed on.
 impl<DB: Database, I: Inspector<EthEvmContext<DB>>> Inspector<EthEvmContext<DB>>
-    for EventCompleter<I>
+    for MissingEventInspector<I>
 {
     fn initialize_interp(
         &mut self,
@@ -107,7 +107,7 @@ impl<DB: Database, I: Inspector<EthEvmContext<DB>>> Inspector<EthEvmContext<DB>>
     fn step(&mut self, interpreter: &mut Interpreter, context: &mut EthEvmContext<DB>) {
         if interpreter.bytecode.opcode() == opcode::SELFDESTRUCT {
             let beneficiary = interpreter.stack.data().last().copied().unwrap_or_default();
-            let balance = running_balance(interpreter, context);
+            let balance = current_contract_balance(interpreter, context);
             self.self_destruct = Some((Address::from_word(beneficiary.into()), balance));
         }
         self.tracer.step(interpreter, context);
@@ -173,7 +173,7 @@ impl<DB: Database, I: Inspector<EthEvmContext<DB>>> Inspector<EthEvmContext<DB>>
 }
 
 /// Returns the balance of the contract that an interpreter runs.
-pub(super) fn running_balance<DB: Database>(
+pub(super) fn current_contract_balance<DB: Database>(
     interpreter: &Interpreter,
     context: &EthEvmContext<DB>,
 ) -> U256 {

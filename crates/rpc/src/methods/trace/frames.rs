@@ -10,7 +10,11 @@ use revm_inspectors::tracing::types::{CallKind, CallTraceNode};
 
 /// Removes the logs that were reverted, and gives the others the indexes that they have in the
 /// receipt. `first_log` is the number of logs that precede the transaction in its block.
-pub(super) fn keep_receipt_logs(nodes: &mut [CallTraceNode], config: &CallConfig, first_log: u64) {
+pub(super) fn retain_receipt_logs(
+    nodes: &mut [CallTraceNode],
+    config: &CallConfig,
+    first_log: u64,
+) {
     // A parent precedes its children.
     let mut is_reverted: Vec<bool> = Vec::with_capacity(nodes.len());
     let mut logs = Vec::new();
@@ -35,7 +39,7 @@ pub(super) fn keep_receipt_logs(nodes: &mut [CallTraceNode], config: &CallConfig
 
 /// Takes each `CALL` and `STATICCALL` of a precompile out of a flat trace, whatever its value. The
 /// top call stays.
-pub(super) fn hide_precompiles(nodes: &mut [CallTraceNode], spec: SpecId) {
+pub(super) fn hide_precompile_calls(nodes: &mut [CallTraceNode], spec: SpecId) {
     let precompiles = Precompiles::new(PrecompileSpecId::from_spec_id(spec));
     for node in nodes.iter_mut().skip(1) {
         let is_plain = matches!(node.kind(), CallKind::Call | CallKind::StaticCall);
@@ -50,7 +54,10 @@ pub(super) fn hide_precompiles(nodes: &mut [CallTraceNode], spec: SpecId) {
 }
 
 /// Replaces OpenEthereum's error texts in the flat trace of `nodes` with geth's.
-pub(super) fn use_geth_errors(calls: &mut [LocalizedTransactionTrace], nodes: &[CallTraceNode]) {
+pub(super) fn replace_errors_with_geth_texts(
+    calls: &mut [LocalizedTransactionTrace],
+    nodes: &[CallTraceNode],
+) {
     // A selfdestruct has no node of its own.
     let calls = calls.iter_mut().filter(|call| !call.trace.action.is_selfdestruct());
     for (call, node) in calls.zip(nodes.iter().filter(|node| !node.is_precompile())) {

@@ -2,8 +2,8 @@
 //! by them: scripts and `erc7562Tracer`.
 
 use super::{
-    events::running_balance,
-    instruction::{Failure, Instruction, error_text, is_out_of_gas},
+    events::current_contract_balance,
+    instruction::{InstructionFailure, TracedInstruction, frame_error_text, is_out_of_gas},
 };
 use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::{Address, Bytes, Log, U256};
@@ -18,23 +18,29 @@ use revm::{
 use revm_inspectors::tracing::types::CallKind;
 
 /// A tracer that receives frames and errors as geth reports them.
-pub(super) trait Hooks<DB: Database> {
+pub(super) trait GethTracerHooks<DB: Database> {
     /// Called at the start of a frame, including the transaction's own.
-    fn enter(&mut self, context: &mut EthEvmContext<DB>, frame: Frame);
+    fn enter(&mut self, context: &mut EthEvmContext<DB>, frame: CallFrameStart);
 
     /// Called at the end of the innermost frame.
-    fn exit(&mut self, context: &mut EthEvmContext<DB>, result: FrameResult);
+    fn exit(&mut self, context: &mut EthEvmContext<DB>, result: CallFrameResult);
 
     /// Called before an instruction runs.
     fn before_step(
         &mut self,
         context: &mut EthEvmContext<DB>,
         interpreter: &mut Interpreter,
-        instruction: &Instruction,
+        instruction: &TracedInstruction,
     );
 
     /// Called after an instruction has run, and before any frame that it starts.
-    fn after_step(&mut self, _: &mut EthEvmContext<DB>, _: &mut Interpreter, _: Option<&Failure>) {}
+    fn after_step(
+        &mut self,
+        _: &mut EthEvmContext<DB>,
+        _: &mut Interpreter,
+        _: Option<&InstructionFailure>,
+    ) {
+    }
 
     /// Called for each log, even if it is reverted later.
     fn log(&mut self, _: Log) {}
@@ -42,7 +48,7 @@ pub(super) trait Hooks<DB: Database> {
 
 /// A frame as geth reports it to tracers at its start: a call, a creation or a self-destruct.
 #[derive(Clone, Default)]
-pub(super) struct Frame {
+pub(super) struct CallFrameStart {
     pub(super) kind: &'static str,
     pub(super) from: Address,
     pub(super) to: Address,
@@ -52,28 +58,28 @@ pub(super) struct Frame {
     pub(super) gas: u64,
 }
 
-/// The outcome of a [`Frame`].
+/// The outcome of a [`CallFrameStart`].
 #[derive(Default)]
-pub(super) struct FrameResult {
+pub(super) struct CallFrameResult {
     pub(super) gas_used: u64,
     pub(super) output: Bytes,
-    pub(super) error: Option<FrameError>,
+    pub(super) error: Option<CallFrameError>,
 }
 
-/// The failure of a [`Frame`], as geth reports it.
-pub(super) struct FrameError {
+/// The failure of a [`CallFrameStart`], as geth reports it.
+pub(super) struct CallFrameError {
     pub(super) message: String,
     pub(super) is_out_of_gas: bool,
 }
 
-/// The inspector that drives a tracer's [`Hooks`].
-pub(super) struct HookInspector<T> {
+/// The inspector that drives a tracer's [`GethTracerHooks`].
+pub(super) struct GethHookInspector<T> {
     pub(super) tracer: T,
-    instruction: Instruction,
+    instruction: TracedInstruction,
     /// The balance of the running contract before a `SELFDESTRUCT`.
-    balance: U256,
+    balance_before_self_destruct: U256,
     /// The error of the instruction that has ended the innermost frame.
-    error: Option<FrameError>,
+    error: Option<CallFrameError>,
     /// Whether the innermost frame has empty init code, for which revm runs a `STOP` and geth runs
     /// nothing.
     is_code_empty: bool,
@@ -81,31 +87,31 @@ pub(super) struct HookInspector<T> {
     is_before_init_code: bool,
 }
 
-impl<T> HookInspector<T> {
+impl<T> GethHookInspector<T> {
     pub(super) fn new(tracer: T) -> Self {
-        let instruction = Instruction::default();
+        let instruction = TracedInstruction::default();
         Self {
             tracer,
             instruction,
-            balance: U256::ZERO,
+            balance_before_self_destruct: U256::ZERO,
             error: None,
             is_code_empty: false,
             is_before_init_code: false,
         }
     }
 
-    fn frame_result(&mut self, gas: u64, ended: &InterpreterResult) -> FrameResult {
+    fn frame_result(&mut self, gas: u64, ended: &InterpreterResult) -> CallFrameResult {
         let InterpreterResult { result, output, .. } = ended;
         let error = self.error.take().or_else(|| {
-            (!result.is_ok()).then(|| FrameError {
-                message: error_text(*result, ""),
+            (!result.is_ok()).then(|| CallFrameError {
+                message: frame_error_text(*result, ""),
                 is_out_of_gas: is_out_of_gas(*result),
             })
         });
         if result.is_halt() {
-            return FrameResult { gas_used: gas, output: Bytes::new(), error };
+            return CallFrameResult { gas_used: gas, output: Bytes::new(), error };
         }
-        FrameResult {
+        CallFrameResult {
             gas_used: gas.saturating_sub(ended.gas.remaining()),
             output: output.clone(),
             error,
@@ -113,15 +119,15 @@ impl<T> HookInspector<T> {
     }
 }
 
-impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<T> {
+impl<DB: Database, T: GethTracerHooks<DB>> Inspector<EthEvmContext<DB>> for GethHookInspector<T> {
     fn step(&mut self, interpreter: &mut Interpreter, context: &mut EthEvmContext<DB>) {
         self.is_before_init_code = false;
         if self.is_code_empty {
             return;
         }
-        self.instruction = Instruction::next(interpreter);
+        self.instruction = TracedInstruction::capture_next(interpreter);
         if self.instruction.op == opcode::SELFDESTRUCT {
-            self.balance = running_balance(interpreter, context);
+            self.balance_before_self_destruct = current_contract_balance(interpreter, context);
         }
         self.tracer.before_step(context, interpreter, &self.instruction);
     }
@@ -133,23 +139,29 @@ impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<
         let result =
             interpreter.bytecode.action().as_ref().and_then(|action| action.instruction_result());
         let failure = result.filter(|result| !result.is_ok()).map(|result| {
-            self.instruction.failure(result, context.cfg.spec, &context.cfg.gas_params)
+            self.instruction.describe_failure(result, context.cfg.spec, &context.cfg.gas_params)
         });
         self.tracer.after_step(context, interpreter, failure.as_ref());
-        self.error = failure.map(|failure| FrameError {
+        self.error = failure.map(|failure| CallFrameError {
             message: failure.error,
             is_out_of_gas: failure.is_out_of_gas,
         });
         // revm's own event is missing if a contract that survives is its own beneficiary.
         if result == Some(InstructionResult::SelfDestruct) {
             let from = interpreter.input.target_address;
-            let to = self.instruction.address(0);
-            let value = Some(self.balance);
+            let to = self.instruction.operand_address(0);
+            let value = Some(self.balance_before_self_destruct);
             self.tracer.enter(
                 context,
-                Frame { kind: "SELFDESTRUCT", from, to, value, ..Frame::default() },
+                CallFrameStart {
+                    kind: "SELFDESTRUCT",
+                    from,
+                    to,
+                    value,
+                    ..CallFrameStart::default()
+                },
             );
-            self.tracer.exit(context, FrameResult::default());
+            self.tracer.exit(context, CallFrameResult::default());
         }
     }
 
@@ -165,10 +177,10 @@ impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<
         let (from, to) = match inputs.scheme {
             CallScheme::Call | CallScheme::StaticCall => (inputs.caller, inputs.target_address),
             CallScheme::CallCode | CallScheme::DelegateCall => {
-                (inputs.target_address, self.instruction.address(1))
+                (inputs.target_address, self.instruction.operand_address(1))
             }
         };
-        let frame = Frame {
+        let frame = CallFrameStart {
             kind: CallKind::from(inputs.scheme).to_str(),
             from,
             to,
@@ -197,7 +209,7 @@ impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<
     ) -> Option<CreateOutcome> {
         // The creator is the sender or the running contract, so it is loaded.
         let creator = context.journaled_state.inner.state.get(&inputs.caller());
-        let frame = Frame {
+        let frame = CallFrameStart {
             kind: CallKind::from(inputs.scheme()).to_str(),
             from: inputs.caller(),
             to: inputs.created_address(creator.map_or(0, |account| account.info.nonce)),
@@ -221,12 +233,12 @@ impl<DB: Database, T: Hooks<DB>> Inspector<EthEvmContext<DB>> for HookInspector<
         let has_run = !std::mem::take(&mut self.is_before_init_code);
         if has_run && self.error.is_none() && outcome.result.result == InstructionResult::OutOfGas {
             let message = "contract creation code storage out of gas".to_owned();
-            self.error = Some(FrameError { message, is_out_of_gas: true });
+            self.error = Some(CallFrameError { message, is_out_of_gas: true });
         }
         // revm reports a creator whose nonce cannot rise as a success without an address.
         if outcome.result.is_ok() && outcome.address.is_none() {
-            let message = error_text(InstructionResult::NonceOverflow, "");
-            self.error = Some(FrameError { message, is_out_of_gas: false });
+            let message = frame_error_text(InstructionResult::NonceOverflow, "");
+            self.error = Some(CallFrameError { message, is_out_of_gas: false });
         }
         let result = self.frame_result(inputs.gas_limit(), &outcome.result);
         self.tracer.exit(context, result);

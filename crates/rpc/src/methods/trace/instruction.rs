@@ -18,11 +18,11 @@ use revm::{
 use std::borrow::Cow;
 
 /// The largest EVM memory size, in bytes, for which geth computes a gas cost.
-const MEMORY_BYTES_MAX: u64 = 0x1F_FFFF_FFE0;
+const GETH_EVM_MEMORY_BYTES_MAX: u64 = 0x1F_FFFF_FFE0;
 
 /// An EVM instruction, with the gas, operands and memory size before it executes.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Instruction {
+pub(super) struct TracedInstruction {
     pub(super) op: u8,
     pub(super) gas: u64,
     /// The top of the stack, padded with zeros. `CALL` has the most operands.
@@ -32,7 +32,7 @@ pub(super) struct Instruction {
 }
 
 /// The error and the gas cost of a failed instruction, as geth reports them.
-pub(super) struct Failure {
+pub(super) struct InstructionFailure {
     pub(super) error: String,
     pub(super) cost: u64,
     /// Whether the instruction passed its checks and failed during execution. geth then calls
@@ -42,9 +42,9 @@ pub(super) struct Failure {
     pub(super) is_out_of_gas: bool,
 }
 
-impl Instruction {
+impl TracedInstruction {
     /// Returns the instruction that the interpreter executes next.
-    pub(super) fn next(interpreter: &Interpreter) -> Self {
+    pub(super) fn capture_next(interpreter: &Interpreter) -> Self {
         let stack = interpreter.stack.data();
         let mut operands = [U256::ZERO; 7];
         for (operand, item) in operands.iter_mut().zip(stack.iter().rev()) {
@@ -60,7 +60,7 @@ impl Instruction {
     }
 
     /// Returns an operand as an address.
-    pub(super) fn address(&self, depth: usize) -> Address {
+    pub(super) fn operand_address(&self, depth: usize) -> Address {
         Address::from_word(self.operands[depth].into())
     }
 
@@ -70,28 +70,29 @@ impl Instruction {
 
     /// Describes the failure that revm has reported as `result`. The cost of `SSTORE`,
     /// `EXTCODECOPY` and `SELFDESTRUCT` depends on the state, and is a lower bound.
-    pub(super) fn failure(
+    pub(super) fn describe_failure(
         &self,
         result: InstructionResult,
         spec: SpecId,
         prices: &GasParams,
-    ) -> Failure {
+    ) -> InstructionFailure {
         use InstructionResult as Of;
-        let error = error_text(result, &opcode_name(self.op));
+        let error = frame_error_text(result, &opcode_name(self.op));
         if matches!(result, Of::OpcodeNotFound | Of::NotActivated | Of::InvalidFEOpcode) {
-            return Failure { error, cost: 0, is_fault: true, is_out_of_gas: false };
+            return InstructionFailure { error, cost: 0, is_fault: true, is_out_of_gas: false };
         }
         let constant = match self.op {
             op::CREATE | op::CREATE2 => prices.create_cost(),
             _ => gas_table_spec(spec)[usize::from(self.op)].into(),
         };
-        let rejected = |error: &str| Failure {
+        let rejected = |error: &str| InstructionFailure {
             error: error.to_owned(),
             cost: constant,
             is_fault: false,
             is_out_of_gas: false,
         };
-        let out_of_gas = |error: &str| Failure { is_out_of_gas: true, ..rejected(error) };
+        let out_of_gas =
+            |error: &str| InstructionFailure { is_out_of_gas: true, ..rejected(error) };
         let len = self.stack_len;
         let required = OpCode::new(self.op).map_or(0, |op| op.inputs());
         let memory_end = self.memory_end();
@@ -105,7 +106,9 @@ impl Instruction {
             _ if constant > self.gas => out_of_gas("out of gas"),
             _ if memory_end > u64::MAX - 31 => rejected("gas uint64 overflow"),
             // geth wraps the errors of its gas functions, which also make the following checks.
-            _ if memory_end > MEMORY_BYTES_MAX => out_of_gas("out of gas: gas uint64 overflow"),
+            _ if memory_end > GETH_EVM_MEMORY_BYTES_MAX => {
+                out_of_gas("out of gas: gas uint64 overflow")
+            }
             Of::ReentrancySentryOOG => {
                 out_of_gas("out of gas: not enough gas for reentrancy sentry")
             }
@@ -120,12 +123,12 @@ impl Instruction {
             _ => {
                 let cost = constant.saturating_add(self.dynamic_cost(spec, prices));
                 if cost > self.gas || is_out_of_gas(result) {
-                    Failure {
+                    InstructionFailure {
                         cost: cost.max(self.gas.saturating_add(1)),
                         ..out_of_gas("out of gas")
                     }
                 } else {
-                    Failure { error, cost, is_fault: true, is_out_of_gas: false }
+                    InstructionFailure { error, cost, is_fault: true, is_out_of_gas: false }
                 }
             }
         }
@@ -182,7 +185,7 @@ impl Instruction {
 
 /// Returns the cost of the instruction that has just run. geth counts the gas that is passed to a
 /// call, but not the gas that is passed to a creation.
-pub(super) fn step_cost(gas_before: u64, interpreter: &mut Interpreter) -> u64 {
+pub(super) fn step_gas_cost(gas_before: u64, interpreter: &mut Interpreter) -> u64 {
     let spent = gas_before.saturating_sub(interpreter.gas.remaining());
     match interpreter.bytecode.action() {
         Some(InterpreterAction::NewFrame(FrameInput::Create(inputs))) => {
@@ -214,7 +217,7 @@ pub(super) fn is_out_of_gas(result: InstructionResult) -> bool {
 
 /// Returns geth's error message (`core/vm/errors.go`) for a failed frame, whose last opcode is
 /// `op`.
-pub(super) fn error_text(result: InstructionResult, op: &str) -> String {
+pub(super) fn frame_error_text(result: InstructionResult, op: &str) -> String {
     use InstructionResult as Of;
     match result {
         Of::Revert => "execution reverted",

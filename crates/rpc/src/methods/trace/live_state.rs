@@ -11,20 +11,22 @@ use std::ops::Range;
 
 /// The state during a transaction: the accounts that it has loaded, layered over the state before
 /// it.
-pub(super) struct LiveState<'a, DB> {
-    pub(super) loaded: &'a EvmState,
+pub(super) struct InFlightTxState<'a, DB> {
+    pub(super) loaded_accounts: &'a EvmState,
     pub(super) database: &'a mut DB,
 }
 
-impl<'a, DB: Database> LiveState<'a, DB> {
-    pub(super) fn of(context: &'a mut EthEvmContext<DB>) -> Self {
+impl<'a, DB: Database> InFlightTxState<'a, DB> {
+    pub(super) fn from_context(context: &'a mut EthEvmContext<DB>) -> Self {
         let journal = &mut context.journaled_state;
-        Self { loaded: &journal.inner.state, database: &mut journal.database }
+        Self { loaded_accounts: &journal.inner.state, database: &mut journal.database }
     }
 
     /// Returns an account, or `None` if it does not exist.
     pub(super) fn account(&mut self, address: Address) -> Result<Option<AccountInfo>, DB::Error> {
-        let Some(account) = self.loaded.get(&address) else { return self.database.basic(address) };
+        let Some(account) = self.loaded_accounts.get(&address) else {
+            return self.database.basic(address);
+        };
         let is_absent =
             account.is_loaded_as_not_existing() && account.is_empty() && !account.is_created();
         Ok((!is_absent).then(|| account.info.clone()))
@@ -39,7 +41,7 @@ impl<'a, DB: Database> LiveState<'a, DB> {
     }
 
     pub(super) fn storage(&mut self, address: Address, slot: U256) -> Result<U256, DB::Error> {
-        if let Some(account) = self.loaded.get(&address) {
+        if let Some(account) = self.loaded_accounts.get(&address) {
             if let Some(slot) = account.storage.get(&slot) {
                 return Ok(slot.present_value);
             }
@@ -53,7 +55,7 @@ impl<'a, DB: Database> LiveState<'a, DB> {
 
 /// Copies a range of memory, padded with zeros beyond its end. Returns `None` if the padding would
 /// exceed its limit.
-pub(super) fn copy_padded(memory: &[u8], range: Range<usize>) -> Option<Vec<u8>> {
+pub(super) fn copy_memory_padded(memory: &[u8], range: Range<usize>) -> Option<Vec<u8>> {
     if range.end.saturating_sub(memory.len()) > RPC_TRACE_PADDING_BYTES_MAX {
         return None;
     }

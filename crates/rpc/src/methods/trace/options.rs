@@ -4,7 +4,7 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         eth::overrides::StateOverrides,
-        params::{FreeForm, Param},
+        params::{FreeFormParam, RpcParam},
     },
 };
 use alloy_rpc_types_eth::BlockOverrides;
@@ -34,11 +34,11 @@ pub(super) struct CallEnvironment {
     pub(super) tx_index: Option<u64>,
 }
 
-impl Param for TracerOptions {
+impl RpcParam for TracerOptions {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
-        struct Fields {
+        struct TracerSelectionFields {
             tracer: Option<GethDebugTracerType>,
             tracer_config: Option<Box<RawValue>>,
             timeout: Option<String>,
@@ -49,17 +49,18 @@ impl Param for TracerOptions {
         if !json.starts_with('{') {
             return Err(RpcError::invalid_argument(index, "expected an object of tracer options"));
         }
-        let config: GethDefaultTracingOptions = Param::decode(index, json)?;
-        let Fields { tracer, tracer_config, timeout } = Param::decode(index, json)?;
-        let FreeForm(tracer_config) =
-            Param::decode(index, tracer_config.as_deref().map_or("null", RawValue::get))?;
+        let config: GethDefaultTracingOptions = RpcParam::decode(index, json)?;
+        let TracerSelectionFields { tracer, tracer_config, timeout } =
+            RpcParam::decode(index, json)?;
+        let FreeFormParam(tracer_config) =
+            RpcParam::decode(index, tracer_config.as_deref().map_or("null", RawValue::get))?;
         Ok(Self(GethDebugTracingOptions { config, tracer, tracer_config, timeout }))
     }
 }
 
-impl Param for TracedCallOptions {
+impl RpcParam for TracedCallOptions {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        let TracerOptions(tracer) = Param::decode(index, json)?;
+        let TracerOptions(tracer) = RpcParam::decode(index, json)?;
         let environment = Option::<CallEnvironment>::decode(index, json)?.unwrap_or_default();
         Ok(Self { tracer, environment })
     }

@@ -2,22 +2,24 @@
 //! read.
 
 use super::{
-    TraceBudget, env_of, senders::SenderScan, state_before_block, state_before_transaction, watch,
+    TraceBudget, run_with_tracer, senders::TraceSenderScan, state_before_block,
+    state_before_transaction, tx_env_of,
 };
 use crate::{
     context::{
-        api::Api,
-        search::Located,
-        workers::{CancelToken, timeout_error},
+        api::RpcApi,
+        search::LocatedTransaction,
+        workers::{CancelToken, evm_timeout_error},
     },
-    error::{REQUEST_TOO_LARGE, RpcError, RpcResult},
+    error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult},
     methods::{
         declaration::{
-            BlockParam, ForkRoute, MINED_TRANSACTION, RangeRoute, block_at, read_of, state_at,
+            BlockParamLocation, BlockRangeQuery, ForkRoute, MINED_TX_READ, block_read_at_param,
+            read_with_block_param, state_read_at_param,
         },
-        eth::{evm::Simulation, logs::check_range, overrides::StateOverrides},
-        module::{Module, Run, raw_json},
-        params::{LazyList, decode_transaction},
+        eth::{evm::CallSimulation, logs::check_block_range, overrides::StateOverrides},
+        module::{MethodRegistry, MethodRunMode, to_raw_json},
+        params::{LazyParamList, decode_transaction},
         request::TransactionArgs,
     },
 };
@@ -41,59 +43,82 @@ use revm_inspectors::tracing::{TracingInspector, TracingInspectorConfig};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-type Types = HashSet<TraceType>;
+type TraceTypeSet = HashSet<TraceType>;
 
-pub(super) fn register(module: &mut Module) {
-    let range = read_of(BlockParam::Range(0), ForkRoute::Range(RangeRoute::Traces));
-    module.add_cancellable(
-        Run::Call,
-        "trace_transaction",
-        MINED_TRANSACTION,
-        |api, (hash,): (B256,), cancel| calls_of_transaction(api, &hash, cancel),
+pub(super) fn register(module: &mut MethodRegistry) {
+    let range = read_with_block_param(
+        BlockParamLocation::Range(0),
+        ForkRoute::SplitRange(BlockRangeQuery::Traces),
     );
-    module.add_cancellable(Run::Call, "trace_get", MINED_TRANSACTION, get);
     module.add_cancellable(
-        Run::Call,
+        MethodRunMode::EvmCall,
+        "trace_transaction",
+        MINED_TX_READ,
+        |api, (hash,): (B256,), cancel| transaction_call_traces(api, &hash, cancel),
+    );
+    module.add_cancellable(MethodRunMode::EvmCall, "trace_get", MINED_TX_READ, trace_get);
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
         "trace_block",
-        block_at(0),
+        block_read_at_param(0),
         |api, (id,): (BlockId,), cancel| {
             let block = api.block(id)?;
-            block.map(|block| calls_of_block(api, &block, cancel)).transpose()
+            block.map(|block| block_call_traces(api, &block, cancel)).transpose()
         },
     );
-    module.add_cancellable(Run::Call, "trace_filter", range, filter);
+    module.add_cancellable(MethodRunMode::EvmCall, "trace_filter", range, trace_filter);
     module.add_cancellable(
-        Run::Call,
+        MethodRunMode::EvmCall,
         "trace_replayTransaction",
-        MINED_TRANSACTION,
-        replay_transaction,
+        MINED_TX_READ,
+        trace_replay_transaction,
     );
-    module.add_cancellable(Run::Call, "trace_replayBlockTransactions", block_at(0), replay_block);
-    module.add_cancellable(Run::Call, "trace_call", state_at(2), call);
-    module.add_cancellable(Run::Call, "trace_callMany", state_at(1), call_many);
-    module.add_cancellable(Run::Call, "trace_rawTransaction", state_at(2), raw_transaction);
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "trace_replayBlockTransactions",
+        block_read_at_param(0),
+        trace_replay_block_transactions,
+    );
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "trace_call",
+        state_read_at_param(2),
+        trace_call,
+    );
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "trace_callMany",
+        state_read_at_param(1),
+        trace_call_many,
+    );
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "trace_rawTransaction",
+        state_read_at_param(2),
+        trace_raw_transaction,
+    );
 }
 
 /// Returns the call traces of a transaction, or `None` if no block includes it.
-pub(crate) fn calls_of_transaction(
-    api: &Api,
+pub(crate) fn transaction_call_traces(
+    api: &RpcApi,
     hash: &B256,
     cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<LocalizedTransactionTrace>>> {
-    let Some(located) = api.locate(hash)? else { return Ok(None) };
-    let results = replay_one(api, &located, &calls(), cancel)?;
+    let Some(located) = api.find_transaction(hash)? else { return Ok(None) };
+    let results = reexecute_and_trace_transaction(api, &located, &call_trace_only(), cancel)?;
     let (header, tx) = &located;
-    Ok(Some(locate(results.trace, header, tx.index, &tx.transaction).collect()))
+    Ok(Some(localize_traces(results.trace, header, tx.index, &tx.transaction).collect()))
 }
 
 /// Serves `trace_get`: returns the call trace of a transaction at a trace address.
-fn get(
-    api: &Api,
+fn trace_get(
+    api: &RpcApi,
     (hash, trace_address): (B256, Vec<Index>),
     cancel: &CancelToken,
 ) -> RpcResult<Option<LocalizedTransactionTrace>> {
     let trace_address: Vec<usize> = trace_address.into_iter().map(usize::from).collect();
-    let calls = calls_of_transaction(api, &hash, cancel)?.unwrap_or_default();
+    let calls = transaction_call_traces(api, &hash, cancel)?.unwrap_or_default();
     Ok(calls.into_iter().find(|call| call.trace.trace_address == trace_address))
 }
 
@@ -101,9 +126,9 @@ fn get(
 #[derive(Deserialize)]
 // `expecting` fixes the text that clients see in decoding errors.
 #[serde(rename_all = "camelCase", expecting = "struct Filter")]
-struct Filter {
-    from_block: Option<NumberOrTag>,
-    to_block: Option<NumberOrTag>,
+struct TraceFilterParam {
+    from_block: Option<DecimalNumberOrBlockTag>,
+    to_block: Option<DecimalNumberOrBlockTag>,
     #[serde(flatten)]
     rest: TraceFilter,
 }
@@ -112,61 +137,61 @@ struct Filter {
 #[derive(Clone, Copy, Deserialize)]
 // `expecting` fixes the text that clients see in decoding errors.
 #[serde(untagged, expecting = "data did not match any variant of untagged enum NumberOrTag")]
-enum NumberOrTag {
+enum DecimalNumberOrBlockTag {
     Number(u64),
     Tag(BlockNumberOrTag),
 }
 
 /// Resolves a number or tag to a block number. The default is `head`.
-fn number(api: &Api, block: Option<NumberOrTag>, head: u64) -> u64 {
+fn resolve_block_number(api: &RpcApi, block: Option<DecimalNumberOrBlockTag>, head: u64) -> u64 {
     match block {
-        Some(NumberOrTag::Number(number)) => number,
-        Some(NumberOrTag::Tag(tag)) => api.number(tag, head),
+        Some(DecimalNumberOrBlockTag::Number(number)) => number,
+        Some(DecimalNumberOrBlockTag::Tag(tag)) => api.resolve_block_tag(tag, head),
         None => head,
     }
 }
 
 /// Serves `trace_filter`: scans a block range until enough calls match or the request times out.
-fn filter(
-    api: &Api,
-    (filter,): (Filter,),
+fn trace_filter(
+    api: &RpcApi,
+    (filter,): (TraceFilterParam,),
     cancel: &CancelToken,
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
-    let Filter { from_block, to_block, rest: filter } = filter;
+    let TraceFilterParam { from_block, to_block, rest: filter } = filter;
     let head = api.store.head_number();
-    let from = number(api, from_block, head);
-    let to = number(api, to_block, head);
-    check_range(from, to, head)?;
+    let from = resolve_block_number(api, from_block, head);
+    let to = resolve_block_number(api, to_block, head);
+    check_block_range(from, to, head)?;
     let matcher = filter.matcher();
     let mut skip_count = filter.after.unwrap_or(0) as usize;
     let count = filter.count.map_or(usize::MAX, |count| count as usize);
-    if matches!(from_block, Some(NumberOrTag::Tag(BlockNumberOrTag::Pending))) {
+    if matches!(from_block, Some(DecimalNumberOrBlockTag::Tag(BlockNumberOrTag::Pending))) {
         let block = api.pending_block()?;
-        let calls = calls_of_block(api, &block, cancel)?.into_iter();
+        let calls = block_call_traces(api, &block, cancel)?.into_iter();
         let matching = calls.filter(|call| matcher.matches(&call.trace));
         return Ok(matching.skip(skip_count).take(count).collect());
     }
     let mut found = Vec::new();
     let needs_sender = !filter.from_address.is_empty()
         && (filter.to_address.is_empty() || filter.mode == TraceFilterMode::Intersection);
-    let mut scan = (needs_sender && api.fork().is_none())
-        .then(|| SenderScan::new(api, &filter.from_address, cancel));
+    let mut scan = (needs_sender && api.fork_backend().is_none())
+        .then(|| TraceSenderScan::new(api, &filter.from_address, cancel));
     let mut blocks = from..to + 1;
     while found.len() < count {
         if let Some(scan) = &mut scan {
-            blocks.start = scan.next_block(blocks.clone());
+            blocks.start = scan.next_candidate_block(blocks.clone());
         }
         let Some(number) = blocks.next() else { break };
-        if cancel.is_set() {
-            return Err(timeout_error());
+        if cancel.should_stop() {
+            return Err(evm_timeout_error());
         }
         let Some(block) = api.store.block(number)? else { continue };
-        let calls = match scan.as_mut().and_then(|scan| scan.transactions(&block)) {
+        let calls = match scan.as_mut().and_then(|scan| scan.candidate_transactions(&block)) {
             // A transaction that is traced alone runs twice.
             Some(indices) if 2 * indices.len() < block.transactions.len() => {
-                calls_at(api, &block, &indices, cancel)?
+                call_traces_at_indices(api, &block, &indices, cancel)?
             }
-            _ => calls_of_block(api, &block, cancel)?,
+            _ => block_call_traces(api, &block, cancel)?,
         };
         let mut matching = calls.into_iter().filter(|call| matcher.matches(&call.trace));
         skip_count -= matching.by_ref().take(skip_count).count();
@@ -181,23 +206,23 @@ fn filter(
     Ok(found)
 }
 
-fn replay_transaction(
-    api: &Api,
-    (transaction_hash, types): (B256, Types),
+fn trace_replay_transaction(
+    api: &RpcApi,
+    (transaction_hash, types): (B256, TraceTypeSet),
     cancel: &CancelToken,
 ) -> RpcResult<Option<TraceResultsWithTransactionHash>> {
-    let Some(located) = api.locate(&transaction_hash)? else { return Ok(None) };
-    let full_trace = replay_one(api, &located, &types, cancel)?;
+    let Some(located) = api.find_transaction(&transaction_hash)? else { return Ok(None) };
+    let full_trace = reexecute_and_trace_transaction(api, &located, &types, cancel)?;
     Ok(Some(TraceResultsWithTransactionHash { full_trace, transaction_hash }))
 }
 
-fn replay_block(
-    api: &Api,
-    (id, types): (BlockId, Types),
+fn trace_replay_block_transactions(
+    api: &RpcApi,
+    (id, types): (BlockId, TraceTypeSet),
     cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<TraceResultsWithTransactionHash>>> {
     let Some(block) = api.block(id)? else { return Ok(None) };
-    let results = replay(api, &block, &types, cancel)?;
+    let results = reexecute_and_trace_block(api, &block, &types, cancel)?;
     let hashes = block.transactions.iter().map(|tx| *tx.tx_hash());
     let named = results.into_iter().zip(hashes).map(|(full_trace, transaction_hash)| {
         TraceResultsWithTransactionHash { full_trace, transaction_hash }
@@ -206,11 +231,11 @@ fn replay_block(
 }
 
 /// Serves `trace_call`.
-pub(crate) fn call(
-    api: &Api,
+pub(crate) fn trace_call(
+    api: &RpcApi,
     (request, types, block, state_overrides, block_overrides): (
         TransactionArgs,
-        Types,
+        TraceTypeSet,
         Option<BlockId>,
         Option<StateOverrides>,
         Option<BlockOverrides>,
@@ -218,29 +243,31 @@ pub(crate) fn call(
     cancel: &CancelToken,
 ) -> RpcResult<TraceResults> {
     let overrides = (state_overrides, block_overrides);
-    let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
-    let tx = simulation.transaction(request.resolve()?)?;
-    Ok(trace(&mut simulation, &tx, &types, &mut TraceBudget::default())?.0)
+    let mut simulation =
+        CallSimulation::at_block(api, block.unwrap_or_default(), overrides, cancel)?;
+    let tx = simulation.build_tx_env(request.into_call_request()?)?;
+    Ok(trace_with_parity_tracer(&mut simulation, &tx, &types, &mut TraceBudget::default())?.0)
 }
 
 /// Traces calls in sequence, each on the state left by the previous ones. Only the size of the
 /// response limits their number.
-fn call_many(
-    api: &Api,
-    (calls, block): (LazyList<(TransactionArgs, Types)>, Option<BlockId>),
+fn trace_call_many(
+    api: &RpcApi,
+    (calls, block): (LazyParamList<(TransactionArgs, TraceTypeSet)>, Option<BlockId>),
     cancel: &CancelToken,
 ) -> RpcResult<Vec<Box<RawValue>>> {
     let bytes_max = api.rules.response_bytes_max as usize;
     let mut bytes_min = 0;
     calls.try_for_each(|call| {
-        bytes_min += result_bytes_min(&call.1);
+        bytes_min += trace_result_bytes_min(&call.1);
         if bytes_min > bytes_max {
             let text = format!("too many calls: their results take more than {bytes_max} bytes");
-            return Err(RpcError::new(REQUEST_TOO_LARGE, text));
+            return Err(RpcError::new(CLIENT_LIMIT_EXCEEDED_CODE, text));
         }
         Ok(())
     })?;
-    let mut simulation = Simulation::at(api, block.unwrap_or_default(), (None, None), cancel)?;
+    let mut simulation =
+        CallSimulation::at_block(api, block.unwrap_or_default(), (None, None), cancel)?;
     let mut traces = Vec::new();
     let mut budget = TraceBudget::default();
     let env = simulation.env.clone();
@@ -249,10 +276,11 @@ fn call_many(
         let (request, types) = call;
         // Restore the environment, because a call without a gas price sets the base fee to zero.
         simulation.env = env.clone();
-        let tx = simulation.transaction(request.resolve()?)?;
-        let (results, changed) = trace(&mut simulation, &tx, &types, &mut budget)?;
+        let tx = simulation.build_tx_env(request.into_call_request()?)?;
+        let (results, changed) =
+            trace_with_parity_tracer(&mut simulation, &tx, &types, &mut budget)?;
         simulation.state.commit(changed);
-        let encoded = raw_json(&results)?;
+        let encoded = to_raw_json(&results)?;
         bytes += encoded.get().len();
         if bytes > bytes_max {
             return Err(RpcError::response_too_large(bytes_max));
@@ -264,44 +292,52 @@ fn call_many(
 }
 
 /// Returns a lower bound on the size of the JSON of one call's results.
-fn result_bytes_min(types: &Types) -> usize {
-    const EMPTY_BYTES: usize =
+fn trace_result_bytes_min(types: &TraceTypeSet) -> usize {
+    const EMPTY_RESULT_BYTES: usize =
         r#"{"output":"0x","stateDiff":null,"trace":[],"vmTrace":null}"#.len();
     /// A frame names its sender, gas, value and input, and a state diff the nonce of the sender.
-    const PART_BYTES: usize = 100;
-    EMPTY_BYTES + PART_BYTES * types.iter().filter(|kind| **kind != TraceType::VmTrace).count()
+    const TRACE_TYPE_BYTES_MIN: usize = 100;
+    EMPTY_RESULT_BYTES
+        + TRACE_TYPE_BYTES_MIN * types.iter().filter(|kind| **kind != TraceType::VmTrace).count()
 }
 
 /// Traces a signed transaction without submitting it.
-fn raw_transaction(
-    api: &Api,
-    (raw, types, block): (Bytes, Types, Option<BlockId>),
+fn trace_raw_transaction(
+    api: &RpcApi,
+    (raw, types, block): (Bytes, TraceTypeSet, Option<BlockId>),
     cancel: &CancelToken,
 ) -> RpcResult<TraceResults> {
     let tx = decode_transaction(&raw)?;
-    let mut simulation = Simulation::at(api, block.unwrap_or_default(), (None, None), cancel)?;
-    Ok(trace(&mut simulation, &env_of(&tx), &types, &mut TraceBudget::default())?.0)
+    let mut simulation =
+        CallSimulation::at_block(api, block.unwrap_or_default(), (None, None), cancel)?;
+    Ok(trace_with_parity_tracer(
+        &mut simulation,
+        &tx_env_of(&tx),
+        &types,
+        &mut TraceBudget::default(),
+    )?
+    .0)
 }
 
 /// Returns the call traces of all transactions of a block, followed by its reward traces.
-pub(crate) fn calls_of_block(
-    api: &Api,
+pub(crate) fn block_call_traces(
+    api: &RpcApi,
     block: &SealedBlock,
     cancel: &CancelToken,
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
-    let results = replay(api, block, &calls(), cancel)?;
+    let results = reexecute_and_trace_block(api, block, &call_trace_only(), cancel)?;
     let calls = results.into_iter().enumerate();
     let calls = calls.flat_map(|(index, results)| {
-        locate(results.trace, &block.header, index, &block.transactions[index])
+        localize_traces(results.trace, &block.header, index, &block.transactions[index])
     });
     let num_hash = BlockNumHash { number: block.number(), hash: block.hash() };
-    let rewards = reward_actions(&api.spec(), block);
+    let rewards = reward_actions(&api.chain_spec(), block);
     Ok(calls.chain(rewards.map(|reward| reward.into_localized_trace(num_hash))).collect())
 }
 
 /// Returns the call traces of the transactions at `indices` of a block.
-fn calls_at(
-    api: &Api,
+fn call_traces_at_indices(
+    api: &RpcApi,
     block: &SealedBlock,
     indices: &[usize],
     cancel: &CancelToken,
@@ -310,31 +346,40 @@ fn calls_at(
     let mut budget = TraceBudget::default();
     for &index in indices {
         let mut simulation = state_before_transaction(api, &block.header, index, cancel)?;
-        let (results, _) =
-            trace(&mut simulation, &env_of(&block.transactions[index]), &calls(), &mut budget)?;
-        found.extend(locate(results.trace, &block.header, index, &block.transactions[index]));
+        let (results, _) = trace_with_parity_tracer(
+            &mut simulation,
+            &tx_env_of(&block.transactions[index]),
+            &call_trace_only(),
+            &mut budget,
+        )?;
+        found.extend(localize_traces(
+            results.trace,
+            &block.header,
+            index,
+            &block.transactions[index],
+        ));
     }
     Ok(found)
 }
 
 /// Re-executes a transaction of the chain and returns the requested trace types.
-fn replay_one(
-    api: &Api,
-    located: &Located,
-    types: &Types,
+fn reexecute_and_trace_transaction(
+    api: &RpcApi,
+    located: &LocatedTransaction,
+    types: &TraceTypeSet,
     cancel: &CancelToken,
 ) -> RpcResult<TraceResults> {
     let (header, included) = located;
     let mut simulation = state_before_transaction(api, header, included.index, cancel)?;
-    let tx = env_of(&included.transaction);
-    Ok(trace(&mut simulation, &tx, types, &mut TraceBudget::default())?.0)
+    let tx = tx_env_of(&included.transaction);
+    Ok(trace_with_parity_tracer(&mut simulation, &tx, types, &mut TraceBudget::default())?.0)
 }
 
 /// Re-executes a block and returns the requested trace types for each transaction.
-fn replay(
-    api: &Api,
+fn reexecute_and_trace_block(
+    api: &RpcApi,
     block: &SealedBlock,
-    types: &Types,
+    types: &TraceTypeSet,
     cancel: &CancelToken,
 ) -> RpcResult<Vec<TraceResults>> {
     let mut traces = Vec::with_capacity(block.transactions.len());
@@ -344,7 +389,8 @@ fn replay(
     let mut simulation = state_before_block(api, &block.header, cancel)?;
     let mut budget = TraceBudget::default();
     for tx in &block.transactions {
-        let (results, changed) = trace(&mut simulation, &env_of(tx), types, &mut budget)?;
+        let (results, changed) =
+            trace_with_parity_tracer(&mut simulation, &tx_env_of(tx), types, &mut budget)?;
         simulation.state.commit(changed);
         traces.push(results);
     }
@@ -352,22 +398,22 @@ fn replay(
 }
 
 /// Returns the trace types that select only the call trace.
-fn calls() -> Types {
-    Types::from_iter([TraceType::Trace])
+fn call_trace_only() -> TraceTypeSet {
+    TraceTypeSet::from_iter([TraceType::Trace])
 }
 
 /// Runs a transaction and returns the requested trace types along with its state changes.
-fn trace(
-    simulation: &mut Simulation<'_>,
+fn trace_with_parity_tracer(
+    simulation: &mut CallSimulation<'_>,
     tx: &TxEnv,
-    types: &Types,
+    types: &TraceTypeSet,
     budget: &mut TraceBudget,
 ) -> RpcResult<(TraceResults, EvmState)> {
     let config = TracingInspectorConfig::from_parity_config(types);
-    let tracer = TracingInspector::new(config).with_limits(budget.limits());
-    let steps = config.record_steps.then_some(&mut budget.steps);
-    let (tracer, executed) = watch(simulation, tx, tracer, steps)?;
-    budget.note(&tracer);
+    let tracer = TracingInspector::new(config).with_limits(budget.tracer_limits());
+    let steps = config.record_steps.then_some(&mut budget.steps_left);
+    let (tracer, executed) = run_with_tracer(simulation, tx, tracer, steps)?;
+    budget.deduct_recorded_bytes(&tracer);
     let results = tracer
         .into_parity_builder()
         .into_trace_results_with_state(&executed, types, &simulation.state)
@@ -375,7 +421,7 @@ fn trace(
     Ok((results, executed.state))
 }
 
-fn locate(
+fn localize_traces(
     calls: Vec<TransactionTrace>,
     header: &Sealed<Header>,
     index: usize,
@@ -397,7 +443,7 @@ fn reward_actions<'a>(
     block: &'a SealedBlock,
 ) -> impl Iterator<Item = RewardAction> + use<'a> {
     let number = block.number();
-    let base = match spec.fixed_reward(&block.header) {
+    let base = match spec.fixed_block_reward(&block.header) {
         _ if number == 0 => None,
         Some(fixed) => Some(fixed).filter(|fixed| *fixed > 0),
         None => base_block_reward(spec, number),
@@ -420,7 +466,7 @@ fn reward_actions<'a>(
 }
 
 /// Returns the kind and amount of each reward of a block.
-pub(crate) fn rewards<'a>(
+pub(crate) fn block_reward_amounts<'a>(
     spec: &ChainSpec,
     block: &'a SealedBlock,
 ) -> impl Iterator<Item = (RewardType, U256)> + use<'a> {
@@ -431,11 +477,11 @@ pub(crate) fn rewards<'a>(
 mod tests {
     use super::*;
     use alloy_consensus::Sealable;
-    use blockraft_primitives::network;
+    use blockraft_primitives::fixture_network_config;
 
     #[test]
     fn parity_traces_include_proof_of_work_rewards() {
-        let spec = ChainSpec::new(&network("Frontier", 1).unwrap()).unwrap();
+        let spec = ChainSpec::new(&fixture_network_config("Frontier", 1).unwrap()).unwrap();
         let header = |number, beneficiary| Header { number, beneficiary, ..Header::default() };
         let miner = Address::repeat_byte(1);
         let other = Address::repeat_byte(2);

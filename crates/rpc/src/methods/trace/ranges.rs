@@ -4,15 +4,15 @@
 use super::state_inside_block;
 use crate::{
     context::{
-        api::Api,
-        block_id::refuse_pending,
-        workers::{CancelToken, timeout_error},
+        api::RpcApi,
+        block_id::refuse_pending_block,
+        workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{BlockParam, ForkRoute, LOCAL_READ, read_of},
-        module::{Module, Run},
-        params::Ignored,
+        declaration::{BlockParamLocation, ForkRoute, LOCAL_READ, read_with_block_param},
+        module::{MethodRegistry, MethodRunMode},
+        params::IgnoredParam,
     },
 };
 use alloy_eips::BlockId;
@@ -23,39 +23,47 @@ use blockraft_primitives::{
     StateReader,
     limits::{RPC_ACCOUNT_RANGE_COUNT_MAX, RPC_STATE_RANGE_COUNT_MAX},
 };
-use blockraft_storage::NamedSlot;
+use blockraft_storage::SlotWithPreimage;
 use revm::database::AccountState;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-pub(super) fn register(module: &mut Module) {
-    let listing = read_of(BlockParam::At(0), ForkRoute::Listing);
-    module.add_cancellable(Run::Call, "debug_storageRangeAt", listing, storage_range_at);
-    module.add_cancellable(Run::Call, "debug_accountRange", listing, account_range);
-    module.add(Run::Read, "debug_codeByHash", LOCAL_READ, |api, (hash, _): (B256, Ignored)| {
-        Ok(api.store.code(&hash)?)
-    });
+pub(super) fn register(module: &mut MethodRegistry) {
+    let listing = read_with_block_param(BlockParamLocation::Index(0), ForkRoute::StateEnumeration);
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "debug_storageRangeAt",
+        listing,
+        storage_range_at,
+    );
+    module.add_cancellable(MethodRunMode::EvmCall, "debug_accountRange", listing, account_range);
+    module.add(
+        MethodRunMode::Read,
+        "debug_codeByHash",
+        LOCAL_READ,
+        |api, (hash, _): (B256, IgnoredParam)| Ok(api.store.code_by_hash(&hash)?),
+    );
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct StorageRange {
     /// The slots, keyed by their hashes.
-    storage: BTreeMap<B256, Slot>,
+    storage: BTreeMap<B256, StorageRangeEntry>,
     /// The hash of the first slot of the next page, if there is one.
     next_key: Option<B256>,
 }
 
 #[derive(Debug, Serialize)]
-struct Slot {
+struct StorageRangeEntry {
     key: B256,
     value: B256,
 }
 
 /// Returns a page of a contract's storage as it was before a transaction of a block.
 fn storage_range_at(
-    api: &Api,
+    api: &RpcApi,
     (hash, Quantity(index), address, start, Quantity(count_max)): (
         B256,
         Quantity,
@@ -66,7 +74,7 @@ fn storage_range_at(
     cancel: &CancelToken,
 ) -> RpcResult<StorageRange> {
     let index = usize::try_from(index).unwrap_or(usize::MAX);
-    let from = first_key(&start);
+    let from = first_key_with_prefix(&start);
     let count_max = (count_max as usize).min(RPC_STATE_RANGE_COUNT_MAX);
     let block = api.header(hash.into())?;
     let block = block.ok_or_else(|| RpcError::server(format!("block {hash} not found")))?;
@@ -81,8 +89,9 @@ fn storage_range_at(
         let parent = persist_through(api, block.number - 1)?;
         let read_count = count_max + 1 + changes.map_or(0, |changes| changes.len());
         let found = api.store.slots_at(&address, &from, parent, read_count)?;
-        slots
-            .extend(found.into_iter().map(|NamedSlot { hash, slot, value }| (hash, (slot, value))));
+        slots.extend(
+            found.into_iter().map(|SlotWithPreimage { hash, slot, value }| (hash, (slot, value))),
+        );
     }
     for (slot, value) in changes.into_iter().flatten() {
         let hash = keccak256(B256::from(*slot));
@@ -94,27 +103,28 @@ fn storage_range_at(
     }
     let next_key = slots.keys().nth(count_max).copied();
     let word = |value: U256| B256::from(value);
-    let slot = |(hash, (slot, value))| (hash, Slot { key: word(slot), value: word(value) });
+    let slot =
+        |(hash, (slot, value))| (hash, StorageRangeEntry { key: word(slot), value: word(value) });
     Ok(StorageRange { storage: slots.into_iter().take(count_max).map(slot).collect(), next_key })
 }
 
 /// The parameters of `debug_accountRange`: block, first key, count, whether to omit code, whether
 /// to omit storage, and geth's `incompletes`.
 type AccountRangeParams =
-    (BlockId, Option<Bytes>, Option<Quantity>, Option<bool>, Option<bool>, Ignored);
+    (BlockId, Option<Bytes>, Option<Quantity>, Option<bool>, Option<bool>, IgnoredParam);
 
 /// Returns a page of the accounts after a block, in geth's format: balances in decimal digits,
 /// roots and stored values without `0x`.
 fn account_range(
-    api: &Api,
+    api: &RpcApi,
     (id, start, count_max, no_code, no_storage, _): AccountRangeParams,
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
-    if api.pool.read().status().0 > 0 {
-        refuse_pending(id)?;
+    if api.pool.read().executable_and_queued_counts().0 > 0 {
+        refuse_pending_block(id)?;
     }
     let header = api.stored_header(id)?.ok_or_else(|| RpcError::server("block not found"))?;
-    let from = first_key(&start.unwrap_or_default());
+    let from = first_key_with_prefix(&start.unwrap_or_default());
     let count_max = match count_max.map(u64::from) {
         None | Some(0) => RPC_ACCOUNT_RANGE_COUNT_MAX,
         Some(count_max) => (count_max as usize).min(RPC_ACCOUNT_RANGE_COUNT_MAX),
@@ -122,18 +132,19 @@ fn account_range(
     let no_code = no_code.unwrap_or(false);
     let no_storage = no_storage.unwrap_or(false);
     let number = persist_through(api, header.number)?;
-    let view = api.state(id)?.view;
+    let view = api.state_at(id)?.view;
     let found = api.store.accounts_at(&from, number, count_max + 1)?;
     let next = found.get(count_max).map(|account| STANDARD.encode(account.hash));
     let mut accounts = BTreeMap::new();
     let mut slots_left = RPC_STATE_RANGE_COUNT_MAX;
     for found in found.into_iter().take(count_max) {
-        if cancel.is_set() {
-            return Err(timeout_error());
+        if cancel.should_stop() {
+            return Err(evm_timeout_error());
         }
         let address = found.address;
         let account = found.account;
-        let root = api.backend.prove(number, address, &[], &|| cancel.is_set())?.storage_root;
+        let root =
+            api.backend.account_proof(number, address, &[], &|| cancel.should_stop())?.storage_root;
         let mut account_json = json!({
             "balance": account.balance.to_string(),
             "nonce": account.nonce,
@@ -151,7 +162,7 @@ fn account_range(
                 let text = format!("more than {RPC_STATE_RANGE_COUNT_MAX} slots: ask for fewer accounts, or for none");
                 RpcError::invalid_params(text)
             })?;
-            let slot = |slot: NamedSlot| {
+            let slot = |slot: SlotWithPreimage| {
                 (B256::from(slot.slot), hex::encode(slot.value.to_be_bytes_trimmed_vec()))
             };
             let slots: BTreeMap<B256, String> = slots.into_iter().map(slot).collect();
@@ -169,13 +180,13 @@ fn account_range(
 }
 
 /// Returns the lowest 32-byte key with this prefix.
-fn first_key(bytes: &Bytes) -> B256 {
+fn first_key_with_prefix(bytes: &Bytes) -> B256 {
     B256::right_padding_from(&bytes[..bytes.len().min(32)])
 }
 
 /// Persists queued blocks until block `number` is on disk.
-fn persist_through(api: &Api, number: u64) -> RpcResult<u64> {
-    while api.store.persisted_head() < number {
+fn persist_through(api: &RpcApi, number: u64) -> RpcResult<u64> {
+    while api.store.persisted_head_number() < number {
         api.store.persist()?;
     }
     Ok(number)

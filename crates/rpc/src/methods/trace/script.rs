@@ -10,16 +10,16 @@ mod tests;
 mod tracer;
 mod view;
 
-pub use host::host_scripts;
+pub use host::run_script_host;
 
-use super::timeout::{EXECUTION_TIMEOUT, Timeouts};
+use super::timeout::{EXECUTION_TIMEOUT, TraceTimeouts};
 use crate::{
-    context::{api::Api, workers::Workers},
+    context::{api::RpcApi, workers::RpcWorkers},
     error::{RpcError, RpcResult},
-    methods::eth::evm::Simulation,
+    methods::eth::evm::CallSimulation,
 };
 use alloy_primitives::{Address, B256, U256};
-use blockraft_primitives::limits::{RPC_RESPONSE_BYTES_MAX, SCRIPT_MEMORY_BYTES_MAX};
+use blockraft_primitives::limits::{JS_TRACER_MEMORY_BYTES_MAX, RPC_RESPONSE_BYTES_MAX};
 use revm::{
     DatabaseRef,
     context::{BlockEnv, CfgEnv, TxEnv},
@@ -40,24 +40,24 @@ use std::{
 use tokio::sync::OwnedSemaphorePermit;
 
 /// The environment variable that gives a script host its limit of processor time, in seconds.
-pub const SCRIPT_SECONDS_VARIABLE: &str = "BLOCKRAFT_SCRIPT_SECONDS";
+pub const SCRIPT_CPU_SECONDS_ENV_VAR: &str = "BLOCKRAFT_SCRIPT_SECONDS";
 /// The subcommand that starts the program as a script host.
-const COMMAND: &str = "host-scripts";
+const SCRIPT_HOST_SUBCOMMAND: &str = "host-scripts";
 /// The signals that kill a process at its CPU time limit: `SIGKILL` and `SIGXCPU`.
-const TIME_SIGNALS: [i32; 2] = [9, 24];
+const CPU_LIMIT_SIGNALS: [i32; 2] = [9, 24];
 /// How often the wait for a script checks whether its request was cancelled.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The node's request to a script host: a transaction to execute under a JavaScript tracer.
 #[derive(Debug, Serialize, Deserialize)]
-struct Job {
+struct ScriptTraceJob {
     code: String,
     /// The `tracerConfig` of the RPC request.
     settings: Value,
     rules: CfgEnv,
     block: BlockEnv,
     tx: TxEnv,
-    /// The overridden accounts, as in [`Simulation::overridden`].
+    /// The overridden accounts, as in [`Simulation::overridden_accounts`].
     overridden: Vec<(Address, Option<Address>)>,
     block_hash: Option<B256>,
     tx_hash: Option<B256>,
@@ -66,8 +66,8 @@ struct Job {
 
 /// A message from the script host to the node, sent as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
-enum Message {
-    /// Requests an account. The node responds with an [`AccountAnswer`].
+enum ScriptHostMessage {
+    /// Requests an account. The node responds with an [`AccountResponse`].
     Account(Address),
     /// Requests the value of a storage slot.
     Storage(Address, U256),
@@ -102,7 +102,7 @@ impl ScriptError {
 
 /// The node's response to an account request: balance, nonce and code hash, or `None` if the
 /// account does not exist.
-type AccountAnswer = Option<(U256, u64, B256)>;
+type AccountResponse = Option<(U256, u64, B256)>;
 
 /// The result of a script, or the reason why it has none.
 type ScriptResult = Result<Box<RawValue>, ScriptError>;
@@ -117,58 +117,59 @@ pub(super) struct TracerScript<'a> {
 
 /// Runs the JavaScript tracers of one request, in a script host that starts on first use.
 #[derive(Debug)]
-pub(super) struct Scripts {
+pub(super) struct ScriptTracerRunner {
     /// The program that hosts scripts. Without it, JavaScript tracers are refused.
-    program: Option<PathBuf>,
-    workers: Workers,
-    host: Option<ScriptHost>,
+    host_program: Option<PathBuf>,
+    workers: RpcWorkers,
+    host: Option<ScriptHostProcess>,
     /// The total size of the results so far, and its limit.
-    bytes: usize,
-    bytes_max: usize,
+    result_bytes: usize,
+    result_bytes_max: usize,
 }
 
-impl Scripts {
-    pub(super) fn new(api: &Api) -> Self {
-        let bytes_max = api.rules.response_bytes_max as usize;
+impl ScriptTracerRunner {
+    pub(super) fn new(api: &RpcApi) -> Self {
+        let result_bytes_max = api.rules.response_bytes_max as usize;
         Self {
-            program: api.script_host.clone(),
+            host_program: api.script_host.clone(),
             workers: api.workers.clone(),
             host: None,
-            bytes: 0,
-            bytes_max,
+            result_bytes: 0,
+            result_bytes_max,
         }
     }
 
     /// Runs a transaction under a script and returns the script's result. Nothing is written.
     pub(super) fn trace(
         &mut self,
-        simulation: &Simulation<'_>,
+        simulation: &CallSimulation<'_>,
         tx: &TxEnv,
         tx_context: TransactionContext,
         script: TracerScript<'_>,
-        timeouts: &Timeouts,
+        timeouts: &TraceTimeouts,
     ) -> RpcResult<ScriptResult> {
         let host = match &mut self.host {
             Some(host) => host,
             none => {
-                let program = self.program.as_ref();
+                let program = self.host_program.as_ref();
                 let program = program.ok_or_else(|| {
                     RpcError::invalid_params("this node runs no tracers in JavaScript")
                 })?;
-                let permit = self.workers.script_host_permit(&timeouts.cancel)?;
-                simulation.check_time()?;
-                none.insert(ScriptHost::start(program, timeouts.request, permit)?)
+                let permit = self.workers.acquire_script_host_permit(&timeouts.cancel)?;
+                simulation.check_not_cancelled()?;
+                none.insert(ScriptHostProcess::start(program, timeouts.per_request, permit)?)
             }
         };
-        let result = host.trace(simulation, tx, tx_context, script, &timeouts.start_timer())?;
+        let result =
+            host.trace(simulation, tx, tx_context, script, &timeouts.start_transaction_timer())?;
         if matches!(result, Err(ScriptError::Timeout)) {
             // The script is still running, so the next transaction needs a new host.
             self.host = None;
         }
-        self.bytes +=
+        self.result_bytes +=
             result.as_ref().map_or_else(|error| error.to_string().len(), |json| json.get().len());
-        if self.bytes > self.bytes_max {
-            return Err(RpcError::response_too_large(self.bytes_max));
+        if self.result_bytes > self.result_bytes_max {
+            return Err(RpcError::response_too_large(self.result_bytes_max));
         }
         Ok(result)
     }
@@ -176,7 +177,7 @@ impl Scripts {
 
 /// The node's handle to a script host. Dropping it kills the process.
 #[derive(Debug)]
-struct ScriptHost {
+struct ScriptHostProcess {
     process: Child,
     input: BufWriter<ChildStdin>,
     /// The host's standard output. It is a socket, because reads of a pipe have no timeout.
@@ -184,17 +185,17 @@ struct ScriptHost {
     _permit: OwnedSemaphorePermit,
 }
 
-impl ScriptHost {
+impl ScriptHostProcess {
     fn start(program: &Path, time_max: Duration, permit: OwnedSemaphorePermit) -> RpcResult<Self> {
         let start_error =
             |error: std::io::Error| RpcError::server(format!("cannot run a tracer: {error}"));
         let (output, host_output) = UnixStream::pair().map_err(start_error)?;
         output.set_read_timeout(Some(CANCEL_CHECK_INTERVAL)).map_err(start_error)?;
         let mut process = Command::new(program)
-            .arg(COMMAND)
+            .arg(SCRIPT_HOST_SUBCOMMAND)
             // The allocator would otherwise reserve a gigabyte of address space at start.
             .env("MIMALLOC_ARENA_RESERVE", "0")
-            .env(SCRIPT_SECONDS_VARIABLE, time_max.as_secs().saturating_add(1).to_string())
+            .env(SCRIPT_CPU_SECONDS_ENV_VAR, time_max.as_secs().saturating_add(1).to_string())
             .stdin(Stdio::piped())
             .stdout(OwnedFd::from(host_output))
             .stderr(Stdio::null())
@@ -211,19 +212,19 @@ impl ScriptHost {
 
     fn trace(
         &mut self,
-        simulation: &Simulation<'_>,
+        simulation: &CallSimulation<'_>,
         tx: &TxEnv,
         tx_context: TransactionContext,
         script: TracerScript<'_>,
         is_expired: &dyn Fn() -> bool,
     ) -> RpcResult<ScriptResult> {
-        self.send(&Job {
+        self.send(&ScriptTraceJob {
             code: script.code.to_owned(),
             settings: script.config.clone(),
             rules: simulation.env.cfg_env.clone(),
             block: simulation.env.block_env.clone(),
             tx: tx.clone(),
-            overridden: simulation.overridden.clone(),
+            overridden: simulation.overridden_accounts.clone(),
             block_hash: tx_context.block_hash,
             tx_hash: tx_context.tx_hash,
             tx_index: tx_context.tx_index,
@@ -231,43 +232,43 @@ impl ScriptHost {
         let state = &simulation.state;
         loop {
             match self.receive(simulation, is_expired)? {
-                Message::Account(address) => {
+                ScriptHostMessage::Account(address) => {
                     let info = state.basic_ref(address).map_err(RpcError::server)?;
-                    let response: AccountAnswer =
+                    let response: AccountResponse =
                         info.map(|info| (info.balance, info.nonce, info.code_hash));
                     self.send(&response)?;
                 }
-                Message::Storage(address, slot) => {
+                ScriptHostMessage::Storage(address, slot) => {
                     self.send(&state.storage_ref(address, slot).map_err(RpcError::server)?)?;
                 }
-                Message::Code(hash) => {
+                ScriptHostMessage::Code(hash) => {
                     let code = state.code_by_hash_ref(hash).map_err(RpcError::server)?;
                     self.send(&code.original_bytes())?;
                 }
-                Message::BlockHash(number) => {
+                ScriptHostMessage::BlockHash(number) => {
                     self.send(&state.block_hash_ref(number).map_err(RpcError::server)?)?;
                 }
-                Message::Result(result) => return Ok(Ok(result)),
-                Message::Failure(error) => return Ok(Err(error)),
+                ScriptHostMessage::Result(result) => return Ok(Ok(result)),
+                ScriptHostMessage::Failure(error) => return Ok(Err(error)),
             }
         }
     }
 
     fn send(&mut self, message: &impl Serialize) -> RpcResult<()> {
-        write_line(&mut self.input, message).map_err(|_| self.exit_error())
+        write_json_line(&mut self.input, message).map_err(|_| self.exit_error())
     }
 
     fn receive(
         &mut self,
-        simulation: &Simulation<'_>,
+        simulation: &CallSimulation<'_>,
         is_expired: &dyn Fn() -> bool,
-    ) -> RpcResult<Message> {
+    ) -> RpcResult<ScriptHostMessage> {
         let mut output = self.output.by_ref().take(RPC_RESPONSE_BYTES_MAX.into());
         let mut line = Vec::new();
         loop {
-            simulation.check_time()?;
+            simulation.check_not_cancelled()?;
             if is_expired() {
-                return Ok(Message::Failure(ScriptError::Timeout));
+                return Ok(ScriptHostMessage::Failure(ScriptError::Timeout));
             }
             match output.read_until(b'\n', &mut line) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -285,13 +286,13 @@ impl ScriptHost {
         let _ = self.process.kill();
         let signal = self.process.wait().ok().and_then(|status| status.signal());
         RpcError::server(match signal {
-            Some(signal) if TIME_SIGNALS.contains(&signal) => EXECUTION_TIMEOUT.to_owned(),
+            Some(signal) if CPU_LIMIT_SIGNALS.contains(&signal) => EXECUTION_TIMEOUT.to_owned(),
             _ => memory_error_text(),
         })
     }
 }
 
-impl Drop for ScriptHost {
+impl Drop for ScriptHostProcess {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.process.kill();
@@ -302,11 +303,11 @@ impl Drop for ScriptHost {
 fn memory_error_text() -> String {
     format!(
         "the tracer needed more than {} MiB, or too deep a stack",
-        SCRIPT_MEMORY_BYTES_MAX >> 20
+        JS_TRACER_MEMORY_BYTES_MAX >> 20
     )
 }
 
-fn write_line(output: &mut impl Write, message: &impl Serialize) -> std::io::Result<()> {
+fn write_json_line(output: &mut impl Write, message: &impl Serialize) -> std::io::Result<()> {
     serde_json::to_writer(&mut *output, message)?;
     output.write_all(b"\n")?;
     output.flush()
@@ -314,7 +315,7 @@ fn write_line(output: &mut impl Write, message: &impl Serialize) -> std::io::Res
 
 /// Reads the next line as a message. Returns `None` at the end of input, or if the line is invalid
 /// or too long for a response.
-fn read_line<T: DeserializeOwned>(input: &mut impl BufRead) -> Option<T> {
+fn read_json_line<T: DeserializeOwned>(input: &mut impl BufRead) -> Option<T> {
     let mut line = Vec::new();
     input.take(RPC_RESPONSE_BYTES_MAX.into()).read_until(b'\n', &mut line).ok()?;
     serde_json::from_slice(&line).ok()

@@ -1,7 +1,7 @@
 //! geth's struct logger, which records every execution step. Steps are serialized immediately, so
 //! that a long trace needs no more memory than its response.
 
-use super::instruction::{error_text, step_cost};
+use super::instruction::{frame_error_text, step_gas_cost};
 use alloy_primitives::{Address, B256, Bytes, U256, hex, map::AddressMap};
 use alloy_rpc_types_trace::geth::{GethDefaultTracingOptions, StructLog};
 use revm::{
@@ -20,27 +20,27 @@ use std::collections::BTreeMap;
 
 /// An inspector that records the steps of one transaction as geth's struct logs.
 #[derive(Debug)]
-pub(super) struct StructLogs {
+pub(super) struct StructLogger {
     options: GethDefaultTracingOptions,
     /// Number of steps that may still be recorded.
-    left: u64,
+    steps_left: u64,
     /// Maximum size of the JSON of the steps, in bytes.
-    room: usize,
+    json_bytes_max: usize,
     /// The JSON of the recorded steps, separated by commas.
-    text: Vec<u8>,
+    json: Vec<u8>,
     /// The transaction's refund counter after the last step. revm counts refunds by frame, and geth
     /// by transaction.
     refund: u64,
     /// The refund counter at the start of each active frame.
     frame_refunds: Vec<u64>,
-    step: Option<Step>,
+    pending_log: Option<PendingStructLog>,
     /// The slots that each contract has read or written.
     storage: AddressMap<BTreeMap<B256, B256>>,
 }
 
 /// The struct log of the instruction that is executing, which is completed when it ends.
 #[derive(Debug)]
-struct Step {
+struct PendingStructLog {
     log: StructLog,
     op: u8,
     /// The top two stack items: the slot of an `SLOAD` or `SSTORE`, and the value to write.
@@ -52,7 +52,7 @@ struct Step {
 /// that hardfork.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Frame {
+struct StructLoggerResult {
     gas: u64,
     failed: bool,
     #[serde(with = "alloy_serde::quantity::opt", skip_serializing_if = "Option::is_none")]
@@ -65,27 +65,28 @@ struct Frame {
     struct_logs: Box<RawValue>,
 }
 
-impl StructLogs {
-    /// Creates a logger for one transaction, whose steps may occupy up to `json_bytes_max` bytes.
+impl StructLogger {
+    /// Creates a logger for one transaction, whose steps may occupy up to `receipts_json_bytes_max`
+    /// bytes.
     pub(super) fn new(options: GethDefaultTracingOptions, json_bytes_max: usize) -> Self {
         let steps_left = options.limit.filter(|limit| *limit > 0).unwrap_or(u64::MAX);
         let json = Vec::new();
         let storage = AddressMap::default();
         Self {
             options,
-            left: steps_left,
-            room: json_bytes_max,
-            text: json,
+            steps_left,
+            json_bytes_max,
+            json,
             refund: 0,
             frame_refunds: Vec::new(),
-            step: None,
+            pending_log: None,
             storage,
         }
     }
 
     /// Returns whether the recorded steps exceed the size limit, which halts execution early.
-    pub(super) fn is_overfull(&self) -> bool {
-        self.text.len() > self.room
+    pub(super) fn exceeds_size_limit(&self) -> bool {
+        self.json.len() > self.json_bytes_max
     }
 
     /// Returns the transaction's trace, and the size of its steps in bytes.
@@ -94,11 +95,11 @@ impl StructLogs {
         result: &ExecutionResult,
         spec: SpecId,
     ) -> serde_json::Result<(Box<RawValue>, usize)> {
-        let length = self.text.len();
-        let steps = [b"[", &self.text[..], b"]"].concat();
+        let length = self.json.len();
+        let steps = [b"[", &self.json[..], b"]"].concat();
         let gas = result.gas();
         let if_amsterdam = |value: u64| (spec >= SpecId::AMSTERDAM).then_some(value);
-        let frame = Frame {
+        let frame = StructLoggerResult {
             gas: result.tx_gas_used(),
             failed: !result.is_success(),
             execution_gas_used: if_amsterdam(gas.block_regular_gas_used()),
@@ -110,7 +111,7 @@ impl StructLogs {
         Ok((serde_json::value::to_raw_value(&frame)?, length))
     }
 
-    fn begin(&self, interpreter: &Interpreter) -> Step {
+    fn start_log(&self, interpreter: &Interpreter) -> PendingStructLog {
         let code = interpreter.bytecode.opcode();
         let op = OpCode::new(code).map_or("Unknown", |op| op.as_str());
         let stack = interpreter.stack.data();
@@ -140,12 +141,16 @@ impl StructLogs {
             ..StructLog::default()
         };
         let state_gas_spent = gas.state_gas_spent();
-        Step { log, op: code, operands: [operand(1), operand(2)], state_gas_spent }
+        PendingStructLog { log, op: code, operands: [operand(1), operand(2)], state_gas_spent }
     }
 
     /// Records the slot that a step has read or written, and returns all recorded slots of its
     /// contract.
-    fn slots(&mut self, step: &Step, interpreter: &Interpreter) -> BTreeMap<B256, B256> {
+    fn record_slot(
+        &mut self,
+        step: &PendingStructLog,
+        interpreter: &Interpreter,
+    ) -> BTreeMap<B256, B256> {
         let [slot, written] = step.operands;
         let read = interpreter.stack.data().last().copied().unwrap_or_default();
         let value = if step.op == SLOAD { read } else { written };
@@ -156,29 +161,29 @@ impl StructLogs {
     }
 }
 
-impl<CTX> Inspector<CTX> for StructLogs {
+impl<CTX> Inspector<CTX> for StructLogger {
     fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
-        self.step = None;
-        if self.is_overfull() {
+        self.pending_log = None;
+        if self.exceeds_size_limit() {
             // All parent frames halt in the same way.
             interpreter.halt(InstructionResult::OutOfGas);
-        } else if self.left > 0 {
-            self.left -= 1;
-            self.step = Some(self.begin(interpreter));
+        } else if self.steps_left > 0 {
+            self.steps_left -= 1;
+            self.pending_log = Some(self.start_log(interpreter));
         }
     }
 
     fn step_end(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
-        let Some(mut step) = self.step.take() else { return };
+        let Some(mut step) = self.pending_log.take() else { return };
         let result = interpreter.bytecode.action().as_ref().and_then(|a| a.instruction_result());
         let failure = result.filter(|result| result.is_halt());
         if self.options.is_storage_enabled()
             && matches!(step.op, SLOAD | SSTORE)
             && failure.is_none()
         {
-            step.log.storage = Some(self.slots(&step, interpreter));
+            step.log.storage = Some(self.record_slot(&step, interpreter));
         }
-        step.log.gas_cost = step_cost(step.log.gas, interpreter);
+        step.log.gas_cost = step_gas_cost(step.log.gas, interpreter);
         let gas = &interpreter.gas;
         // geth logs a step after it has computed the step's cost and refund.
         let at_start = self.frame_refunds.last().copied().unwrap_or_default();
@@ -188,11 +193,11 @@ impl<CTX> Inspector<CTX> for StructLogs {
             let spent = gas.state_gas_spent().saturating_sub(step.state_gas_spent);
             step.log.state_gas_cost = Some(spent).filter(|spent| *spent != 0);
         }
-        step.log.error = failure.map(|result| error_text(result, &step.log.op));
-        if !self.text.is_empty() {
-            self.text.push(b',');
+        step.log.error = failure.map(|result| frame_error_text(result, &step.log.op));
+        if !self.json.is_empty() {
+            self.json.push(b',');
         }
-        serde_json::to_writer(&mut self.text, &step.log).expect("memory takes what is written");
+        serde_json::to_writer(&mut self.json, &step.log).expect("memory takes what is written");
     }
 
     fn call(&mut self, _: &mut CTX, _: &mut CallInputs) -> Option<CallOutcome> {

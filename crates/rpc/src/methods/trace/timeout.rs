@@ -2,7 +2,7 @@
 //! operator's maximum for the request.
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
 };
 use alloy_rpc_types_trace::geth::{GethDebugTracerType, GethDebugTracingOptions};
@@ -16,27 +16,27 @@ pub(super) const EXECUTION_TIMEOUT: &str = "execution timeout";
 
 /// The time limits of one request. Waiting for a worker thread does not count.
 #[derive(Clone, Debug)]
-pub(super) struct Timeouts {
+pub(super) struct TraceTimeouts {
     pub(super) cancel: CancelToken,
-    transaction: Duration,
-    pub(super) request: Duration,
+    per_transaction: Duration,
+    pub(super) per_request: Duration,
 }
 
-impl Timeouts {
+impl TraceTimeouts {
     /// Replaces the time limit of a call with that of a trace request.
     pub(super) fn start(
-        api: &Api,
+        api: &RpcApi,
         options: &GethDebugTracingOptions,
         cancel: &CancelToken,
     ) -> RpcResult<Self> {
         let is_script = matches!(options.tracer, Some(GethDebugTracerType::JsTracer(_)));
-        let transaction = match &options.timeout {
-            Some(text) => parse_duration(text).ok_or_else(|| {
+        let per_transaction = match &options.timeout {
+            Some(text) => parse_go_duration(text).ok_or_else(|| {
                 RpcError::server(format!(
                     "time: invalid duration {text:?}: write a timeout as \"10s\" or \"1m30s\""
                 ))
             })?,
-            None if api.rules.calls.may_run_long && !is_script => {
+            None if api.rules.calls.has_extended_timeout && !is_script => {
                 Duration::from_millis(RPC_READ_TIMEOUT_MS)
             }
             None => Duration::from_millis(RPC_EVM_TIMEOUT_MS),
@@ -46,41 +46,41 @@ impl Timeouts {
         } else {
             RPC_TRACE_TIMEOUT_MS
         };
-        let request = api.trace_timeout.unwrap_or_else(|| Duration::from_millis(default_ms));
-        let timeouts = Self { cancel: cancel.clone(), transaction, request };
-        timeouts.limit_request();
+        let per_request = api.trace_timeout.unwrap_or_else(|| Duration::from_millis(default_ms));
+        let timeouts = Self { cancel: cancel.clone(), per_transaction, per_request };
+        timeouts.set_request_deadline();
         Ok(timeouts)
     }
 
     /// Runs the trace of one transaction. The request fails if the trace exceeds `timeout`.
-    pub(super) fn limit_transaction<T>(&self, trace: impl FnOnce() -> T) -> T {
-        let deadline = self.cancel.deadline_after(self.transaction);
-        if deadline < self.request {
+    pub(super) fn run_with_transaction_timeout<T>(&self, trace: impl FnOnce() -> T) -> T {
+        let deadline = self.cancel.deadline_after(self.per_transaction);
+        if deadline < self.per_request {
             self.cancel.set_deadline(deadline, RpcError::server(EXECUTION_TIMEOUT));
         }
         let traced = trace();
-        self.limit_request();
+        self.set_request_deadline();
         traced
     }
 
     /// Starts the `timeout` of one transaction, and returns a function that reports whether it has
     /// expired.
-    pub(super) fn start_timer(&self) -> impl Fn() -> bool {
-        let deadline = self.cancel.deadline_after(self.transaction);
+    pub(super) fn start_transaction_timer(&self) -> impl Fn() -> bool {
+        let deadline = self.cancel.deadline_after(self.per_transaction);
         move || self.cancel.running_time() >= deadline
     }
 
-    fn limit_request(&self) {
+    fn set_request_deadline(&self) {
         let text = format!(
             "{EXECUTION_TIMEOUT}: this node allows {:?} for a request (--rpc.trace-timeout)",
-            self.request
+            self.per_request
         );
-        self.cancel.set_deadline(self.request, RpcError::server(text));
+        self.cancel.set_deadline(self.per_request, RpcError::server(text));
     }
 }
 
 /// Parses a duration in the syntax of Go's `time.ParseDuration`, except for negative ones.
-fn parse_duration(text: &str) -> Option<Duration> {
+fn parse_go_duration(text: &str) -> Option<Duration> {
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     let mut rest = text.strip_prefix('+').unwrap_or(text);
     let mut seconds = 0.0;
@@ -120,11 +120,11 @@ mod tests {
             (".5h", 1_800_000_000),
             ("2µs1000ns", 3),
         ] {
-            assert_eq!(parse_duration(text), Some(Duration::from_micros(micros)), "{text}");
+            assert_eq!(parse_go_duration(text), Some(Duration::from_micros(micros)), "{text}");
         }
         for text in ["", "5", "s", "-1s", "1 s", "1d", "1s2", "1.2.3s", "99999999999999999999999h"]
         {
-            assert_eq!(parse_duration(text), None, "{text}");
+            assert_eq!(parse_go_duration(text), None, "{text}");
         }
     }
 }

@@ -2,8 +2,8 @@
 //! 7.6.1).
 
 use crate::context::{
-    retry::stamp::{EXTENSION, STAMP},
-    session::resumption::RESUMABLE,
+    retry::stamp::{DEADLINE_EXTENSION_HEADER, STAMP_HEADER},
+    session::resumption::RESUMABLE_HEADER,
 };
 use http::{
     HeaderMap, HeaderName, HeaderValue, Request,
@@ -12,27 +12,28 @@ use http::{
 use soketto::handshake::http::is_upgrade_request;
 
 /// Returns the head of a client's request as a member gets it.
-pub(super) fn head_for_member<B>(request: &Request<B>) -> Request<()> {
+pub(super) fn forwarded_request_head<B>(request: &Request<B>) -> Request<()> {
     let mut head = Request::new(());
     *head.method_mut() = request.method().clone();
     *head.uri_mut() = request.uri().clone();
     let headers = head.headers_mut();
     headers.clone_from(request.headers());
-    remove_hop_by_hop(headers);
-    for name in [CONTENT_LENGTH, EXPECT, STAMP, EXTENSION, RESUMABLE] {
+    remove_hop_by_hop_headers(headers);
+    for name in [CONTENT_LENGTH, EXPECT, STAMP_HEADER, DEADLINE_EXTENSION_HEADER, RESUMABLE_HEADER]
+    {
         headers.remove(name);
     }
     if is_upgrade_request(request) {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-        headers.insert(RESUMABLE, HeaderValue::from_static("1"));
+        headers.insert(RESUMABLE_HEADER, HeaderValue::from_static("1"));
     }
     head
 }
 
 /// Removes `Connection`, the headers that it names, and those that are always specific to a
 /// connection.
-pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
+pub(super) fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
     let values = headers.get_all(CONNECTION).iter();
     let options = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     let named: Vec<_> =
@@ -64,7 +65,7 @@ mod tests {
                 request = request.header(name, "1");
             }
             request = request.header(CONNECTION, "x-hop").header(UPGRADE, "websocket");
-            let head = head_for_member(&request.body(()).unwrap());
+            let head = forwarded_request_head(&request.body(()).unwrap());
             let mut names: Vec<_> = head.headers().keys().map(HeaderName::as_str).collect();
             names.sort_unstable();
             assert_eq!(names.join(" "), expected, "{connection}");

@@ -1,19 +1,19 @@
 //! Chooses the member that the forwarder sends requests to, from the results of probes. It reads no
 //! clock: callers pass the time.
 
-use super::identity::{ClusterIdentity, Membership};
+use super::identity::{ClusterIdentity, MembershipReport};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long the current member may be unready before another takes its place. Every member is
 /// unready during an election.
-const UNREADY_GRACE: Duration = Duration::from_millis(700);
+const UNREADY_GRACE_PERIOD: Duration = Duration::from_millis(700);
 /// How long a running majority may have no ready member before reads stop waiting for a leader.
-const ELECTION_WAIT: Duration = Duration::from_secs(5);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member's health according to its last probe, ordered from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Health {
+pub(super) enum ProbedHealth {
     /// The member is dead or hangs, or another process has its address.
     Down,
     Stopping,
@@ -26,34 +26,34 @@ pub(super) enum Health {
 /// The members' health, and the member that receives requests. Members are identified by their
 /// index.
 #[derive(Debug)]
-pub(super) struct Routing {
-    pub(super) current: usize,
+pub(super) struct ForwarderRouting {
+    pub(super) current_member: usize,
     /// Increases whenever the current member may lack a write that a client has seen acknowledged.
     pub(super) epoch: u64,
     /// Whether the cluster has no leader and is not about to elect one, so that a read barrier
     /// cannot succeed.
     pub(super) is_leaderless: bool,
-    pub(super) health: Vec<Health>,
+    pub(super) health: Vec<ProbedHealth>,
     pub(super) identity: ClusterIdentity,
     /// The health that the process at each address reports, whether or not it is a member.
-    reported: Vec<Option<Health>>,
+    reported_health: Vec<Option<ProbedHealth>>,
     /// When each member was last ready; `None` if it has been down since.
-    ready_at: Vec<Option<Instant>>,
+    last_ready_at: Vec<Option<Instant>>,
     /// The time since which a majority has been running without a ready member.
     electing_since: Option<Instant>,
 }
 
-impl Routing {
+impl ForwarderRouting {
     /// Starts with the first of `count` members.
     pub(super) fn new(count: usize, now: Instant) -> Self {
         Self {
-            current: 0,
+            current_member: 0,
             epoch: 0,
             is_leaderless: false,
-            health: vec![Health::Unready { block: 0 }; count],
+            health: vec![ProbedHealth::Unready { block: 0 }; count],
             identity: ClusterIdentity::new(count),
-            reported: vec![None; count],
-            ready_at: vec![Some(now); count],
+            reported_health: vec![None; count],
+            last_ready_at: vec![Some(now); count],
             electing_since: None,
         }
     }
@@ -62,22 +62,22 @@ impl Routing {
     pub(super) fn record_probe(
         &mut self,
         member: usize,
-        health: Health,
-        membership: Option<Membership>,
+        health: ProbedHealth,
+        membership: Option<MembershipReport>,
         now: Instant,
     ) -> bool {
         let generation = self.identity.generation;
-        self.reported[member] = Some(health);
-        self.identity.record(member, membership, health == Health::Ready);
+        self.reported_health[member] = Some(health);
+        self.identity.record(member, membership, health == ProbedHealth::Ready);
         let mut changed = self.identity.generation != generation;
         // The choice of a cluster also decides on the processes that were probed earlier.
         for index in 0..self.health.len() {
             if let (Some(reported), Some(is_member)) =
-                (self.reported[index], self.identity.recognizes(index))
+                (self.reported_health[index], self.identity.is_member(index))
             {
-                let health = if is_member { reported } else { Health::Down };
+                let health = if is_member { reported } else { ProbedHealth::Down };
                 if index == member || health != self.health[index] {
-                    changed |= self.record(index, health, now);
+                    changed |= self.record_health(index, health, now);
                 }
             }
         }
@@ -85,55 +85,56 @@ impl Routing {
     }
 
     /// Returns whether a process that is not a member claims to be ready at a member's address.
-    pub(super) fn is_foreign(&self, member: usize) -> bool {
-        self.reported[member] == Some(Health::Ready) && self.health[member] == Health::Down
+    pub(super) fn is_foreign_process(&self, member: usize) -> bool {
+        self.reported_health[member] == Some(ProbedHealth::Ready)
+            && self.health[member] == ProbedHealth::Down
     }
 
-    fn record(&mut self, member: usize, health: Health, now: Instant) -> bool {
+    fn record_health(&mut self, member: usize, health: ProbedHealth, now: Instant) -> bool {
         let before = (self.epoch, self.is_leaderless, self.health[member]);
         self.health[member] = health;
         match health {
-            Health::Ready => self.ready_at[member] = Some(now),
-            Health::Down | Health::Stopping => self.ready_at[member] = None,
-            Health::Unready { .. } => {}
+            ProbedHealth::Ready => self.last_ready_at[member] = Some(now),
+            ProbedHealth::Down | ProbedHealth::Stopping => self.last_ready_at[member] = None,
+            ProbedHealth::Unready { .. } => {}
         }
-        let chosen = self.choose(now);
-        self.epoch += u64::from(chosen != self.current);
-        self.current = chosen;
+        let chosen = self.choose_member(now);
+        self.epoch += u64::from(chosen != self.current_member);
+        self.current_member = chosen;
 
-        let running = self.health.iter().filter(|health| **health > Health::Stopping).count();
-        let has_ready = self.health.contains(&Health::Ready);
+        let running = self.health.iter().filter(|health| **health > ProbedHealth::Stopping).count();
+        let has_ready = self.health.contains(&ProbedHealth::Ready);
         let is_electing = !has_ready && running > self.health.len() / 2;
         self.electing_since = is_electing.then(|| self.electing_since.unwrap_or(now));
         self.is_leaderless =
-            !has_ready && self.electing_since.is_none_or(|since| now - since >= ELECTION_WAIT);
+            !has_ready && self.electing_since.is_none_or(|since| now - since >= LEADERLESS_TIMEOUT);
         before != (self.epoch, self.is_leaderless, health)
     }
 
-    fn choose(&self, now: Instant) -> usize {
+    fn choose_member(&self, now: Instant) -> usize {
         let was_ready = |member: usize| {
-            self.health[member] == Health::Ready
-                || self.ready_at[member].is_some_and(|at| now - at < UNREADY_GRACE)
+            self.health[member] == ProbedHealth::Ready
+                || self.last_ready_at[member].is_some_and(|at| now - at < UNREADY_GRACE_PERIOD)
         };
         let members = (0..self.health.len()).rev();
         let best = members.max_by_key(|member| (was_ready(*member), self.health[*member]));
-        let best = best.unwrap_or(self.current);
-        match (self.health[self.current], self.health[best]) {
-            (_, Health::Ready) if !was_ready(self.current) => best,
-            (Health::Down | Health::Stopping, Health::Unready { .. }) => best,
-            _ => self.current,
+        let best = best.unwrap_or(self.current_member);
+        match (self.health[self.current_member], self.health[best]) {
+            (_, ProbedHealth::Ready) if !was_ready(self.current_member) => best,
+            (ProbedHealth::Down | ProbedHealth::Stopping, ProbedHealth::Unready { .. }) => best,
+            _ => self.current_member,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Health::*, *};
+    use super::{ProbedHealth::*, *};
 
     #[test]
     fn rpc_proxy_switches_to_another_member_only_on_failure() {
         let start = Instant::now();
-        let mut routing = Routing::new(3, start);
+        let mut routing = ForwarderRouting::new(3, start);
         let [behind, ahead] = [5, 6].map(|block| Unready { block });
         for (claim, ms, health, current, is_leaderless) in [
             ("the start", 0, [Ready, Ready, Ready], 0, false),
@@ -147,10 +148,10 @@ mod tests {
             ("a stop", 20_100, [Stopping, Ready, Ready], 1, false),
         ] {
             for (member, health) in health.into_iter().enumerate() {
-                routing.record(member, health, start + Duration::from_millis(ms));
+                routing.record_health(member, health, start + Duration::from_millis(ms));
             }
             assert_eq!(
-                (routing.current, routing.is_leaderless),
+                (routing.current_member, routing.is_leaderless),
                 (current, is_leaderless),
                 "{claim}"
             );

@@ -1,25 +1,27 @@
 //! The forwarder's record of a client's subscriptions, from which another member continues them.
 
-use crate::context::session::resumption::{NewSubscription, SubscriptionChanges, ToMember};
+use crate::context::session::resumption::{
+    ForwarderControlLine, ResumableSubscription, SubscriptionChanges,
+};
 use alloy_primitives::U128;
-use blockraft_api::HeadCursor;
+use blockraft_api::HeadHistoryCursor;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
 /// The subscriptions of one WebSocket, by id.
 #[derive(Debug, Default)]
-pub(super) struct Subscriptions {
-    by_id: BTreeMap<U128, Subscription>,
+pub(super) struct SubscriptionTracker {
+    by_id: BTreeMap<U128, TrackedSubscription>,
     /// The total size of the subscriptions' parameters, in bytes.
     pub(super) params_bytes: usize,
 }
 
 #[derive(Debug)]
-struct Subscription {
+struct TrackedSubscription {
     params: Bytes,
     /// The last checkpoint; `None` if missed events cannot be recovered, as for pending
     /// transactions.
-    cursor: Option<HeadCursor>,
+    cursor: Option<HeadHistoryCursor>,
     /// The notifications after `cursor` that the client has received.
     delivered_count: u64,
     /// The notifications after `cursor` that the current member has sent. Every member sends the
@@ -27,17 +29,19 @@ struct Subscription {
     received_count: u64,
 }
 
-impl Subscriptions {
+impl SubscriptionTracker {
     pub(super) fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
     pub(super) fn apply(&mut self, changes: SubscriptionChanges) {
-        for NewSubscription { id, params, cursor } in changes.added {
+        for ResumableSubscription { id, params, cursor } in changes.added {
             self.params_bytes += params.len();
             let params = params.into();
-            self.by_id
-                .insert(id, Subscription { params, cursor, delivered_count: 0, received_count: 0 });
+            self.by_id.insert(
+                id,
+                TrackedSubscription { params, cursor, delivered_count: 0, received_count: 0 },
+            );
         }
         for id in changes.removed {
             self.params_bytes -= self.by_id.remove(&id).map_or(0, |it| it.params.len());
@@ -53,7 +57,7 @@ impl Subscriptions {
         is_new || subscription.cursor.is_none()
     }
 
-    pub(super) fn on_checkpoint(&mut self, id: U128, cursor: HeadCursor) {
+    pub(super) fn on_checkpoint(&mut self, id: U128, cursor: HeadHistoryCursor) {
         if let Some(subscription) = self.by_id.get_mut(&id) {
             subscription.cursor = Some(cursor);
             subscription.delivered_count -= std::mem::take(&mut subscription.received_count);
@@ -61,10 +65,15 @@ impl Subscriptions {
     }
 
     /// Returns the messages that continue all subscriptions on a new connection.
-    pub(super) fn resume(&mut self) -> impl Iterator<Item = (ToMember, Bytes)> {
+    pub(super) fn resume_messages(
+        &mut self,
+    ) -> impl Iterator<Item = (ForwarderControlLine, Bytes)> {
         self.by_id.iter_mut().map(|(id, subscription)| {
             subscription.received_count = 0;
-            (ToMember::Resume { id: *id, cursor: subscription.cursor }, subscription.params.clone())
+            (
+                ForwarderControlLine::Resume { id: *id, cursor: subscription.cursor },
+                subscription.params.clone(),
+            )
         })
     }
 }
@@ -74,13 +83,16 @@ mod tests {
     use super::*;
     use alloy_eips::BlockNumHash;
 
-    fn cursor(number: u64) -> HeadCursor {
-        HeadCursor { position: None, head: BlockNumHash { number, ..BlockNumHash::default() } }
+    fn cursor(number: u64) -> HeadHistoryCursor {
+        HeadHistoryCursor {
+            position: None,
+            head: BlockNumHash { number, ..BlockNumHash::default() },
+        }
     }
 
     /// Returns a member's messages after a block: a notification's number, or `Err` with the block
     /// of a checkpoint.
-    fn stream(after: u64) -> Vec<Result<u64, u64>> {
+    fn member_messages_after(after: u64) -> Vec<Result<u64, u64>> {
         let blocks = [0..2, 2..2, 2..5, 5..6].into_iter().zip(1..).skip(after as usize);
         blocks.flat_map(|(logs, block)| logs.map(Ok).chain([Err(block)])).collect()
     }
@@ -88,18 +100,21 @@ mod tests {
     #[test]
     fn client_gets_each_notification_once_wherever_two_members_fail() {
         let id = U128::ONE;
-        let length = stream(0).len();
+        let length = member_messages_after(0).len();
         for (first, second) in (0..=length).flat_map(|a| (0..=length).map(move |b| (a, b))) {
-            let mut subscriptions = Subscriptions::default();
-            let added = vec![NewSubscription { id, params: "[]".into(), cursor: Some(cursor(0)) }];
+            let mut subscriptions = SubscriptionTracker::default();
+            let added =
+                vec![ResumableSubscription { id, params: "[]".into(), cursor: Some(cursor(0)) }];
             subscriptions.apply(SubscriptionChanges { added, removed: Vec::new() });
             let mut delivered = Vec::new();
             for sent_count in [first, second, length] {
-                let resumed: Vec<_> = subscriptions.resume().collect();
-                let [(ToMember::Resume { cursor: Some(start), .. }, _)] = resumed[..] else {
+                let resumed: Vec<_> = subscriptions.resume_messages().collect();
+                let [(ForwarderControlLine::Resume { cursor: Some(start), .. }, _)] = resumed[..]
+                else {
                     panic!("{resumed:?}");
                 };
-                for message in stream(start.head.number).into_iter().take(sent_count) {
+                for message in member_messages_after(start.head.number).into_iter().take(sent_count)
+                {
                     match message {
                         Ok(log) => {
                             delivered.extend(subscriptions.on_notification(id).then_some(log))

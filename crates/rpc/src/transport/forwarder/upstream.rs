@@ -1,8 +1,10 @@
 //! A [resumable](crate::context::session::resumption) WebSocket to a member: the forwarder's side
 //! of its handshake and its frames.
 
-use super::members::Members;
-use crate::context::session::resumption::{RESUMABLE, ToMember, encode};
+use super::members::ForwarderMembers;
+use crate::context::session::resumption::{
+    ForwarderControlLine, RESUMABLE_HEADER, prepend_control_line,
+};
 use bytes::Bytes;
 use http::{Request, StatusCode};
 use http_body_util::Full;
@@ -15,7 +17,7 @@ use tokio::{
 };
 
 /// The forwarder's open WebSocket to a member, on behalf of one client.
-pub(super) struct Upstream {
+pub(super) struct MemberWebSocket {
     pub(super) member: usize,
     /// The generation of the member's cluster.
     pub(super) generation: Option<u64>,
@@ -23,7 +25,7 @@ pub(super) struct Upstream {
 }
 
 /// Why a member has not accepted a WebSocket handshake.
-pub(super) enum HandshakeError {
+pub(super) enum MemberHandshakeError {
     /// The member is down or busy, so another attempt may succeed.
     Unavailable,
     /// The member's access rules refuse the client.
@@ -33,48 +35,51 @@ pub(super) enum HandshakeError {
 }
 
 /// A WebSocket frame that the forwarder sends to a member.
-pub(super) enum UpstreamFrame {
-    Message(ToMember, Bytes),
+pub(super) enum MemberBoundFrame {
+    Message(ForwarderControlLine, Bytes),
     Pong(Vec<u8>),
 }
 
-impl Upstream {
+impl MemberWebSocket {
     /// Repeats a client's handshake at a member.
     pub(super) async fn open(
-        members: &Members,
+        members: &ForwarderMembers,
         member: usize,
         handshake: &Request<()>,
-    ) -> Result<Self, HandshakeError> {
-        let mut connection = members.link(member).await.ok_or(HandshakeError::Unavailable)?;
+    ) -> Result<Self, MemberHandshakeError> {
+        let mut connection =
+            members.acquire_connection(member).await.ok_or(MemberHandshakeError::Unavailable)?;
         let response =
             connection.send(handshake.clone().map(|()| Full::default()), pending()).await;
-        let response = response.ok_or(HandshakeError::Unavailable)?;
+        let response = response.ok_or(MemberHandshakeError::Unavailable)?;
         match response.status() {
-            StatusCode::SWITCHING_PROTOCOLS if response.headers().contains_key(RESUMABLE) => {
+            StatusCode::SWITCHING_PROTOCOLS
+                if response.headers().contains_key(RESUMABLE_HEADER) =>
+            {
                 let socket = hyper::upgrade::on(response).await;
-                let socket = socket.map_err(|_| HandshakeError::Unavailable)?;
+                let socket = socket.map_err(|_| MemberHandshakeError::Unavailable)?;
                 Ok(Self { member, generation: connection.generation, socket })
             }
-            StatusCode::SWITCHING_PROTOCOLS => Err(HandshakeError::NotResumable),
-            status if status.is_client_error() => Err(HandshakeError::Refused(status)),
-            _ => Err(HandshakeError::Unavailable),
+            StatusCode::SWITCHING_PROTOCOLS => Err(MemberHandshakeError::NotResumable),
+            status if status.is_client_error() => Err(MemberHandshakeError::Refused(status)),
+            _ => Err(MemberHandshakeError::Unavailable),
         }
     }
 }
 
 /// Writes queued frames to a member.
-pub(super) async fn write(
+pub(super) async fn write_frames_to_member(
     mut writer: impl AsyncWrite + Send + Unpin,
-    mut queued: mpsc::UnboundedReceiver<UpstreamFrame>,
+    mut queued: mpsc::UnboundedReceiver<MemberBoundFrame>,
 ) -> io::Result<()> {
     let mut codec = Codec::new();
     while let Some(frame) = queued.recv().await {
         // Messages are binary, because a client's may be.
         let (opcode, line, body) = match frame {
-            UpstreamFrame::Message(line, body) => {
-                (OpCode::Binary, encode(&line, String::new()), body)
+            MemberBoundFrame::Message(line, body) => {
+                (OpCode::Binary, prepend_control_line(&line, String::new()), body)
             }
-            UpstreamFrame::Pong(payload) => (OpCode::Pong, String::new(), payload.into()),
+            MemberBoundFrame::Pong(payload) => (OpCode::Pong, String::new(), payload.into()),
         };
         // The mask is zero, which spares a copy. Masking protects caching proxies, and this
         // connection passes none.

@@ -8,7 +8,7 @@ const SENDER_COUNT: u64 = 96;
 const GROUP_COUNT: u64 = 12;
 
 /// The random choices for one call.
-struct Draw {
+struct RandomCallInputs {
     height: u64,
     from: u64,
     /// The sender's group, which changes with every block.
@@ -19,61 +19,63 @@ struct Draw {
 }
 
 /// Generates a call with the slots that it reads and writes.
-type Workload = fn(Draw) -> (Transaction, Vec<u64>);
+type CallGenerator = fn(RandomCallInputs) -> (Transaction, Vec<u64>);
 
 fn address(id: u64) -> B256 {
     holder(id).into_word()
 }
 
-const TOKEN: Workload = |d| (call(d.from, &[address(d.peer), number(1)]), vec![d.from, d.peer]);
-const VOTING: Workload = |d| {
+const TOKEN: CallGenerator =
+    |d| (call(d.from, &[address(d.peer), number(1)]), vec![d.from, d.peer]);
+const VOTING: CallGenerator = |d| {
     let selector = u8::from(d.random.is_multiple_of(12));
     (call_of(selector, d.from, &[address(d.peer)]), vec![d.from, d.peer])
 };
-const ROUTER: Workload = |d| {
+const ROUTER: CallGenerator = |d| {
     let words = [number(d.random), address(500), address(501 + d.group), address(d.from)];
     (call(d.from, &words), vec![d.from, 1_000 + d.group])
 };
-const MARKETS: Workload = |d| (call(d.from, &[number(d.group), number(d.random)]), vec![d.group]);
+const MARKETS: CallGenerator =
+    |d| (call(d.from, &[number(d.group), number(d.random)]), vec![d.group]);
 /// Ids and amounts both recur within a block and change with the next, but only the ids imply
 /// conflicts.
-const AUCTIONS: Workload = |d| {
+const AUCTIONS: CallGenerator = |d| {
     let id = 100 * d.height + d.group;
     let amount = 100 * d.height + 50 + d.random % 4;
     (call(d.from, &[number(id), number(amount)]), vec![id])
 };
-const TEAMS: Workload = |d| (call(d.from, &[]), vec![d.from % GROUP_COUNT]);
-const LONG_WRITE_SETS: Workload = |d| {
+const TEAMS: CallGenerator = |d| (call(d.from, &[]), vec![d.from % GROUP_COUNT]);
+const LONG_WRITE_SETS: CallGenerator = |d| {
     let fresh = (1..30).map(|offset| d.random ^ offset);
     (call(d.from, &[number(d.group)]), fresh.chain([d.group]).collect())
 };
-const SOME_WITHOUT_EFFECT: Workload = |d| match d.random % 8 {
+const SOME_WITHOUT_EFFECT: CallGenerator = |d| match d.random % 8 {
     0 => (call(d.from, &[address(d.peer), number(0)]), Vec::new()),
     _ => TOKEN(d),
 };
-const SPARSE: Workload =
-    |d| TOKEN(Draw { from: d.random % 480, peer: (d.random >> 32) % 480, ..d });
+const SPARSE: CallGenerator =
+    |d| TOKEN(RandomCallInputs { from: d.random % 480, peer: (d.random >> 32) % 480, ..d });
 /// One sender calls for the accounts that it names.
-const RELAYER: Workload = |d| (call(0, &[address(d.random)]), vec![d.random]);
+const RELAYER: CallGenerator = |d| (call(0, &[address(d.random)]), vec![d.random]);
 /// Many traders use a few pools of skewed popularity, and some of them use two.
-const TRADERS: Workload = |d| {
+const TRADERS: CallGenerator = |d| {
     let pool = [0, 0, 0, 0, 0, 0, 1, 1, 1, 2, 2, 3, 4, 5, 6, 7][(d.random % 16) as usize];
     let trader = 1_000 + (d.random >> 8) % 3_000;
     (call(trader, &[address(500), address(501 + pool), address(trader)]), vec![pool])
 };
 /// Seven of eight calls change one counter.
-const MOSTLY_ONE_CHAIN: Workload = |d| match d.random % 8 {
+const MOSTLY_ONE_CHAIN: CallGenerator = |d| match d.random % 8 {
     0 => (call_of(1, 1_000 + (d.random >> 8), &[address(d.random)]), vec![d.random]),
     _ => COUNTER(d),
 };
-const COUNTER: Workload = |d| (call(d.from, &[]), vec![0]);
-const OPAQUE: Workload = |d| (call(d.from, &[number(d.random)]), vec![d.group]);
+const COUNTER: CallGenerator = |d| (call(d.from, &[]), vec![0]);
+const OPAQUE: CallGenerator = |d| (call(d.from, &[number(d.random)]), vec![d.group]);
 
 fn random(seed: [u64; 3]) -> u64 {
     U256::from_be_bytes(keccak256(seed.map(u64::to_be_bytes).as_flattened()).0).as_limbs()[0]
 }
 
-fn generate(workload: Workload, height: u64) -> (Vec<Transaction>, Vec<Vec<u64>>) {
+fn generate(workload: CallGenerator, height: u64) -> (Vec<Transaction>, Vec<Vec<u64>>) {
     let mut senders = Vec::from_iter(0..SENDER_COUNT);
     senders.sort_by_cached_key(|sender| random([height, *sender, 0]));
     let draw = |index| {
@@ -81,7 +83,13 @@ fn generate(workload: Workload, height: u64) -> (Vec<Transaction>, Vec<Vec<u64>>
         let seat = seat % SENDER_COUNT;
         let step = 1 + step % (SENDER_COUNT / GROUP_COUNT - 1);
         let peer = senders[((seat + step * GROUP_COUNT) % SENDER_COUNT) as usize];
-        Draw { height, from: senders[seat as usize], group: seat % GROUP_COUNT, peer, random }
+        RandomCallInputs {
+            height,
+            from: senders[seat as usize],
+            group: seat % GROUP_COUNT,
+            peer,
+            random,
+        }
     };
     (0..CALL_COUNT as u64).map(draw).map(workload).unzip()
 }
@@ -104,16 +112,21 @@ fn validate(slots: &[Vec<u64>], share_of: &[Option<usize>]) -> Vec<bool> {
 }
 
 /// Checks the invariants of a plan, and returns the share of each transaction.
-fn check(plan: &Plan, block: &[Transaction], map: &PartitionMap) -> Vec<Option<usize>> {
+fn check_plan(
+    plan: &DistributionPlan,
+    block: &[Transaction],
+    map: &PartitionMap,
+) -> Vec<Option<usize>> {
     let mut share_of = vec![None; block.len()];
-    for (number, Share { node, indices, .. }) in plan.shares.iter().enumerate() {
+    for (number, ExecutionShare { node, indices, .. }) in plan.shares.iter().enumerate() {
         assert!(indices.is_sorted() && !indices.is_empty());
         let transactions = indices.iter().map(|index| &block[*index]);
-        let accounts = transactions.flat_map(|tx| hints::named_accounts(tx).chain([tx.signer()]));
-        let partitions = Vec::from_iter(accounts.map(PartitionId::of));
+        let accounts =
+            transactions.flat_map(|tx| hints::referenced_accounts(tx).chain([tx.signer()]));
+        let partitions = Vec::from_iter(accounts.map(PartitionId::of_address));
         for index in indices {
             assert_eq!(share_of[*index].replace(number), None);
-            let anchor = plan.groups[*index].unwrap().anchor;
+            let anchor = plan.groups[*index].unwrap().anchor_partition;
             assert!(anchor.is_none_or(|it| map.owner(it) == *node && partitions.contains(&it)));
         }
     }
@@ -122,45 +135,49 @@ fn check(plan: &Plan, block: &[Transaction], map: &PartitionMap) -> Vec<Option<u
 }
 
 /// A chain of blocks with one planner.
-struct Chain {
-    planner: Planner,
-    workers: Vec<Worker>,
-    distribution: Distribution,
+struct PlannedChain {
+    planner: ExecutionPlanner,
+    workers: Vec<AvailableWorker>,
+    distribution: DistributionPolicy,
     threads: usize,
     height: u64,
 }
 
-impl Chain {
-    fn new(members: u64, distribution: Distribution, threads: usize) -> Self {
+impl PlannedChain {
+    fn new(members: u64, distribution: DistributionPolicy, threads: usize) -> Self {
         let workers = workers(members, 500_000);
-        Self { planner: Planner::default(), workers, distribution, threads, height: 0 }
+        Self { planner: ExecutionPlanner::default(), workers, distribution, threads, height: 0 }
     }
 
     /// Runs blocks. Returns the stale calls, and those of the busiest member or thread plus the
     /// stale ones, both in percent.
-    fn run(&mut self, workload: Workload, blocks: usize) -> (usize, usize) {
+    fn run(&mut self, workload: CallGenerator, blocks: usize) -> (usize, usize) {
         let counts = (0..blocks).map(|_| self.run_block(workload));
         let (stale, busiest) = counts.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));
         let percent = |count: usize| (100 * count).div_ceil(blocks * CALL_COUNT);
         (percent(stale), percent(busiest + stale))
     }
 
-    fn run_block(&mut self, workload: Workload) -> (usize, usize) {
+    fn run_block(&mut self, workload: CallGenerator) -> (usize, usize) {
         self.height += 1;
         let (block, slots) = generate(workload, self.height);
-        let is_by_partition = self.distribution == Distribution::Always;
-        let mode = if is_by_partition { PlanMode::Binding } else { PlanMode::IfFaster };
+        let is_by_partition = self.distribution == DistributionPolicy::Always;
+        let mode =
+            if is_by_partition { PlacementMode::ByPartition } else { PlacementMode::IfFaster };
         let planned = plan(&self.planner, &block, &self.workers, mode, self.threads);
         assert_eq!(planned, plan(&self.planner, &block, &self.workers, mode, self.threads));
         let gas_used = (0..CALL_COUNT).map(|index| (index, HEAVY_GAS)).collect();
-        let mut feedback = BlockFeedback { gas_used, ..BlockFeedback::default() };
+        let mut feedback = ExecutionFeedback { gas_used, ..ExecutionFeedback::default() };
         for (index, (tx, slots)) in block.iter().zip(&slots).enumerate() {
             feedback.writes.push((index, tx.signer(), None));
             feedback.writes.extend(slots.iter().map(|it| (index, CONTRACT, Some(U256::from(*it)))));
         }
         let (is_kept, busiest) = if let Ok(plan) = planned {
-            assert!(!is_by_partition || plan.groups.iter().flatten().all(|it| it.anchor.is_some()));
-            let is_kept = validate(&slots, &check(&plan, &block, &map_of(&self.workers)));
+            assert!(
+                !is_by_partition
+                    || plan.groups.iter().flatten().all(|it| it.anchor_partition.is_some())
+            );
+            let is_kept = validate(&slots, &check_plan(&plan, &block, &map_of(&self.workers)));
             feedback.outcomes = is_kept.iter().copied().enumerate().collect();
             (is_kept, self.workers.iter().map(|worker| count_on(&plan, worker.node)).max())
         } else {
@@ -168,11 +185,12 @@ impl Chain {
             if !local.record_writes {
                 feedback.writes.clear();
             }
-            local.threads.resize(CALL_COUNT, Some(0));
-            let count = |thread| local.threads.iter().filter(|it| **it == Some(thread)).count();
-            (validate(&slots, &local.threads), (0..self.threads).map(count).max())
+            local.thread_by_tx.resize(CALL_COUNT, Some(0));
+            let count =
+                |thread| local.thread_by_tx.iter().filter(|it| **it == Some(thread)).count();
+            (validate(&slots, &local.thread_by_tx), (0..self.threads).map(count).max())
         };
-        self.planner.learn(&block, &feedback);
+        self.planner.learn_from_block(&block, &feedback);
         (is_kept.iter().filter(|is_kept| !**is_kept).count(), busiest.unwrap())
     }
 }
@@ -182,14 +200,14 @@ fn independent_sets_of_conflicting_transactions_are_distributed_without_reexecut
     let workloads =
         [TOKEN, VOTING, ROUTER, MARKETS, AUCTIONS, TEAMS, LONG_WRITE_SETS, SOME_WITHOUT_EFFECT];
     let rows = [
-        (3, Distribution::Always, 2, 42),
-        (7, Distribution::Always, 1, 25),
-        (3, Distribution::Auto, 1, 42),
-        (1, Distribution::Off, 2, 55),
+        (3, DistributionPolicy::Always, 2, 42),
+        (7, DistributionPolicy::Always, 1, 25),
+        (3, DistributionPolicy::Auto, 1, 42),
+        (1, DistributionPolicy::Off, 2, 55),
     ];
     for (number, workload) in workloads.into_iter().enumerate() {
         for row @ (members, distribution, threads, path_max) in rows {
-            let mut chain = Chain::new(members, distribution, threads);
+            let mut chain = PlannedChain::new(members, distribution, threads);
             chain.run(workload, 3);
             let (stale, path) = chain.run(workload, 6);
             assert!(stale <= 1 && path <= path_max, "{number}, {row:?}: {stale} %, {path} %");
@@ -200,23 +218,23 @@ fn independent_sets_of_conflicting_transactions_are_distributed_without_reexecut
 #[test]
 fn scheduler_groups_calls_by_address_arguments_until_it_has_observed_their_conflicts() {
     for workload in [TOKEN, VOTING, ROUTER] {
-        let (stale, path) = Chain::new(3, Distribution::Always, 1).run(workload, 1);
+        let (stale, path) = PlannedChain::new(3, DistributionPolicy::Always, 1).run(workload, 1);
         assert!(stale == 0 && path <= 42, "{stale} %, {path} %");
     }
 }
 
 #[test]
 fn dependent_transactions_are_split_across_workers_only_if_their_conflicts_are_sparse() {
-    let (_, path) = Chain::new(3, Distribution::Always, 1).run(SPARSE, 4);
+    let (_, path) = PlannedChain::new(3, DistributionPolicy::Always, 1).run(SPARSE, 4);
     assert!(path <= 70, "{path} %");
-    let mut chain = Chain::new(3, Distribution::Always, 1);
+    let mut chain = PlannedChain::new(3, DistributionPolicy::Always, 1);
     chain.run(COUNTER, 1);
     assert_eq!(chain.run(COUNTER, 4), (0, 100));
 }
 
 #[test]
 fn scheduler_learns_from_locally_executed_blocks_that_calls_no_longer_conflict() {
-    let mut chain = Chain::new(3, Distribution::Auto, 1);
+    let mut chain = PlannedChain::new(3, DistributionPolicy::Auto, 1);
     chain.run(COUNTER, 2);
     assert_eq!(chain.run(COUNTER, 2), (0, 100));
     chain.run(MARKETS, 2);
@@ -225,7 +243,7 @@ fn scheduler_learns_from_locally_executed_blocks_that_calls_no_longer_conflict()
 
 #[test]
 fn scheduler_suspends_remote_execution_while_its_conflict_predictions_fail() {
-    let mut chain = Chain::new(3, Distribution::Auto, 1);
+    let mut chain = PlannedChain::new(3, DistributionPolicy::Auto, 1);
     let (_, path) = chain.run(OPAQUE, 64);
     assert!(path <= 105, "{path} %");
     chain.run(MARKETS, 24);
@@ -235,8 +253,8 @@ fn scheduler_suspends_remote_execution_while_its_conflict_predictions_fail() {
 #[test]
 fn shared_senders_do_not_join_unrelated_work() {
     for (number, workload) in [RELAYER, TRADERS].into_iter().enumerate() {
-        for distribution in [Distribution::Always, Distribution::Auto] {
-            let mut chain = Chain::new(3, distribution, 1);
+        for distribution in [DistributionPolicy::Always, DistributionPolicy::Auto] {
+            let mut chain = PlannedChain::new(3, distribution, 1);
             chain.run(workload, 3);
             let (stale, path) = chain.run(workload, 4);
             assert!(stale == 0 && path <= 45, "{number}, {distribution:?}: {stale} %, {path} %");
@@ -246,7 +264,7 @@ fn shared_senders_do_not_join_unrelated_work() {
 
 #[test]
 fn block_that_is_mostly_one_chain_stays_on_the_leader() {
-    let mut chain = Chain::new(3, Distribution::Auto, 1);
+    let mut chain = PlannedChain::new(3, DistributionPolicy::Auto, 1);
     chain.run(MOSTLY_ONE_CHAIN, 2);
     assert_eq!(chain.run(MOSTLY_ONE_CHAIN, 4), (0, 100));
 }
@@ -254,9 +272,9 @@ fn block_that_is_mostly_one_chain_stays_on_the_leader() {
 #[test]
 fn known_chain_of_conflicts_runs_on_one_thread() {
     for (workload, is_serial) in [(COUNTER, true), (MARKETS, false)] {
-        let mut chain = Chain::new(1, Distribution::Off, 2);
+        let mut chain = PlannedChain::new(1, DistributionPolicy::Off, 2);
         chain.run(workload, 2);
-        let plan = chain.planner.plan_local(&generate(workload, 3).0, Distribution::Off, 2);
-        assert_eq!((plan.is_serial, plan.threads.is_empty()), (is_serial, is_serial));
+        let plan = chain.planner.plan_local(&generate(workload, 3).0, DistributionPolicy::Off, 2);
+        assert_eq!((plan.is_serial, plan.thread_by_tx.is_empty()), (is_serial, is_serial));
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::chain::{
-    items::{TransactionItem, payload},
+    items::{RlpTransactionView, rlp_payload},
     record,
 };
 use alloy_consensus::{
@@ -10,11 +10,11 @@ use alloy_consensus::{
     TxEip4844Variant, TxEnvelope, transaction::Recovered,
 };
 use alloy_primitives::{Address, B256, Log, Signature, hex, keccak256};
-use blockraft_primitives::{SealedBlock, StateDiff, encode_transactions};
+use blockraft_primitives::{SealedBlock, StateDiff, encode_stored_transactions};
 
 /// Returns block 7 with `count` transactions between `account_count` accounts. Each has a log of
 /// `log_bytes`, if that is given.
-fn block(count: u64, account_count: u64, log_bytes: Option<usize>) -> Values {
+fn block(count: u64, account_count: u64, log_bytes: Option<usize>) -> EncodedBlockParts {
     let word = |seed: u64| keccak256(seed.to_be_bytes());
     let account = |index: u64| Address::from_word(word(index % account_count));
     let mut transactions = Vec::new();
@@ -39,10 +39,10 @@ fn block(count: u64, account_count: u64, log_bytes: Option<usize>) -> Values {
     let header = Header { number: 7, ..Header::default() }.seal_slow();
     let block =
         SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals: None };
-    record::encode(&block, &StateDiff::default()).0
+    record::encode_block_parts(&block, &StateDiff::default()).0
 }
 
-fn write(values: &Values) -> Vec<u8> {
+fn write(values: &EncodedBlockParts) -> Vec<u8> {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut writer = SegmentWriter::create(file.path().to_owned()).unwrap();
     writer.push(7, values).unwrap();
@@ -68,9 +68,9 @@ fn segment_encoding_is_stable() {
     let dir = tempfile::tempdir().unwrap();
     let reader = SegmentReader::new(dir.path());
     std::fs::write(reader.path(1), alloy_primitives::hex::decode(file).unwrap()).unwrap();
-    let values = Part::STORED.map(|part| reader.value(1, 7, part).unwrap().to_vec());
+    let values = BlockPart::STORED.map(|part| reader.read_part(1, 7, part).unwrap().to_vec());
     assert_eq!(values, ["header", "body", "receipts"].map(str::as_bytes));
-    assert!(reader.value(1, 8, Part::Body).is_err());
+    assert!(reader.read_part(1, 8, BlockPart::Body).is_err());
 }
 
 #[test]
@@ -81,10 +81,10 @@ fn encoding_of_segment_files_with_chunked_blocks_is_stable() {
     let file = std::fs::read_to_string(golden)
         .unwrap_or_else(|_| panic!("{golden} should hold {}", hex::encode(write(&values))));
     let reader = open(dir.path(), &hex::decode(file.replace('\n', "")).unwrap());
-    assert_eq!(reader.values(1, 7).unwrap(), values);
+    assert_eq!(reader.read_parts(1, 7).unwrap(), values);
     // The tags and positions are part of the format too.
     let expected = SlicedBlock::new(7, &values[1], &values[2]).unwrap().outline;
-    assert_eq!(reader.outline(1, 7).unwrap().unwrap().outline, expected);
+    assert_eq!(reader.read_outline(1, 7).unwrap().unwrap().outline, expected);
 }
 
 #[test]
@@ -96,7 +96,10 @@ fn corruption_of_any_byte_of_a_block_stored_in_chunks_is_detected() {
         let mut damaged = file.clone();
         damaged[index] ^= 1;
         let reader = open(dir.path(), &damaged);
-        assert!(reader.verify(1).is_err() && reader.values(1, 7).is_err(), "byte {index}");
+        assert!(
+            reader.verify_frames(1).is_err() && reader.read_parts(1, 7).is_err(),
+            "byte {index}"
+        );
     }
 }
 
@@ -105,7 +108,7 @@ fn segment_file_stores_an_undecodable_large_block_byte_for_byte() {
     let dir = tempfile::tempdir().unwrap();
     let mut values = block(3, 2, Some(50_000));
     values[1] = values[1].slice(1..);
-    assert_eq!(open(dir.path(), &write(&values)).values(1, 7).unwrap(), values);
+    assert_eq!(open(dir.path(), &write(&values)).read_parts(1, 7).unwrap(), values);
 }
 
 #[test]
@@ -117,7 +120,7 @@ fn storing_blocks_in_chunks_adds_at_most_ten_percent_overhead() {
             let compress =
                 |value: &Bytes| zstd::bulk::compress(value, COMPRESSION_LEVEL).unwrap().len();
             let file = write(&values);
-            assert_eq!(open(dir.path(), &file).values(1, 7).unwrap(), values);
+            assert_eq!(open(dir.path(), &file).read_parts(1, 7).unwrap(), values);
             file.len() as f64 / values.iter().map(compress).sum::<usize>() as f64
         })
     });
@@ -133,14 +136,16 @@ fn stored_blob_transaction_hash_is_independent_of_its_sidecar() {
         TxEip4844Variant::TxEip4844WithSidecar(with_sidecar),
     ] {
         let tx = TxEnvelope::Eip4844(tx.into_signed(Signature::test_signature()));
-        let list =
-            encode_transactions(&[Arc::new(Recovered::new_unchecked(tx.clone(), Address::ZERO))]);
+        let list = encode_stored_transactions(&[Arc::new(Recovered::new_unchecked(
+            tx.clone(),
+            Address::ZERO,
+        ))]);
         let mut preimage = Vec::new();
-        payload(&list)
-            .and_then(payload)
-            .and_then(TransactionItem::parse)
+        rlp_payload(&list)
+            .and_then(rlp_payload)
+            .and_then(RlpTransactionView::parse)
             .unwrap()
-            .write_preimage(&mut preimage);
+            .write_hash_preimage(&mut preimage);
         assert_eq!(keccak256(preimage), *tx.tx_hash());
     }
 }

@@ -4,21 +4,23 @@
 //! slots, and leads to the values after the block. The keys of many blocks are sorted before they
 //! are looked up, so that each page of the flat state is read once.
 
-use super::{Shard, history::History, history::missing_history_error};
+use super::{StateShard, history::StateHistoryReader, history::missing_history_error};
 use crate::{
-    Prefetcher, StorageError,
+    PagePrefetcher, StorageError,
     mdbx::{
         codec::{
             decode_account, decode_previous_account, decode_previous_slot, decode_slot, slot_key,
         },
-        env::{ReadTx, Record},
-        prefetch::{self, Scan},
+        env::{MdbxReadTx, TableRecord},
+        prefetch::{self, PrefetchingCursor},
     },
-    state::reverse::{Key, PreviousValue, Records, block_of},
+    state::reverse::{
+        HashedStateKey, ReverseDiffChunkReader, ReverseDiffRecord, block_number_of_key,
+    },
     tables::{ACCOUNTS, REVERSE_DIFFS, STORAGE},
 };
 use alloy_primitives::{Address, B256, U256};
-use blockraft_primitives::{AccountChange, AccountDiff, SlotChange, StateDiff, StateError};
+use blockraft_primitives::{AccountChange, AccountDiff, SlotChange, StateDiff, StateReadError};
 use std::{borrow::Cow, ops::RangeInclusive};
 
 /// The maximum number of keys whose pages are prefetched in one batch.
@@ -26,9 +28,9 @@ const PREFETCHED_KEYS_MAX: usize = 16_384;
 /// The minimum number of keys in a batch for which pages are prefetched.
 const PREFETCHED_KEYS_MIN: usize = 256;
 
-/// Selects whether a [`BlockDiff`] holds the values after or before its block.
+/// Selects whether a [`BlockStateDiff`] holds the values after or before its block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Direction {
+pub(crate) enum DiffDirection {
     /// The values after the block.
     Forward,
     /// The values before the block.
@@ -37,7 +39,7 @@ pub(crate) enum Direction {
 
 /// The state changes of one block, without contract code.
 #[derive(Debug, Default)]
-pub(crate) struct BlockDiff {
+pub(crate) struct BlockStateDiff {
     pub(crate) diff: StateDiff,
     /// The accounts whose code the block changed, each with its new code hash. Empty in a reverse
     /// diff.
@@ -46,23 +48,23 @@ pub(crate) struct BlockDiff {
 
 /// An account or storage slot that a block changed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ChangedKey {
+pub(super) struct ChangedStateKey {
     pub(super) block: u64,
     /// The hashed address and the hashed slot, which is zero for an account.
     bytes: [u8; 64],
     is_slot: bool,
     /// The indices of the account and the slot in the block's diff.
-    place: (u32, u32),
+    diff_indices: (u32, u32),
 }
 
-impl ChangedKey {
-    pub(super) fn new(block: u64, key: Key) -> Self {
+impl ChangedStateKey {
+    pub(super) fn new(block: u64, key: HashedStateKey) -> Self {
         let (account, slot) = key;
         let bytes = slot_key(&account, &slot.unwrap_or_default());
-        Self { block, bytes, is_slot: slot.is_some(), place: (0, 0) }
+        Self { block, bytes, is_slot: slot.is_some(), diff_indices: (0, 0) }
     }
 
-    pub(super) fn key(&self) -> Key {
+    pub(super) fn key(&self) -> HashedStateKey {
         let (account, slot) = self.bytes.split_at(32);
         (B256::from_slice(account), self.is_slot.then(|| B256::from_slice(slot)))
     }
@@ -74,18 +76,18 @@ impl ChangedKey {
 }
 
 /// The result of looking up a flat record.
-pub(super) type Lookup<'a> = Result<Option<Cow<'a, [u8]>>, StorageError>;
+pub(super) type FlatLookupResult<'a> = Result<Option<Cow<'a, [u8]>>, StorageError>;
 
 /// Looks up the flat record of each key, and passes it to `visit`. The order is that of the keys'
 /// prefixes, and then of `keys`.
-pub(super) fn join_flat(
-    tx: &ReadTx<'_>,
-    keys: &[ChangedKey],
-    visit: &mut dyn FnMut(&ChangedKey, Lookup<'_>) -> Result<(), StorageError>,
+pub(super) fn join_with_flat_state(
+    tx: &MdbxReadTx<'_>,
+    keys: &[ChangedStateKey],
+    visit: &mut dyn FnMut(&ChangedStateKey, FlatLookupResult<'_>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     // Prefixes and index in one integer sort several times faster than the keys. Only locality
     // depends on the order.
-    let sort_key = |(key, index): (&ChangedKey, u32)| {
+    let sort_key = |(key, index): (&ChangedStateKey, u32)| {
         let mut bytes = [0; 16];
         bytes[..6].copy_from_slice(&key.bytes[..6]);
         bytes[6..12].copy_from_slice(&key.bytes[32..38]);
@@ -96,13 +98,13 @@ pub(super) fn join_flat(
     let mut accounts = tx.cursor(ACCOUNTS)?;
     let mut storage = tx.cursor(STORAGE)?;
     for order in order.chunks(PREFETCHED_KEYS_MAX) {
-        let keys: Vec<ChangedKey> =
+        let keys: Vec<ChangedStateKey> =
             order.iter().map(|entry| keys[*entry as u32 as usize]).collect();
         if keys.len() >= PREFETCHED_KEYS_MIN {
             for (table, is_slot) in [(ACCOUNTS, false), (STORAGE, true)] {
                 let keys = keys.iter().filter(|key| key.is_slot == is_slot);
-                let keys: Vec<&[u8]> = keys.map(ChangedKey::flat_key).collect();
-                prefetch::request(tx, table, &keys, 0);
+                let keys: Vec<&[u8]> = keys.map(ChangedStateKey::flat_key).collect();
+                prefetch::prefetch_keys(tx, table, &keys, 0);
             }
         }
         for key in &keys {
@@ -115,42 +117,42 @@ pub(super) fn join_flat(
 
 /// Returns the state diffs of a prefix of `blocks`. The range must be persisted and not empty.
 /// Reading stops after the block that brings the total to `key_count` keys.
-pub(crate) fn read_diffs(
-    shards: &[Shard],
+pub(crate) fn read_block_diffs(
+    shards: &[StateShard],
     blocks: RangeInclusive<u64>,
     key_count: usize,
-    direction: Direction,
-    prefetcher: Option<&Prefetcher>,
-) -> Result<Vec<BlockDiff>, StateError> {
+    direction: DiffDirection,
+    prefetcher: Option<&PagePrefetcher>,
+) -> Result<Vec<BlockStateDiff>, StateReadError> {
     let first = *blocks.start();
-    let txs = shards.iter().map(|shard| shard.env.read()).collect::<Result<Vec<_>, _>>()?;
+    let txs = shards.iter().map(|shard| shard.env.begin_read()).collect::<Result<Vec<_>, _>>()?;
     let mut readers = Vec::new();
     for (shard, tx) in shards.iter().zip(&txs) {
         shard.needs_history(tx, first - 1)?;
-        let mut chunks = Scan::new(tx, REVERSE_DIFFS, prefetcher)?;
+        let mut chunks = PrefetchingCursor::new(tx, REVERSE_DIFFS, prefetcher)?;
         let next = chunks.seek(&first.to_be_bytes())?;
-        readers.push(DiffReader { chunks, next, keys: Vec::new() });
+        readers.push(ShardDiffReader { chunks, next, keys: Vec::new() });
     }
     let mut diffs = Vec::new();
     for block in blocks {
         let mut diff = StateDiff::default();
         readers.iter_mut().try_for_each(|reader| reader.read_block(block, &mut diff))?;
-        diffs.push(BlockDiff { diff, new_codes: Vec::new() });
+        diffs.push(BlockStateDiff { diff, new_codes: Vec::new() });
         if diffs.len() + readers.iter().map(|reader| reader.keys.len()).sum::<usize>() >= key_count
         {
             break;
         }
     }
-    for (tx, DiffReader { keys, .. }) in txs.iter().zip(readers) {
-        let mut history = History::new(tx, first)?;
-        join_flat(tx, &keys, &mut |key, flat| {
+    for (tx, ShardDiffReader { keys, .. }) in txs.iter().zip(readers) {
+        let mut history = StateHistoryReader::new(tx, first)?;
+        join_with_flat_state(tx, &keys, &mut |key, flat| {
             let flat = flat?.ok_or_else(|| missing_history_error(key.block, &key.key().0))?;
-            history.go_to(key.block);
-            let after = (direction == Direction::Forward).then_some(&mut history);
-            diffs[(key.block - first) as usize].complete(key, &flat, after)
+            history.set_block(key.block);
+            let after = (direction == DiffDirection::Forward).then_some(&mut history);
+            diffs[(key.block - first) as usize].fill_from_flat_record(key, &flat, after)
         })?;
     }
-    for BlockDiff { diff, new_codes } in &mut diffs {
+    for BlockStateDiff { diff, new_codes } in &mut diffs {
         new_codes.sort_unstable();
         diff.accounts.sort_unstable_by_key(|account| account.address);
         for account in &mut diff.accounts {
@@ -161,27 +163,27 @@ pub(crate) fn read_diffs(
 }
 
 /// Reads the reverse diffs of one shard in the order of their blocks.
-struct DiffReader<'tx> {
-    chunks: Scan<'tx>,
-    next: Option<Record<'tx>>,
+struct ShardDiffReader<'tx> {
+    chunks: PrefetchingCursor<'tx>,
+    next: Option<TableRecord<'tx>>,
     /// The keys that were read. An account is listed even if only its slots changed.
-    keys: Vec<ChangedKey>,
+    keys: Vec<ChangedStateKey>,
 }
 
-impl DiffReader<'_> {
+impl ShardDiffReader<'_> {
     /// Adds the previous values of the next block to `diff`. Addresses and slots are left zero.
     fn read_block(&mut self, block: u64, diff: &mut StateDiff) -> Result<(), StorageError> {
         let mut last = None;
         while let Some((key, chunk)) = &self.next
-            && block_of(key)? <= block
+            && block_number_of_key(key)? <= block
         {
-            let mut records = Records::checked(block, chunk)?;
-            while let Some(PreviousValue { key: (hashed, slot), value, .. }) = records.next()? {
+            let mut records = ReverseDiffChunkReader::new_verified(block, chunk)?;
+            while let Some(ReverseDiffRecord { key: (hashed, slot), value, .. }) = records.next()? {
                 if last.replace(hashed) != Some(hashed) {
                     let diff_indices = (diff.accounts.len() as u32, 0);
-                    self.keys.push(ChangedKey {
-                        place: diff_indices,
-                        ..ChangedKey::new(block, (hashed, None))
+                    self.keys.push(ChangedStateKey {
+                        diff_indices,
+                        ..ChangedStateKey::new(block, (hashed, None))
                     });
                     diff.accounts.push(AccountDiff {
                         address: Address::ZERO,
@@ -194,9 +196,9 @@ impl DiffReader<'_> {
                 let account = &mut diff.accounts[index];
                 if slot.is_some() {
                     let diff_indices = (index as u32, account.storage.len() as u32);
-                    self.keys.push(ChangedKey {
-                        place: diff_indices,
-                        ..ChangedKey::new(block, (hashed, slot))
+                    self.keys.push(ChangedStateKey {
+                        diff_indices,
+                        ..ChangedStateKey::new(block, (hashed, slot))
                     });
                     let value = decode_previous_slot(value)?;
                     account.storage.push(SlotChange { slot: U256::ZERO, value });
@@ -211,28 +213,28 @@ impl DiffReader<'_> {
     }
 }
 
-impl BlockDiff {
+impl BlockStateDiff {
     /// Sets the address or slot of a key from its flat record. With `after`, replaces its value
     /// with the one after the block.
-    fn complete(
+    fn fill_from_flat_record(
         &mut self,
-        key: &ChangedKey,
+        key: &ChangedStateKey,
         flat: &[u8],
-        after: Option<&mut History<'_>>,
+        after: Option<&mut StateHistoryReader<'_>>,
     ) -> Result<(), StorageError> {
-        let account = &mut self.diff.accounts[key.place.0 as usize];
+        let account = &mut self.diff.accounts[key.diff_indices.0 as usize];
         let (hashed, slot) = key.key();
         if let Some(slot) = slot {
             let flat = decode_slot(flat)?;
-            let change = &mut account.storage[key.place.1 as usize];
-            change.slot = flat.name;
+            let change = &mut account.storage[key.diff_indices.1 as usize];
+            change.slot = flat.preimage;
             if let Some(after) = after {
                 change.value = after.slot(&hashed, &slot, flat.value, flat.history_index)?;
             }
             return Ok(());
         }
         let flat = decode_account(flat)?;
-        account.address = flat.name;
+        account.address = flat.preimage;
         let (after, code_before) = match (after, account.change) {
             (None, _) | (_, AccountChange::Unchanged) => return Ok(()),
             (Some(after), AccountChange::Deleted) => (after, None),
@@ -242,7 +244,7 @@ impl BlockDiff {
         account.change = updated.map_or(AccountChange::Deleted, AccountChange::Set);
         let deployed =
             updated.filter(|updated| updated.has_code() && Some(updated.code_hash) != code_before);
-        self.new_codes.extend(deployed.map(|updated| (flat.name, updated.code_hash)));
+        self.new_codes.extend(deployed.map(|updated| (flat.preimage, updated.code_hash)));
         Ok(())
     }
 }

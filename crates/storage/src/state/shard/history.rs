@@ -7,28 +7,31 @@ use crate::{
             decode_account, decode_previous_account, decode_previous_slot, decode_slot,
             encode_account, encode_slot, slot_key,
         },
-        env::{ReadTx, TableCursor, WriteTx},
+        env::{MdbxReadTx, MdbxWriteTx, TableCursor},
     },
     state::{
-        history_index::{HistoryIndex, first_after, narrow},
-        reverse::{DiffCursor, Key, PreviousValue, Records, block_of},
+        history_index::{HistoryIndex, descend_history_index, first_change_after},
+        reverse::{
+            HashedStateKey, ReverseDiffChunkReader, ReverseDiffCursor, ReverseDiffRecord,
+            block_number_of_key,
+        },
     },
-    tables::{ACCOUNTS, REMOVALS, REVERSE_DIFFS, STORAGE},
+    tables::{ACCOUNTS, REMOVED_KEYS, REVERSE_DIFFS, STORAGE},
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
 use signet_libmdbx::Rw;
 
 /// Reads values of earlier blocks in one snapshot.
-pub(super) struct History<'tx> {
-    diffs: DiffCursor<'tx>,
-    number: u64,
+pub(super) struct StateHistoryReader<'tx> {
+    diffs: ReverseDiffCursor<'tx>,
+    block_number: u64,
 }
 
-impl<'tx> History<'tx> {
+impl<'tx> StateHistoryReader<'tx> {
     /// Creates a reader of the state after block `number`.
-    pub(super) fn new(tx: &'tx ReadTx<'_>, number: u64) -> Result<Self, StorageError> {
-        Ok(Self { diffs: DiffCursor::new(tx)?, number })
+    pub(super) fn new(tx: &'tx MdbxReadTx<'_>, block_number: u64) -> Result<Self, StorageError> {
+        Ok(Self { diffs: ReverseDiffCursor::new(tx)?, block_number })
     }
 
     /// Returns an account as it was after the reader's block. `current` and `history_index` come
@@ -55,7 +58,7 @@ impl<'tx> History<'tx> {
 
     fn read<T>(
         &mut self,
-        key: &Key,
+        key: &HashedStateKey,
         current: T,
         history_index: &[u8],
         decode: impl Fn(&[u8]) -> Result<T, StorageError>,
@@ -67,28 +70,30 @@ impl<'tx> History<'tx> {
     /// before that change.
     pub(super) fn next_change(
         &mut self,
-        key: &Key,
+        key: &HashedStateKey,
         history_index: &[u8],
     ) -> Result<Option<(u64, &'tx [u8])>, StorageError> {
-        let Some(mut pointer) = first_after(history_index, self.number)? else { return Ok(None) };
+        let Some(mut pointer) = first_change_after(history_index, self.block_number)? else {
+            return Ok(None);
+        };
         loop {
             let previous = self.diffs.find(pointer.block, key)?;
-            if pointer.below == 0 {
+            if pointer.levels_below == 0 {
                 return Ok(Some((pointer.block, previous.value)));
             }
-            pointer = narrow(pointer, previous.carried, self.number)?;
+            pointer = descend_history_index(pointer, previous.spilled_lists, self.block_number)?;
         }
     }
 
     /// Moves the reader to the state after block `number`.
-    pub(super) fn go_to(&mut self, number: u64) {
-        self.number = number;
+    pub(super) fn set_block(&mut self, number: u64) {
+        self.block_number = number;
     }
 }
 
 /// Unwinds the blocks above `to`, which must not be below `oldest`.
-pub(super) fn unwind(
-    tx: &WriteTx<'_>,
+pub(super) fn unwind_state(
+    tx: &MdbxWriteTx<'_>,
     head: u64,
     to: u64,
     oldest: u64,
@@ -98,10 +103,10 @@ pub(super) fn unwind(
     let mut storage = tx.cursor(STORAGE)?;
     for number in (to + 1..=head).rev() {
         while let Some((key, chunk)) = diffs.seek(&number.to_be_bytes())? {
-            if block_of(&key)? != number {
+            if block_number_of_key(&key)? != number {
                 break;
             }
-            let mut records = Records::checked(number, &chunk)?;
+            let mut records = ReverseDiffChunkReader::new_verified(number, &chunk)?;
             while let Some(previous) = records.next()? {
                 match previous.key {
                     (_, None) => unwind_account(&mut accounts, number, &previous, oldest)?,
@@ -111,9 +116,9 @@ pub(super) fn unwind(
             diffs.delete(&key)?;
         }
     }
-    let mut removals = tx.cursor(REMOVALS)?;
+    let mut removals = tx.cursor(REMOVED_KEYS)?;
     while removals.seek(&(to + 1).to_be_bytes())?.is_some() {
-        removals.delete_here()?;
+        removals.delete_current()?;
     }
     Ok(())
 }
@@ -121,7 +126,7 @@ pub(super) fn unwind(
 fn unwind_account(
     table: &mut TableCursor<'_, Rw>,
     number: u64,
-    previous: &PreviousValue<'_>,
+    previous: &ReverseDiffRecord<'_>,
     oldest: u64,
 ) -> Result<(), StorageError> {
     let (hashed, _) = previous.key;
@@ -130,19 +135,19 @@ fn unwind_account(
     let flat = decode_account(&stored)?;
     let history_index = history_index_before(flat.history_index, number, previous, oldest)?;
     let account = decode_previous_account(previous.value)?;
-    if account.is_none() && history_index.newest().is_none() {
-        return table.delete_here();
+    if account.is_none() && history_index.last_change().is_none() {
+        return table.delete_current();
     }
     let mut value = Vec::new();
-    encode_account(&flat.name, account.as_ref(), &mut value);
-    history_index.write(&mut value);
-    table.put_here(hashed.as_slice(), &value)
+    encode_account(&flat.preimage, account.as_ref(), &mut value);
+    history_index.encode_into(&mut value);
+    table.put_current(hashed.as_slice(), &value)
 }
 
 fn unwind_slot(
     table: &mut TableCursor<'_, Rw>,
     number: u64,
-    previous: &PreviousValue<'_>,
+    previous: &ReverseDiffRecord<'_>,
     oldest: u64,
 ) -> Result<(), StorageError> {
     let (account, slot) = previous.key;
@@ -151,24 +156,24 @@ fn unwind_slot(
     let flat = decode_slot(&stored)?;
     let history_index = history_index_before(flat.history_index, number, previous, oldest)?;
     let previous_value = decode_previous_slot(previous.value)?;
-    if previous_value.is_zero() && history_index.newest().is_none() {
-        return table.delete_here();
+    if previous_value.is_zero() && history_index.last_change().is_none() {
+        return table.delete_current();
     }
     let mut value = Vec::new();
-    encode_slot(flat.name, previous_value, &mut value);
-    history_index.write(&mut value);
-    table.put_here(&key, &value)
+    encode_slot(flat.preimage, previous_value, &mut value);
+    history_index.encode_into(&mut value);
+    table.put_current(&key, &value)
 }
 
 fn history_index_before(
     bytes: &[u8],
     number: u64,
-    previous: &PreviousValue<'_>,
+    previous: &ReverseDiffRecord<'_>,
     oldest: u64,
 ) -> Result<HistoryIndex, StorageError> {
     let mut history_index = HistoryIndex::default();
-    history_index.read(bytes)?;
-    history_index.pop(number, previous.carried)?;
+    history_index.decode_from(bytes)?;
+    history_index.pop(number, previous.spilled_lists)?;
     history_index.trim(oldest);
     Ok(history_index)
 }
@@ -179,19 +184,19 @@ pub(super) fn missing_history_error(number: u64, hashed: &B256) -> StorageError 
 }
 
 /// Prunes the history of the blocks up to `to`, and the tombstones that only this history needed.
-pub(super) fn prune(tx: &WriteTx<'_>, to: u64) -> Result<(), StorageError> {
+pub(super) fn prune_history(tx: &MdbxWriteTx<'_>, to: u64) -> Result<(), StorageError> {
     let mut diffs = tx.cursor(REVERSE_DIFFS)?;
     while let Some((key, _)) = diffs.first()? {
-        if block_of(&key)? > to {
+        if block_number_of_key(&key)? > to {
             break;
         }
-        diffs.delete_here()?;
+        diffs.delete_current()?;
     }
-    let mut removals = tx.cursor(REMOVALS)?;
+    let mut removals = tx.cursor(REMOVED_KEYS)?;
     let mut accounts = tx.cursor(ACCOUNTS)?;
     let mut storage = tx.cursor(STORAGE)?;
     while let Some((key, _)) = removals.first()? {
-        let number = block_of(&key)?;
+        let number = block_number_of_key(&key)?;
         if number > to {
             break;
         }
@@ -205,7 +210,7 @@ pub(super) fn prune(tx: &WriteTx<'_>, to: u64) -> Result<(), StorageError> {
                 decode_slot(bytes).map(|flat| (flat.value.is_zero(), flat.history_index))
             })?;
         }
-        removals.delete_here()?;
+        removals.delete_current()?;
     }
     Ok(())
 }
@@ -220,27 +225,27 @@ fn drop_tombstone(
     let Some(bytes) = table.get(key)? else { return Ok(()) };
     let (is_tombstone, history_index) = decode(&bytes)?;
     // A tombstone with a later change is still needed by the remaining history.
-    if is_tombstone && first_after(history_index, number)?.is_none() {
-        table.delete_here()?;
+    if is_tombstone && first_change_after(history_index, number)?.is_none() {
+        table.delete_current()?;
     }
     Ok(())
 }
 
 /// Visits the keys that the blocks after `number` changed, newest block first, until `visit`
 /// returns `false`.
-pub(super) fn keys_after(
-    tx: &ReadTx<'_>,
+pub(super) fn visit_keys_changed_after(
+    tx: &MdbxReadTx<'_>,
     number: u64,
-    visit: &mut dyn FnMut(u64, Key) -> Result<bool, StorageError>,
+    visit: &mut dyn FnMut(u64, HashedStateKey) -> Result<bool, StorageError>,
 ) -> Result<(), StorageError> {
     let mut diffs = tx.cursor(REVERSE_DIFFS)?;
     let mut next = diffs.last()?;
     while let Some((key, chunk)) = next {
-        let block = block_of(&key)?;
+        let block = block_number_of_key(&key)?;
         if block <= number {
             break;
         }
-        let mut records = Records::checked(block, &chunk)?;
+        let mut records = ReverseDiffChunkReader::new_verified(block, &chunk)?;
         while let Some(previous) = records.next()? {
             if !visit(block, previous.key)? {
                 return Ok(());

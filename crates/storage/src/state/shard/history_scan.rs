@@ -5,71 +5,79 @@
 //! wrong.
 
 use super::{
-    DAMAGE_LISTED_MAX, Shard,
-    diffs::{ChangedKey, Lookup, join_flat},
-    history::History,
+    DAMAGE_REPORT_COUNT_MAX, StateShard,
+    diffs::{ChangedStateKey, FlatLookupResult, join_with_flat_state},
+    history::StateHistoryReader,
 };
 use crate::{
-    Damage, Prefetcher, StorageError,
+    DamageReport, PagePrefetcher, StorageError,
     mdbx::{
         codec::{decode_account, decode_slot},
-        env::{ReadTx, TableCursor},
-        prefetch::Scan,
+        env::{MdbxReadTx, TableCursor},
+        prefetch::PrefetchingCursor,
     },
     state::{
-        history_index::{HistoryIndex, first_after},
-        reverse::{Key, Records, block_of, chunk_key},
+        history_index::{HistoryIndex, first_change_after},
+        reverse::{HashedStateKey, ReverseDiffChunkReader, block_number_of_key, chunk_key},
     },
-    tables::{ACCOUNTS, REMOVALS, REVERSE_DIFFS, STORAGE, Table},
+    tables::{ACCOUNTS, REMOVED_KEYS, REVERSE_DIFFS, STORAGE, TableDefinition},
 };
 use alloy_primitives::B256;
 use signet_libmdbx::Ro;
 
 /// The number of keys that are joined with the flat state in one batch, at about 100 bytes each.
-const BATCH_KEYS: usize = if cfg!(test) { 100 } else { 1 << 19 };
+const JOIN_BATCH_KEY_COUNT: usize = if cfg!(test) { 100 } else { 1 << 19 };
 
-const OUTSIDE: &str = "the block lies outside of the history";
+const OUTSIDE_HISTORY_PROBLEM: &str = "the block lies outside of the history";
 
 /// Checks that every reverse diff is intact, that the history index of each of its keys leads to
 /// it, and that the history holds the last change of every flat record.
-pub(super) fn scan_history(shard: &Shard, damage: &mut Vec<Damage>) -> Result<(), StorageError> {
-    let tx = shard.env.read()?;
-    let (oldest, head) = shard.marker()?.map_or((0, 0), |marker| (marker.oldest, marker.number));
-    let mut scan = HistoryScan {
+pub(super) fn scan_history(
+    shard: &StateShard,
+    damage: &mut Vec<DamageReport>,
+) -> Result<(), StorageError> {
+    let tx = shard.env.begin_read()?;
+    let (oldest_block, head) =
+        shard.marker()?.map_or((0, 0), |marker| (marker.oldest_block, marker.number));
+    let mut scan = HistoryIntegrityScan {
         tx: &tx,
         shard: shard.index,
-        oldest,
+        oldest_block,
         head,
         chunks: tx.cursor(REVERSE_DIFFS)?,
-        history: History::new(&tx, head)?,
+        history: StateHistoryReader::new(&tx, head)?,
         history_index: HistoryIndex::default(),
         batch: Vec::new(),
         previous: None,
-        last_changes: 0,
+        last_change_count: 0,
         damage,
     };
-    for_each(&tx, REVERSE_DIFFS, &mut |key, chunk| {
+    for_each_record(&tx, REVERSE_DIFFS, &mut |key, chunk| {
         scan.check_chunk(key, chunk);
-        if scan.batch.len() < BATCH_KEYS { Ok(()) } else { scan.check_batch() }
+        if scan.batch.len() < JOIN_BATCH_KEY_COUNT { Ok(()) } else { scan.check_batch() }
     })?;
     scan.check_batch()?;
     scan.check_flat_records()?;
-    for_each(&tx, REMOVALS, &mut |key, _| {
-        let block = block_of(key)?;
-        if block <= oldest || block > head {
-            scan.report_damage(REMOVALS, block, &key[8..], OUTSIDE);
+    for_each_record(&tx, REMOVED_KEYS, &mut |key, _| {
+        let block = block_number_of_key(key)?;
+        if block <= oldest_block || block > head {
+            scan.report_damage(REMOVED_KEYS, block, &key[8..], OUTSIDE_HISTORY_PROBLEM);
         }
         Ok(())
     })
 }
 
-/// The callback of [`for_each`], which gets a key and a value.
-type Visitor<'f> = dyn FnMut(&[u8], &[u8]) -> Result<(), StorageError> + 'f;
+/// The callback of [`for_each_record`], which gets a key and a value.
+type TableRecordVisitor<'f> = dyn FnMut(&[u8], &[u8]) -> Result<(), StorageError> + 'f;
 
 /// Visits all records of a table, with read-ahead.
-fn for_each(tx: &ReadTx<'_>, table: Table, visit: &mut Visitor<'_>) -> Result<(), StorageError> {
-    let prefetcher = Prefetcher::bulk();
-    let mut records = Scan::new(tx, table, Some(&prefetcher))?;
+fn for_each_record(
+    tx: &MdbxReadTx<'_>,
+    table: TableDefinition,
+    visit: &mut TableRecordVisitor<'_>,
+) -> Result<(), StorageError> {
+    let prefetcher = PagePrefetcher::for_bulk_scan();
+    let mut records = PrefetchingCursor::new(tx, table, Some(&prefetcher))?;
     let mut next = records.first()?;
     while let Some((key, value)) = next {
         visit(&key, &value)?;
@@ -79,40 +87,46 @@ fn for_each(tx: &ReadTx<'_>, table: Table, visit: &mut Visitor<'_>) -> Result<()
 }
 
 /// The state of an integrity check of one shard's history.
-struct HistoryScan<'a, 'tx> {
-    tx: &'tx ReadTx<'tx>,
+struct HistoryIntegrityScan<'a, 'tx> {
+    tx: &'tx MdbxReadTx<'tx>,
     shard: usize,
     /// The oldest block whose state can be read.
-    oldest: u64,
+    oldest_block: u64,
     head: u64,
     /// A cursor that looks up chunks by key, as a reader of the history does.
     chunks: TableCursor<'tx, Ro>,
-    history: History<'tx>,
+    history: StateHistoryReader<'tx>,
     history_index: HistoryIndex,
     /// Keys of the reverse diffs that are not checked yet.
-    batch: Vec<ChangedKey>,
+    batch: Vec<ChangedStateKey>,
     /// The block and key of the last record of the reverse diffs.
-    previous: Option<(u64, Key)>,
+    previous: Option<(u64, HashedStateKey)>,
     /// The number of flat records whose last change was found in the reverse diffs.
-    last_changes: u64,
-    damage: &'a mut Vec<Damage>,
+    last_change_count: u64,
+    damage: &'a mut Vec<DamageReport>,
 }
 
-impl HistoryScan<'_, '_> {
-    fn report_damage(&mut self, table: Table, block: u64, key: &[u8], problem: impl Into<String>) {
-        if self.damage.len() < DAMAGE_LISTED_MAX {
-            let at_key = Damage::at_key(self.shard, table.name, key, problem);
-            self.damage.push(Damage { block: Some(block), ..at_key });
+impl HistoryIntegrityScan<'_, '_> {
+    fn report_damage(
+        &mut self,
+        table: TableDefinition,
+        block: u64,
+        key: &[u8],
+        problem: impl Into<String>,
+    ) {
+        if self.damage.len() < DAMAGE_REPORT_COUNT_MAX {
+            let at_key = DamageReport::at_key(self.shard, table.name, key, problem);
+            self.damage.push(DamageReport { block: Some(block), ..at_key });
         }
     }
 
     fn check_chunk(&mut self, key: &[u8], chunk: &[u8]) {
-        let block = match block_of(key) {
+        let block = match block_number_of_key(key) {
             Ok(block) => block,
             Err(error) => return self.report_damage(REVERSE_DIFFS, 0, &[], error.to_string()),
         };
-        if block <= self.oldest || block > self.head {
-            return self.report_damage(REVERSE_DIFFS, block, &[], OUTSIDE);
+        if block <= self.oldest_block || block > self.head {
+            return self.report_damage(REVERSE_DIFFS, block, &[], OUTSIDE_HISTORY_PROBLEM);
         }
         if let Err(error) = self.read_chunk(block, key, chunk) {
             self.report_damage(REVERSE_DIFFS, block, &key[8..], error.to_string());
@@ -124,13 +138,13 @@ impl HistoryScan<'_, '_> {
     fn read_chunk(&mut self, block: u64, key: &[u8], chunk: &[u8]) -> Result<(), StorageError> {
         let corrupt =
             |problem| StorageError::corrupt(format!("reverse diff of block {block}"), problem);
-        let mut records = Records::checked(block, chunk)?;
+        let mut records = ReverseDiffChunkReader::new_verified(block, chunk)?;
         while let Some(record) = records.next()? {
             if self.previous >= Some((block, record.key)) {
                 return Err(corrupt("a record is out of order"));
             }
             self.previous = Some((block, record.key));
-            self.batch.push(ChangedKey::new(block, record.key));
+            self.batch.push(ChangedStateKey::new(block, record.key));
         }
         let expected = self.previous.map(|(block, last)| chunk_key(block, &last));
         if expected.as_deref() != Some(key) || self.chunks.get(key)?.is_none() {
@@ -141,7 +155,7 @@ impl HistoryScan<'_, '_> {
 
     fn check_batch(&mut self) -> Result<(), StorageError> {
         let batch = std::mem::take(&mut self.batch);
-        join_flat(self.tx, &batch, &mut |key, flat| {
+        join_with_flat_state(self.tx, &batch, &mut |key, flat| {
             let problem = match self.check_change(key, flat) {
                 Ok(None) => return Ok(()),
                 Ok(Some(problem)) => problem.to_owned(),
@@ -155,17 +169,18 @@ impl HistoryScan<'_, '_> {
     /// Returns the problem, unless the history index in a key's flat record leads to this change.
     fn check_change(
         &mut self,
-        key: &ChangedKey,
-        flat: Lookup<'_>,
+        key: &ChangedStateKey,
+        flat: FlatLookupResult<'_>,
     ) -> Result<Option<&'static str>, StorageError> {
         let Some(flat) = flat? else { return Ok(Some("speaks of a key that has no record")) };
         let history_index = history_index_of(key.flat_key(), &flat)?;
-        self.history.go_to(key.block - 1);
+        self.history.set_block(key.block - 1);
         let found = self.history.next_change(&key.key(), history_index)?;
         if found.is_none_or(|(block, _)| block != key.block) {
             return Ok(Some("the history index of the key does not lead here"));
         }
-        self.last_changes += u64::from(first_after(history_index, key.block)?.is_none());
+        self.last_change_count +=
+            u64::from(first_change_after(history_index, key.block)?.is_none());
         Ok(None)
     }
 
@@ -174,27 +189,28 @@ impl HistoryScan<'_, '_> {
     fn check_flat_records(&mut self) -> Result<(), StorageError> {
         let mut changed_count = 0;
         for table in [ACCOUNTS, STORAGE] {
-            for_each(self.tx, table, &mut |key, value| {
+            for_each_record(self.tx, table, &mut |key, value| {
                 match self.last_change(key, value) {
                     Ok(block) => changed_count += u64::from(block.is_some()),
                     Err(problem) => {
-                        self.damage.push(Damage::at_key(self.shard, table.name, key, problem));
+                        self.damage
+                            .push(DamageReport::at_key(self.shard, table.name, key, problem));
                     }
                 }
                 Ok(())
             })?;
         }
-        if changed_count == self.last_changes {
+        if changed_count == self.last_change_count {
             return Ok(());
         }
         [ACCOUNTS, STORAGE].into_iter().try_for_each(|table| {
-            for_each(self.tx, table, &mut |key, value| {
+            for_each_record(self.tx, table, &mut |key, value| {
                 let Ok(Some(block)) = self.last_change(key, value) else { return Ok(()) };
                 let (account, slot) = key.split_at(32);
                 let slot = (!slot.is_empty()).then(|| B256::from_slice(slot));
                 let hashed = B256::from_slice(account);
                 let index = history_index_of(key, value)?;
-                self.history.go_to(block - 1);
+                self.history.set_block(block - 1);
                 if let Err(error) = self.history.next_change(&(hashed, slot), index) {
                     self.report_damage(REVERSE_DIFFS, block, key, error.to_string());
                 }
@@ -207,8 +223,8 @@ impl HistoryScan<'_, '_> {
     /// does not decode has none, because the scan of its partition reports it.
     fn last_change(&mut self, key: &[u8], value: &[u8]) -> Result<Option<u64>, String> {
         let Ok(history_index) = history_index_of(key, value) else { return Ok(None) };
-        self.history_index.read(history_index).map_err(|error| error.to_string())?;
-        match self.history_index.newest().filter(|newest| *newest > self.oldest) {
+        self.history_index.decode_from(history_index).map_err(|error| error.to_string())?;
+        match self.history_index.last_change().filter(|newest| *newest > self.oldest_block) {
             Some(newest) if newest > self.head => {
                 Err(format!("changed at block {newest}, which is to come"))
             }

@@ -2,15 +2,15 @@
 //! random histories.
 
 use super::{
-    Marker, Shard,
-    diffs::{BlockDiff, Direction, read_diffs},
-    hash_address, hash_slot, shard_of,
+    ShardMarker, StateShard,
+    diffs::{BlockStateDiff, DiffDirection, read_block_diffs},
+    hash_address, hash_slot, shard_index_of,
 };
 use crate::{
-    Prefetcher, StoreOptions,
+    PagePrefetcher, StoreOptions,
     mdbx::codec::decode_slot,
-    store::transfer::download::write_diffs,
-    tables::{REVERSE_DIFFS, STORAGE, Table},
+    store::transfer::download::write_block_diffs,
+    tables::{REVERSE_DIFFS, STORAGE, TableDefinition},
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{
@@ -23,8 +23,8 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 const HEAD: u64 = 80;
 const SLOTS: u64 = 60;
 
-struct Fixture {
-    shards: Vec<Shard>,
+struct ShardFixture {
+    shards: Vec<StateShard>,
     /// The state after each block.
     states: Vec<MemoryState>,
     _dir: tempfile::TempDir,
@@ -57,7 +57,7 @@ fn random_diff(rng: &mut SmallRng, state: &MemoryState) -> StateDiff {
     diff
 }
 
-impl Fixture {
+impl ShardFixture {
     fn new(seed: u64, count: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -65,8 +65,14 @@ impl Fixture {
             StoreOptions { is_durable: false, map_bytes_max: 1 << 30, ..StoreOptions::default() };
         let open = |index: usize| {
             let path = dir.path().join(index.to_string());
-            let shard = Shard::open(&path, index, count, options).unwrap();
-            shard.write(&[], &[], Marker { number: 0, hash: B256::ZERO, oldest: 0 }).unwrap();
+            let shard = StateShard::open(&path, index, count, options).unwrap();
+            shard
+                .write_changes(
+                    &[],
+                    &[],
+                    ShardMarker { number: 0, hash: B256::ZERO, oldest_block: 0 },
+                )
+                .unwrap();
             Some(shard)
         };
         let shards: Vec<_> = (0..count).map(open).collect();
@@ -79,7 +85,7 @@ impl Fixture {
             states.push(state.clone());
             blocks.push((number, B256::ZERO, diff));
         }
-        blocks.chunks(30).for_each(|blocks| write_diffs(&shards, blocks).unwrap());
+        blocks.chunks(30).for_each(|blocks| write_block_diffs(&shards, blocks).unwrap());
         Self { shards: shards.into_iter().flatten().collect(), states, _dir: dir }
     }
 
@@ -118,23 +124,26 @@ impl Fixture {
 #[test]
 fn stored_diffs_match_state_differences_for_any_batch_size() {
     for (seed, shards, key_count) in [(1, 1, 0), (2, 2, 700), (3, 4, usize::MAX)] {
-        let fixture = Fixture::new(seed, shards);
-        for direction in [Direction::Forward, Direction::Reverse] {
+        let fixture = ShardFixture::new(seed, shards);
+        for direction in [DiffDirection::Forward, DiffDirection::Reverse] {
             let mut block = 1;
-            let prefetcher = Prefetcher::background();
+            let prefetcher = PagePrefetcher::for_background_scan();
             while block <= HEAD {
                 let shards = &fixture.shards;
                 let prefetcher = Some(&prefetcher);
-                let diffs = read_diffs(shards, block..=HEAD, key_count, direction, prefetcher);
+                let diffs =
+                    read_block_diffs(shards, block..=HEAD, key_count, direction, prefetcher);
                 let diffs = diffs.unwrap();
                 let before_last = diffs.iter().rev().skip(1).map(|at| at.diff.key_count());
                 assert!(before_last.sum::<usize>() <= key_count, "the batch is bounded");
-                for BlockDiff { diff, new_codes } in diffs {
+                for BlockStateDiff { diff, new_codes } in diffs {
                     let expected = match direction {
-                        Direction::Forward => {
+                        DiffDirection::Forward => {
                             (fixture.difference(block - 1, block), fixture.new_codes(block))
                         }
-                        Direction::Reverse => (fixture.difference(block, block - 1), Vec::new()),
+                        DiffDirection::Reverse => {
+                            (fixture.difference(block, block - 1), Vec::new())
+                        }
                     };
                     assert_eq!((diff, new_codes), expected, "seed {seed}, block {block}");
                     block += 1;
@@ -146,8 +155,8 @@ fn stored_diffs_match_state_differences_for_any_batch_size() {
 
 #[test]
 fn historical_range_reads_match_point_lookups() {
-    let fixture = Fixture::new(4, 2);
-    let prefetcher = Prefetcher::background();
+    let fixture = ShardFixture::new(4, 2);
+    let prefetcher = PagePrefetcher::for_background_scan();
     for (block, size) in [(0, 5), (1, 1), (33, 7), (47, 1_000), (HEAD, 50)] {
         let mut walked = MemoryState::default();
         for shard in &fixture.shards {
@@ -156,8 +165,9 @@ fn historical_range_reads_match_point_lookups() {
                 let mut range = StateDiff::default();
                 let mut key_budget = size;
                 let accounts = &mut range.accounts;
-                next =
-                    shard.state_range(block, from, &mut key_budget, &prefetcher, accounts).unwrap();
+                next = shard
+                    .read_state_range(block, from, &mut key_budget, &prefetcher, accounts)
+                    .unwrap();
                 assert!(range.key_count() <= size + 1);
                 walked.apply(&range);
             }
@@ -165,7 +175,7 @@ fn historical_range_reads_match_point_lookups() {
         assert_eq!(walked.accounts, fixture.states[block as usize].accounts, "block {block}");
         for address in addresses() {
             let hashed = hash_address(&address);
-            let shard = &fixture.shards[shard_of(&hashed, 2)];
+            let shard = &fixture.shards[shard_index_of(&hashed, 2)];
             for slot in (0..SLOTS).map(U256::from) {
                 let expected = shard.slot_at(&hashed, &hash_slot(slot), block).unwrap();
                 assert_eq!(walked.storage(address, slot).unwrap(), expected, "block {block}");
@@ -175,14 +185,14 @@ fn historical_range_reads_match_point_lookups() {
 }
 
 /// Corrupts a record's key and value, or returns `None` to delete the record.
-type Corruption = fn(Vec<u8>, Vec<u8>) -> Option<(Vec<u8>, Vec<u8>)>;
+type RecordCorruption = fn(Vec<u8>, Vec<u8>) -> Option<(Vec<u8>, Vec<u8>)>;
 
 #[test]
 fn history_scan_detects_every_kind_of_corruption_at_any_position() {
-    let fixture = Fixture::new(5, 1);
+    let fixture = ShardFixture::new(5, 1);
     let mut rng = SmallRng::seed_from_u64(5);
     let shard = &fixture.shards[0];
-    let corruptions: [(Table, &str, Corruption); 6] = [
+    let corruptions: [(TableDefinition, &str, RecordCorruption); 6] = [
         (REVERSE_DIFFS, "checksum", |key, mut chunk| {
             *chunk.last_mut()? ^= 1;
             Some((key, chunk))
@@ -208,7 +218,7 @@ fn history_scan_detects_every_kind_of_corruption_at_any_position() {
         // the last block.
         let is_lost = problem == "has nothing of";
         let (key, value) = {
-            let tx = shard.env.read().unwrap();
+            let tx = shard.env.begin_read().unwrap();
             let mut cursor = tx.cursor(table).unwrap();
             let mut record = cursor.last().unwrap();
             for _ in 0..if is_lost { 0 } else { rng.random_range(0..200) } {
@@ -217,16 +227,16 @@ fn history_scan_detects_every_kind_of_corruption_at_any_position() {
             record.map(|(key, value)| (key.to_vec(), value.to_vec())).unwrap()
         };
         let replace = |old: Option<&Vec<u8>>, new: Option<(&Vec<u8>, &Vec<u8>)>| {
-            let tx = shard.env.write().unwrap();
+            let tx = shard.env.begin_write().unwrap();
             old.into_iter().for_each(|key| assert!(tx.delete(table, key).unwrap()));
             new.into_iter().for_each(|(key, value)| tx.put(table, key, value).unwrap());
             tx.commit().unwrap();
         };
         let corrupted = corrupt(key.clone(), value.clone());
         replace(Some(&key), corrupted.as_ref().map(|(key, value)| (key, value)));
-        let damage = shard.scan_rest();
+        let damage = shard.scan_codes_and_history();
         assert!(damage.iter().any(|at| at.problem.contains(problem)), "{problem}: {damage:?}");
         replace(corrupted.as_ref().map(|(key, _)| key), Some((&key, &value)));
     }
-    assert_eq!(shard.scan_rest(), []);
+    assert_eq!(shard.scan_codes_and_history(), []);
 }

@@ -5,23 +5,23 @@
 //! Before a prune or an unwind deletes a reverse diff that the records depend on, its keys become
 //! stale rows, in the same transaction. The next flush deletes them.
 
-use super::{Shard, hash_of, shard_of};
+use super::{StateShard, parse_hashed_key, shard_index_of};
 use crate::{
     StorageError,
-    mdbx::env::{TableCursor, WriteTx},
-    state::reverse::{Key, Records, block_of},
-    tables::{REVERSE_DIFFS, TRIE},
+    mdbx::env::{MdbxWriteTx, TableCursor},
+    state::reverse::{HashedStateKey, ReverseDiffChunkReader, block_number_of_key},
+    tables::{REVERSE_DIFFS, TRIE_NODES},
 };
 use alloy_primitives::B256;
-use blockraft_primitives::StateError;
+use blockraft_primitives::StateReadError;
 use signet_libmdbx::{Rw, TransactionKind};
 use std::collections::BTreeSet;
 
 /// The first byte of a stale row's key. The keys of trie records consist of nibbles, so they are
 /// lower.
-const STALE: u8 = 0xfe;
+const STALE_ROW_PREFIX: u8 = 0xfe;
 /// The first byte of a marker's key.
-const MARKER: u8 = 0xff;
+const MARKER_PREFIX: u8 = 0xff;
 /// A byte above every nibble, which bounds the paths that start with a prefix.
 const PATH_END: u8 = 0x10;
 
@@ -31,7 +31,7 @@ const CHANGES_PER_KEY_MAX: usize = 16;
 
 /// A write that replaces the stored trie records below a path prefix.
 #[derive(Clone, Debug)]
-pub struct TrieWrite {
+pub struct TrieTableWrite {
     /// The path prefix below which all records are replaced. Each byte holds one nibble, and the
     /// first two give the partition.
     pub prefix: Vec<u8>,
@@ -42,8 +42,8 @@ pub struct TrieWrite {
     pub kind: TrieWriteKind,
 }
 
-/// The effect of a [`TrieWrite`] on its partition's marker. Blocks are given by number and hash,
-/// and must be on disk.
+/// The effect of a [`TrieTableWrite`] on its partition's marker. Blocks are given by number and
+/// hash, and must be on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrieWriteKind {
     /// More writes follow; the partition has no marker until the last.
@@ -61,14 +61,14 @@ pub enum TrieWriteKind {
 /// For each partition, the state keys that differ between the stored trie records and a block;
 /// `None` for a partition whose records are unusable. A key is a hashed address, optionally with a
 /// hashed slot.
-pub type StaleKeys = Vec<Option<BTreeSet<(B256, Option<B256>)>>>;
+pub type StaleTrieKeys = Vec<Option<BTreeSet<(B256, Option<B256>)>>>;
 
 /// The path and the value of a stored trie record.
 pub(crate) type TrieRecord = (Vec<u8>, Vec<u8>);
 
 /// The block and the checksum of one partition's stored trie records.
 #[derive(Clone, Copy, Debug, Default)]
-struct TrieMarker {
+struct TriePartitionMarker {
     /// The block whose state the records describe; `None` while they are incomplete. A block below
     /// the history counts as the oldest one in it.
     block: Option<u64>,
@@ -76,14 +76,14 @@ struct TrieMarker {
     checksum: u32,
 }
 
-impl TrieWrite {
+impl TrieTableWrite {
     /// Returns the write's partition: the first byte of the hashed addresses below the prefix.
     pub fn partition(&self) -> u8 {
         self.prefix[0] << 4 | self.prefix[1]
     }
 }
 
-impl TrieMarker {
+impl TriePartitionMarker {
     fn encode(&self) -> Vec<u8> {
         let block = self.block.unwrap_or(u64::MAX).to_be_bytes();
         let mut bytes = [&block[..], &self.checksum.to_be_bytes()].concat();
@@ -102,26 +102,30 @@ impl TrieMarker {
             let marker = Self { block, checksum: u32::from_be_bytes(*rest.first_chunk()?) };
             (marker.encode() == bytes).then_some(marker)
         };
-        Ok(table.get(&[MARKER, partition])?.and_then(|bytes| decode(&bytes)).unwrap_or_default())
+        Ok(table
+            .get(&[MARKER_PREFIX, partition])?
+            .and_then(|bytes| decode(&bytes))
+            .unwrap_or_default())
     }
 }
 
-impl Shard {
+impl StateShard {
     /// Returns path and value of the first record whose path starts with `prefix`.
     pub(crate) fn first_trie_record(
         &self,
         prefix: &[u8],
     ) -> Result<Option<TrieRecord>, StorageError> {
-        let tx = self.env.read()?;
-        let found = tx.cursor(TRIE)?.seek(prefix)?.filter(|(path, _)| path.starts_with(prefix));
+        let tx = self.env.begin_read()?;
+        let found =
+            tx.cursor(TRIE_NODES)?.seek(prefix)?.filter(|(path, _)| path.starts_with(prefix));
         Ok(found.map(|(path, value)| (path.into_owned(), value.into_owned())))
     }
 
     /// Returns whether a partition has a marker whose checksum matches its trie records.
     pub(crate) fn is_trie_intact(&self, partition: u8) -> Result<bool, StorageError> {
-        let tx = self.env.read()?;
-        let mut table = tx.cursor(TRIE)?;
-        let marker = TrieMarker::read(&mut table, partition)?;
+        let tx = self.env.begin_read()?;
+        let mut table = tx.cursor(TRIE_NODES)?;
+        let marker = TriePartitionMarker::read(&mut table, partition)?;
         Ok(marker.block.is_some() && sum_checksums(&mut table, partition)? == marker.checksum)
     }
 
@@ -129,25 +133,25 @@ impl Shard {
     /// has its marker. `hash_on_disk` gives the hashes of the chain's blocks.
     pub(crate) fn write_trie(
         &self,
-        writes: &[&TrieWrite],
+        writes: &[&TrieTableWrite],
         hash_on_disk: impl Fn(u64) -> Result<Option<B256>, StorageError>,
     ) -> Result<Vec<bool>, StorageError> {
-        let _writer = self.writer.lock();
+        let _writer = self.write_lock.lock();
         let Some(shard_marker) = self.marker()? else { return Ok(vec![false; writes.len()]) };
         // An unwind truncates the chain first and then waits for the lock above, so a block that is
         // still in the chain is also in this shard.
         let is_canonical = |number: u64, hash: B256| {
-            let is_within = (shard_marker.oldest..=shard_marker.number).contains(&number);
+            let is_within = (shard_marker.oldest_block..=shard_marker.number).contains(&number);
             Ok::<_, StorageError>(
                 is_within && (hash == shard_marker.hash || hash_on_disk(number)? == Some(hash)),
             )
         };
-        let tx = self.env.write()?;
-        let mut table = tx.cursor(TRIE)?;
+        let tx = self.env.begin_write()?;
+        let mut table = tx.cursor(TRIE_NODES)?;
         let mut accepted = Vec::with_capacity(writes.len());
         for write in writes {
             let partition = write.partition();
-            let old_marker = TrieMarker::read(&mut table, partition)?;
+            let old_marker = TriePartitionMarker::read(&mut table, partition)?;
             let block = match write.kind {
                 TrieWriteKind::Partial => None,
                 TrieWriteKind::Updated(number, hash) | TrieWriteKind::Rebuilt(number, hash) => {
@@ -169,12 +173,15 @@ impl Shard {
                 checksum = sum_checksums(&mut table, partition)?;
             }
             while table
-                .seek(&[STALE, partition])?
-                .is_some_and(|(key, _)| key.starts_with(&[STALE, partition]))
+                .seek(&[STALE_ROW_PREFIX, partition])?
+                .is_some_and(|(key, _)| key.starts_with(&[STALE_ROW_PREFIX, partition]))
             {
-                table.delete_here()?;
+                table.delete_current()?;
             }
-            table.put(&[MARKER, partition], &TrieMarker { block, checksum }.encode())?;
+            table.put(
+                &[MARKER_PREFIX, partition],
+                &TriePartitionMarker { block, checksum }.encode(),
+            )?;
             accepted.push(block.is_some());
         }
         drop(table);
@@ -193,39 +200,41 @@ impl Shard {
         number: u64,
         count_max: usize,
         is_stopped: &dyn Fn() -> bool,
-        stale: &mut StaleKeys,
-    ) -> Result<(), StateError> {
-        let tx = self.env.read()?;
+        stale: &mut StaleTrieKeys,
+    ) -> Result<(), StateReadError> {
+        let tx = self.env.begin_read()?;
         self.needs_history(&tx, number)?;
-        let mut table = tx.cursor(TRIE)?;
+        let mut table = tx.cursor(TRIE_NODES)?;
         let markers = self.trie_markers(&mut table)?;
         for (keys, _) in stale.iter_mut().zip(&markers).filter(|(_, marker)| marker.is_some()) {
             *keys = Some(BTreeSet::new());
         }
         let mut count: usize = stale.iter().flatten().map(BTreeSet::len).sum();
-        let mut add = |key: Key| {
+        let mut add = |key: HashedStateKey| {
             if let Some(keys) = &mut stale[usize::from(key.0[0])] {
                 count += usize::from(keys.insert(key));
             }
             if count > count_max {
-                let len = |keys: &Option<BTreeSet<Key>>| keys.as_ref().map_or(0, BTreeSet::len);
+                let len = |keys: &Option<BTreeSet<HashedStateKey>>| {
+                    keys.as_ref().map_or(0, BTreeSet::len)
+                };
                 let largest = stale.iter_mut().max_by_key(|keys| len(keys));
                 count -= len(&largest.and_then(Option::take));
             }
         };
-        let mut next = table.seek(&[STALE])?;
-        while let Some((key, _)) = next.filter(|(key, _)| key[0] == STALE) {
+        let mut next = table.seek(&[STALE_ROW_PREFIX])?;
+        while let Some((key, _)) = next.filter(|(key, _)| key[0] == STALE_ROW_PREFIX) {
             // Skip a corrupt row. The root check detects the omission.
             if let Some((account, slot)) = key[1..].split_first_chunk() {
-                add((B256::new(*account), hash_of(slot, TRIE.name).ok()));
+                add((B256::new(*account), parse_hashed_key(slot, TRIE_NODES.name).ok()));
             }
             next = table.next()?;
         }
         let blocks = markers.iter().flatten().copied().chain([number]);
         let lowest = blocks.clone().min().unwrap_or(number);
         let highest = blocks.max().unwrap_or(number);
-        let mut changes_left = count_max.saturating_mul(CHANGES_PER_KEY_MAX) / self.count;
-        let mut visit = |block: u64, key: Key| {
+        let mut changes_left = count_max.saturating_mul(CHANGES_PER_KEY_MAX) / self.shard_count;
+        let mut visit = |block: u64, key: HashedStateKey| {
             changes_left = changes_left.saturating_sub(1);
             let is_between = |marker: u64| (marker < block) == (block <= number);
             if markers[usize::from(key.0[0])].is_some_and(is_between) {
@@ -233,7 +242,7 @@ impl Shard {
             }
             Ok(changes_left > 0 && !is_stopped())
         };
-        if !changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, lowest, highest, &mut visit)? {
+        if !visit_changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, lowest, highest, &mut visit)? {
             let local_partitions =
                 stale.iter_mut().zip(&markers).filter(|(_, marker)| marker.is_some());
             local_partitions.for_each(|(keys, _)| *keys = None);
@@ -242,13 +251,13 @@ impl Shard {
     }
 
     /// Keeps the trie's table valid before the reverse diffs up to block `oldest` are deleted.
-    pub(super) fn prune_trie(&self, tx: &WriteTx<'_>, oldest: u64) -> Result<(), StorageError> {
-        let mut table = tx.cursor(TRIE)?;
+    pub(super) fn prune_trie(&self, tx: &MdbxWriteTx<'_>, oldest: u64) -> Result<(), StorageError> {
+        let mut table = tx.cursor(TRIE_NODES)?;
         let markers = self.trie_markers(&mut table)?;
         let Some(lowest) = markers.iter().flatten().min() else { return Ok(()) };
-        changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, *lowest, oldest, &mut |block, key| {
+        visit_changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, *lowest, oldest, &mut |block, key| {
             if markers[usize::from(key.0[0])].is_some_and(|marker| marker < block) {
-                table.put(&stale_row(&key), &[])?;
+                table.put(&stale_row_key(&key), &[])?;
             }
             Ok(true)
         })?;
@@ -256,21 +265,24 @@ impl Shard {
     }
 
     /// Keeps the trie's table valid before the reverse diffs above `to` are deleted.
-    pub(super) fn unwind_trie(&self, tx: &WriteTx<'_>, to: u64) -> Result<(), StorageError> {
-        let mut table = tx.cursor(TRIE)?;
+    pub(super) fn unwind_trie(&self, tx: &MdbxWriteTx<'_>, to: u64) -> Result<(), StorageError> {
+        let mut table = tx.cursor(TRIE_NODES)?;
         let markers = self.trie_markers(&mut table)?;
         let Some(highest) = markers.iter().flatten().max() else { return Ok(()) };
-        changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, to, *highest, &mut |block, key| {
+        visit_changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, to, *highest, &mut |block, key| {
             if markers[usize::from(key.0[0])].is_some_and(|marker| block <= marker) {
-                table.put(&stale_row(&key), &[])?;
+                table.put(&stale_row_key(&key), &[])?;
             }
             Ok(true)
         })?;
         for (partition, _) in
             (0..=u8::MAX).zip(&markers).filter(|(_, block_number)| **block_number > Some(to))
         {
-            let marker = TrieMarker { block: Some(to), ..TrieMarker::read(&mut table, partition)? };
-            table.put(&[MARKER, partition], &marker.encode())?;
+            let marker = TriePartitionMarker {
+                block: Some(to),
+                ..TriePartitionMarker::read(&mut table, partition)?
+            };
+            table.put(&[MARKER_PREFIX, partition], &marker.encode())?;
         }
         Ok(())
     }
@@ -280,11 +292,12 @@ impl Shard {
         &self,
         table: &mut TableCursor<'_, impl TransactionKind>,
     ) -> Result<Vec<Option<u64>>, StorageError> {
-        let is_local =
-            |partition| shard_of(&B256::repeat_byte(partition), self.count) == self.index;
+        let is_local = |partition| {
+            shard_index_of(&B256::repeat_byte(partition), self.shard_count) == self.index
+        };
         let block = |partition| {
             if is_local(partition) {
-                TrieMarker::read(table, partition).map(|marker| marker.block)
+                TriePartitionMarker::read(table, partition).map(|marker| marker.block)
             } else {
                 Ok(None)
             }
@@ -296,7 +309,7 @@ impl Shard {
 /// Replaces the records below a prefix, and returns the change of the sum of their checksums.
 fn replace_records(
     table: &mut TableCursor<'_, Rw>,
-    write: &TrieWrite,
+    write: &TrieTableWrite,
 ) -> Result<u32, StorageError> {
     let followed_by = |path: &[u8], byte: u8| [path, &[byte]].concat();
     let end = (followed_by(&write.prefix, PATH_END), None);
@@ -308,15 +321,15 @@ fn replace_records(
             if key[..] >= path[..] && !is_replaced {
                 break;
             }
-            change = change.wrapping_sub(checksum(&key, &old));
+            change = change.wrapping_sub(trie_record_checksum(&key, &old));
             if is_replaced {
                 break;
             }
-            table.delete_here()?;
+            table.delete_current()?;
         }
         if let Some(value) = value {
             table.put(path, value)?;
-            change = change.wrapping_add(checksum(path, value));
+            change = change.wrapping_add(trie_record_checksum(path, value));
         }
         from = followed_by(path, if value.is_some() { 0 } else { PATH_END });
     }
@@ -331,36 +344,37 @@ fn sum_checksums(
     let mut sum = 0u32;
     let mut next = table.seek(&prefix)?;
     while let Some((path, value)) = next.filter(|(path, _)| path.starts_with(&prefix)) {
-        sum = sum.wrapping_add(checksum(&path, &value));
+        sum = sum.wrapping_add(trie_record_checksum(&path, &value));
         next = table.next()?;
     }
     Ok(sum)
 }
 
-fn checksum(path: &[u8], value: &[u8]) -> u32 {
+fn trie_record_checksum(path: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(path), value)
 }
 
-fn stale_row(key: &Key) -> Vec<u8> {
+fn stale_row_key(key: &HashedStateKey) -> Vec<u8> {
     let (account, slot) = key;
-    [&[STALE][..], account.as_slice(), slot.as_ref().map_or(&[][..], B256::as_slice)].concat()
+    [&[STALE_ROW_PREFIX][..], account.as_slice(), slot.as_ref().map_or(&[][..], B256::as_slice)]
+        .concat()
 }
 
 /// Visits the keys that the blocks above `after` and up to `last` changed. Returns `false` as soon
 /// as the visitor does.
-fn changed_keys(
+fn visit_changed_keys(
     diffs: &mut TableCursor<'_, impl TransactionKind>,
     after: u64,
     last: u64,
-    visit: &mut dyn FnMut(u64, Key) -> Result<bool, StorageError>,
+    visit: &mut dyn FnMut(u64, HashedStateKey) -> Result<bool, StorageError>,
 ) -> Result<bool, StorageError> {
     let mut next = diffs.seek(&(after + 1).to_be_bytes())?;
     while let Some((key, chunk)) = next {
-        let block = block_of(&key)?;
+        let block = block_number_of_key(&key)?;
         if block > last {
             break;
         }
-        let mut records = Records::checked(block, &chunk)?;
+        let mut records = ReverseDiffChunkReader::new_verified(block, &chunk)?;
         while let Some(previous) = records.next()? {
             if !visit(block, previous.key)? {
                 return Ok(false);

@@ -1,20 +1,20 @@
 //! Writes the state changes of a range of blocks to a shard's tables.
 
-use super::{Change, GENESIS, hash_of};
+use super::{GENESIS_BLOCK_NUMBER, HashedAccountChange, parse_hashed_key};
 use crate::{
     StorageError,
     mdbx::{
         codec::{
             decode_account, decode_slot, encode_account, encode_previous_account, encode_slot,
-            put_trimmed, slot_key,
+            encode_trimmed_u256, slot_key,
         },
-        env::{TableCursor, WriteTx},
+        env::{MdbxWriteTx, TableCursor},
     },
     state::{
         history_index::HistoryIndex,
-        reverse::{ChangeSets, Key, chunk_key},
+        reverse::{HashedStateKey, ReverseDiffBuilder, chunk_key},
     },
-    tables::{ACCOUNTS, REMOVALS, STORAGE},
+    tables::{ACCOUNTS, REMOVED_KEYS, STORAGE},
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::{AccountChange, AccountDiff};
@@ -23,79 +23,84 @@ use std::collections::BTreeMap;
 
 /// The value that one block writes to a slot.
 struct SlotVersion {
-    hashed: B256,
-    number: u64,
+    hashed_slot: B256,
+    block_number: u64,
     slot: U256,
     value: U256,
 }
 
 /// Writes state changes to a shard's tables. Keys must be written in order.
-pub(super) struct Writer<'tx> {
+pub(super) struct StateShardWriter<'tx> {
     accounts: TableCursor<'tx, Rw>,
     storage: TableCursor<'tx, Rw>,
-    reverse: ChangeSets,
+    reverse_diffs: ReverseDiffBuilder,
     /// The removed keys, each with the block that removed it.
-    removals: Vec<(u64, Key)>,
+    removals: Vec<(u64, HashedStateKey)>,
     /// The oldest block whose state must remain readable.
-    oldest: u64,
-    key: KeyWriter,
+    oldest_block: u64,
+    buffers: EncodingBuffers,
 }
 
 /// Encoding buffers that are reused for each key.
 #[derive(Default)]
-struct KeyWriter {
+struct EncodingBuffers {
     history_index: HistoryIndex,
     record: Vec<u8>,
     value: Vec<u8>,
 }
 
-impl<'tx> Writer<'tx> {
+impl<'tx> StateShardWriter<'tx> {
     /// Creates a writer for the blocks from `first` to `last`.
     pub(super) fn new(
-        tx: &'tx WriteTx<'_>,
+        tx: &'tx MdbxWriteTx<'_>,
         first: u64,
         last: u64,
-        oldest: u64,
+        oldest_block: u64,
     ) -> Result<Self, StorageError> {
         Ok(Self {
             accounts: tx.cursor(ACCOUNTS)?,
             storage: tx.cursor(STORAGE)?,
-            reverse: ChangeSets::new(first, last),
+            reverse_diffs: ReverseDiffBuilder::new(first, last),
             removals: Vec::new(),
-            oldest,
-            key: KeyWriter::default(),
+            oldest_block,
+            buffers: EncodingBuffers::default(),
         })
     }
 
     /// Writes the changes of a range of blocks to one account and its slots.
-    pub(super) fn write(&mut self, group: &[Change<'_>]) -> Result<(), StorageError> {
+    pub(super) fn write(&mut self, group: &[HashedAccountChange<'_>]) -> Result<(), StorageError> {
         self.write_account(group)?;
-        if group.iter().any(|change| wipes(change.diff) || !change.diff.storage.is_empty()) {
+        if group.iter().any(|change| wipes_storage(change.diff) || !change.diff.storage.is_empty())
+        {
             self.write_storage(group)?;
         }
         Ok(())
     }
 
     /// Appends the accumulated reverse diffs and removals to their tables.
-    pub(super) fn finish(mut self, tx: &WriteTx<'_>) -> Result<(), StorageError> {
-        self.reverse.append(tx)?;
+    pub(super) fn finish(mut self, tx: &MdbxWriteTx<'_>) -> Result<(), StorageError> {
+        self.reverse_diffs.append_to_table(tx)?;
         self.removals.sort_unstable();
-        let mut table = tx.cursor(REMOVALS)?;
+        let mut table = tx.cursor(REMOVED_KEYS)?;
         self.removals
             .iter()
             .try_for_each(|(number, key)| table.append(&chunk_key(*number, key), &[]))
     }
 
-    fn write_account(&mut self, group: &[Change<'_>]) -> Result<(), StorageError> {
-        let changes_account = |change: &&Change<'_>| change.diff.change != AccountChange::Unchanged;
+    fn write_account(&mut self, group: &[HashedAccountChange<'_>]) -> Result<(), StorageError> {
+        let changes_account =
+            |change: &&HashedAccountChange<'_>| change.diff.change != AccountChange::Unchanged;
         let mut group = group.iter().filter(changes_account).peekable();
-        let Some(&&Change { hashed, diff: AccountDiff { address, .. }, .. }) = group.peek() else {
+        let Some(&&HashedAccountChange {
+            hashed_address, diff: AccountDiff { address, .. }, ..
+        }) = group.peek()
+        else {
             return Ok(());
         };
-        let KeyWriter { history_index, record, value } = &mut self.key;
-        let stored = self.accounts.get(hashed.as_slice())?;
+        let EncodingBuffers { history_index, record, value } = &mut self.buffers;
+        let stored = self.accounts.get(hashed_address.as_slice())?;
         let stored = stored.as_ref().map(|bytes| decode_account(bytes)).transpose()?;
-        history_index.read(stored.map_or(&[], |stored| stored.history_index))?;
+        history_index.decode_from(stored.map_or(&[], |stored| stored.history_index))?;
         let mut current = stored.and_then(|stored| stored.value);
         let mut changed = false;
         for change in group {
@@ -106,13 +111,13 @@ impl<'tx> Writer<'tx> {
             if next == current {
                 continue;
             }
-            if change.number > GENESIS {
+            if change.block_number > GENESIS_BLOCK_NUMBER {
                 record.clear();
-                history_index.push(change.number, record);
+                history_index.push(change.block_number, record);
                 encode_previous_account(current.as_ref(), record);
-                self.reverse.push(change.number, (hashed, None), record);
+                self.reverse_diffs.push(change.block_number, (hashed_address, None), record);
                 if next.is_none() {
-                    self.removals.push((change.number, (hashed, None)));
+                    self.removals.push((change.block_number, (hashed_address, None)));
                 }
             }
             current = next;
@@ -121,53 +126,53 @@ impl<'tx> Writer<'tx> {
         if !changed {
             return Ok(());
         }
-        history_index.trim(self.oldest);
+        history_index.trim(self.oldest_block);
         value.clear();
         encode_account(address, current.as_ref(), value);
-        history_index.write(value);
-        put(&mut self.accounts, stored.is_some(), hashed.as_slice(), value)
+        history_index.encode_into(value);
+        upsert_at_cursor(&mut self.accounts, stored.is_some(), hashed_address.as_slice(), value)
     }
 
-    fn write_storage(&mut self, group: &[Change<'_>]) -> Result<(), StorageError> {
-        let account = group[0].hashed;
-        let mut versions = if group.iter().any(|change| wipes(change.diff)) {
-            versions_with_wipes(&mut self.storage, &account, group)?
+    fn write_storage(&mut self, group: &[HashedAccountChange<'_>]) -> Result<(), StorageError> {
+        let account = group[0].hashed_address;
+        let mut versions = if group.iter().any(|change| wipes_storage(change.diff)) {
+            slot_versions_with_wipes(&mut self.storage, &account, group)?
         } else {
-            group.iter().flat_map(versions_of).collect()
+            group.iter().flat_map(slot_versions).collect()
         };
-        versions.sort_unstable_by_key(|version| (version.hashed, version.number));
-        let KeyWriter { history_index, record, value } = &mut self.key;
-        for versions in versions.chunk_by(|a, b| a.hashed == b.hashed) {
-            let SlotVersion { hashed, slot, .. } = versions[0];
-            let key = slot_key(&account, &hashed);
+        versions.sort_unstable_by_key(|version| (version.hashed_slot, version.block_number));
+        let EncodingBuffers { history_index, record, value } = &mut self.buffers;
+        for versions in versions.chunk_by(|a, b| a.hashed_slot == b.hashed_slot) {
+            let SlotVersion { hashed_slot, slot, .. } = versions[0];
+            let key = slot_key(&account, &hashed_slot);
             let stored = self.storage.get(&key)?;
             let stored = stored.as_ref().map(|bytes| decode_slot(bytes)).transpose()?;
-            history_index.read(stored.map_or(&[], |stored| stored.history_index))?;
+            history_index.decode_from(stored.map_or(&[], |stored| stored.history_index))?;
             let mut current = stored.map_or(U256::ZERO, |stored| stored.value);
             let mut changed = false;
             for version in versions {
                 if version.value == current {
                     continue;
                 }
-                if version.number > GENESIS {
+                if version.block_number > GENESIS_BLOCK_NUMBER {
                     record.clear();
-                    history_index.push(version.number, record);
-                    put_trimmed(current, record);
-                    let key = (account, Some(hashed));
-                    self.reverse.push(version.number, key, record);
+                    history_index.push(version.block_number, record);
+                    encode_trimmed_u256(current, record);
+                    let key = (account, Some(hashed_slot));
+                    self.reverse_diffs.push(version.block_number, key, record);
                     if version.value.is_zero() {
-                        self.removals.push((version.number, key));
+                        self.removals.push((version.block_number, key));
                     }
                 }
                 current = version.value;
                 changed = true;
             }
             if changed {
-                history_index.trim(self.oldest);
+                history_index.trim(self.oldest_block);
                 value.clear();
                 encode_slot(slot, current, value);
-                history_index.write(value);
-                put(&mut self.storage, stored.is_some(), &key, value)?;
+                history_index.encode_into(value);
+                upsert_at_cursor(&mut self.storage, stored.is_some(), &key, value)?;
             }
         }
         Ok(())
@@ -176,60 +181,61 @@ impl<'tx> Writer<'tx> {
 
 /// Writes a record. If the key was `found`, the cursor is already at it and replaces it without a
 /// search.
-fn put(
+fn upsert_at_cursor(
     table: &mut TableCursor<'_, Rw>,
     found: bool,
     key: &[u8],
     value: &[u8],
 ) -> Result<(), StorageError> {
-    if found { table.put_here(key, value) } else { table.put(key, value) }
+    if found { table.put_current(key, value) } else { table.put(key, value) }
 }
 
-fn wipes(diff: &AccountDiff) -> bool {
+fn wipes_storage(diff: &AccountDiff) -> bool {
     diff.storage_wiped || diff.change == AccountChange::Deleted
 }
 
-fn versions_of<'a>(change: &'a Change<'_>) -> impl Iterator<Item = SlotVersion> + 'a {
-    let number = change.number;
-    change.diff.storage.iter().zip(change.slots).map(move |(change, &hashed)| SlotVersion {
-        hashed,
-        number,
-        slot: change.slot,
-        value: change.value,
+fn slot_versions<'a>(
+    change: &'a HashedAccountChange<'_>,
+) -> impl Iterator<Item = SlotVersion> + 'a {
+    let block_number = change.block_number;
+    change.diff.storage.iter().zip(change.hashed_slots).map(move |(change, &hashed_slot)| {
+        SlotVersion { hashed_slot, block_number, slot: change.slot, value: change.value }
     })
 }
 
 /// Returns the slot writes of an account's changes. A storage wipe becomes a write of zero to every
 /// slot that may be non-zero at that block.
-fn versions_with_wipes(
+fn slot_versions_with_wipes(
     flat: &mut TableCursor<'_, Rw>,
     account: &B256,
-    group: &[Change<'_>],
+    group: &[HashedAccountChange<'_>],
 ) -> Result<Vec<SlotVersion>, StorageError> {
     let mut known_slots = BTreeMap::new();
     let mut next = flat.seek(account.as_slice())?;
     while let Some((key, value)) = next.filter(|(key, _)| key.starts_with(account.as_slice())) {
         let slot = decode_slot(&value)?;
         if !slot.value.is_zero() {
-            known_slots.insert(hash_of(&key[32..], "storage")?, slot.name);
+            known_slots.insert(parse_hashed_key(&key[32..], "storage")?, slot.preimage);
         }
         next = flat.next()?;
     }
     let mut versions = Vec::new();
     for change in group {
-        let block_versions: Vec<SlotVersion> = versions_of(change).collect();
-        if wipes(change.diff) {
+        let block_versions: Vec<SlotVersion> = slot_versions(change).collect();
+        if wipes_storage(change.diff) {
             let written: BTreeMap<B256, ()> =
-                block_versions.iter().map(|v| (v.hashed, ())).collect();
-            let zeros = known_slots.iter().filter(|(hashed, _)| !written.contains_key(*hashed));
-            versions.extend(zeros.map(|(&hashed, &slot)| SlotVersion {
-                hashed,
-                number: change.number,
+                block_versions.iter().map(|v| (v.hashed_slot, ())).collect();
+            let zeros =
+                known_slots.iter().filter(|(hashed_slot, _)| !written.contains_key(*hashed_slot));
+            versions.extend(zeros.map(|(&hashed_slot, &slot)| SlotVersion {
+                hashed_slot,
+                block_number: change.block_number,
                 slot,
                 value: U256::ZERO,
             }));
         }
-        known_slots.extend(block_versions.iter().map(|version| (version.hashed, version.slot)));
+        known_slots
+            .extend(block_versions.iter().map(|version| (version.hashed_slot, version.slot)));
         versions.extend(block_versions);
     }
     Ok(versions)

@@ -1,54 +1,61 @@
 //! Rebuilds shards from the genesis by re-executing the stored blocks, for a member that has
 //! neither a peer nor a backup.
 
-use super::Maintenance;
+use super::MaintenanceStore;
 use crate::{
     StorageError,
-    state::shard::{Marker, Shard, hash_address, hash_slot, shard_of},
-    store::hashed_diffs::HashedDiffs,
+    state::shard::{ShardMarker, StateShard, hash_address, hash_slot, shard_index_of},
+    store::hashed_diffs::HashedStateDiffs,
 };
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
-use blockraft_primitives::{Account, SealedBlock, Settings, StateDiff, StateError, StateReader};
+use blockraft_primitives::{
+    Account, ReplicatedSettings, SealedBlock, StateDiff, StateReadError, StateReader,
+};
 
 /// Executes a block on the state of its parent.
-type Executor<'a, E> =
-    dyn FnMut(&Settings, &SealedBlock, &dyn StateReader) -> Result<StateDiff, E> + 'a;
+type ExecuteBlockFn<'a, E> =
+    dyn FnMut(&ReplicatedSettings, &SealedBlock, &dyn StateReader) -> Result<StateDiff, E> + 'a;
 
-impl Maintenance {
-    /// Rebuilds `shards` like [`Self::rebuild`], by re-executing all blocks up to the chain's head.
-    /// It needs disk space for the whole state, regardless of which `shards` are requested.
-    pub fn rebuild_by_replay<E: From<StorageError>>(
+impl MaintenanceStore {
+    /// Rebuilds `shards` like [`Self::rebuild_shards`], by re-executing all blocks up to the
+    /// chain's head. It needs disk space for the whole state, regardless of which `shards` are
+    /// requested.
+    pub fn rebuild_by_execution<E: From<StorageError>>(
         &mut self,
         shards: &[usize],
-        execute: &mut Executor<'_, E>,
+        execute: &mut ExecuteBlockFn<'_, E>,
     ) -> Result<(), E> {
         let first = self.genesis.header.number + 1;
         if first <= self.head.number {
             // Fail early if old blocks are pruned.
             self.chain.header(first)?;
         }
-        let settings = Settings::new(&self.genesis, self.chain.settings()?);
+        let settings = ReplicatedSettings::new(&self.genesis, self.chain.read_settings()?);
         let settings =
             settings.map_err(|error| StorageError::corrupt("settings", error.to_string()))?;
         let markers = self.shards.iter().flatten().filter_map(|shard| shard.marker().ok()?);
-        let oldest = markers.map(|marker| marker.oldest).max().unwrap_or(0);
-        self.rebuild(&(0..self.shards.len()).collect::<Vec<_>>(), None)?;
+        let oldest = markers.map(|marker| marker.oldest_block).max().unwrap_or(0);
+        self.rebuild_shards(&(0..self.shards.len()).collect::<Vec<_>>(), None)?;
         for number in first..=self.head.number {
             let missing = || StorageError::corrupt(format!("block {number}"), "missing");
             let block = self.chain.blocks.block(number)?.ok_or_else(missing)?;
-            let diff =
-                execute(&settings, &block, &Rebuilt { maintenance: self, number: number - 1 })?;
-            let hashed = HashedDiffs::new(vec![(number, &diff)]);
-            let marker = Marker { number, hash: block.hash(), oldest: oldest.min(number - 1) };
+            let diff = execute(
+                &settings,
+                &block,
+                &RebuiltStateReader { maintenance: self, number: number - 1 },
+            )?;
+            let hashed = HashedStateDiffs::new(vec![(number, &diff)]);
+            let marker =
+                ShardMarker { number, hash: block.hash(), oldest_block: oldest.min(number - 1) };
             for (shard, mut work) in
-                self.rebuilt.iter().flatten().zip(hashed.divide(self.shards.len()))
+                self.rebuilt_shards.iter().flatten().zip(hashed.split_by_shard(self.shards.len()))
             {
                 work.sort();
-                shard.write(&work.changes, &work.codes, marker)?;
+                shard.write_changes(&work.changes, &work.codes, marker)?;
             }
         }
         for (_, shard) in
-            self.rebuilt.iter_mut().enumerate().filter(|(index, _)| !shards.contains(index))
+            self.rebuilt_shards.iter_mut().enumerate().filter(|(index, _)| !shards.contains(index))
         {
             *shard = None;
         }
@@ -57,35 +64,35 @@ impl Maintenance {
 }
 
 /// The state in the rebuilt shards, which are all at block `number`.
-struct Rebuilt<'a> {
-    maintenance: &'a Maintenance,
+struct RebuiltStateReader<'a> {
+    maintenance: &'a MaintenanceStore,
     number: u64,
 }
 
-impl Rebuilt<'_> {
-    fn shard(&self, hashed: &B256) -> &Shard {
-        let shards = &self.maintenance.rebuilt;
-        shards[shard_of(hashed, shards.len())].as_ref().expect("a replay rebuilds all shards")
+impl RebuiltStateReader<'_> {
+    fn shard(&self, hashed: &B256) -> &StateShard {
+        let shards = &self.maintenance.rebuilt_shards;
+        shards[shard_index_of(hashed, shards.len())].as_ref().expect("a replay rebuilds all shards")
     }
 }
 
-impl StateReader for Rebuilt<'_> {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+impl StateReader for RebuiltStateReader<'_> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         let hashed = hash_address(&address);
         self.shard(&hashed).account_at(&hashed, self.number)
     }
 
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         let hashed = hash_address(&address);
         self.shard(&hashed).slot_at(&hashed, &hash_slot(slot), self.number)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
         let hashed = hash_address(&address);
         self.shard(&hashed).has_storage_at(&hashed, self.number)
     }
 
-    fn code(&self, hash: B256) -> Result<Bytes, StateError> {
+    fn code(&self, hash: B256) -> Result<Bytes, StateReadError> {
         if hash.is_zero() || hash == KECCAK256_EMPTY {
             return Ok(Bytes::new());
         }
@@ -93,10 +100,10 @@ impl StateReader for Rebuilt<'_> {
         Ok(self.shard(&hash).code(&hash)?.ok_or_else(missing)?)
     }
 
-    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         if number > self.number {
             return Ok(B256::ZERO);
         }
-        Ok(self.maintenance.chain.hash(number)?.unwrap_or_default())
+        Ok(self.maintenance.chain.block_hash(number)?.unwrap_or_default())
     }
 }

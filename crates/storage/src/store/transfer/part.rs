@@ -3,62 +3,64 @@
 
 use crate::StorageError;
 use alloy_primitives::B256;
-use blockraft_primitives::{AppliedPosition, BaseValue};
+use blockraft_primitives::{AppliedPosition, ForkBaseValue};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// The number and hash of a block.
-pub type BlockId = (u64, B256);
+pub type BlockNumberAndHash = (u64, B256);
 
 /// A request for one part of a state transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
-    /// Requests a [`Summary`] of the blocks and states that the source has.
+pub enum StateTransferRequest {
+    /// Requests a [`SourceChainSummary`] of the blocks and states that the source has.
     Summary,
     /// Requests the hash of the block with this number.
     Hash(u64),
-    /// Requests a range of the state at a block, as a [`StateRange`].
+    /// Requests a range of the state at a block, as a [`EncodedStateRange`].
     State {
         /// The block whose state is read.
-        base: BlockId,
+        base: BlockNumberAndHash,
         /// The start of the range.
-        from: StateCursor,
+        from: StateKeyCursor,
     },
-    /// Requests consecutive blocks, as a [`BlockRange`].
+    /// Requests consecutive blocks, as a [`EncodedBlockRange`].
     Blocks {
         /// The first requested block.
         from: u64,
         /// Blocks above this one come with their diffs.
         base: u64,
         /// The last requested block. The source's chain must contain it.
-        last: BlockId,
+        last: BlockNumberAndHash,
     },
-    /// Requests the source's current [`Position`]: its applied log index, pool and settings.
+    /// Requests the source's current [`StateMachinePosition`]: its applied log index, pool and
+    /// settings.
     Position,
-    /// Requests a fork's base values, as a [`BaseValueRange`] starting at this key. It is requested
-    /// after the position, so that it covers the position's values.
+    /// Requests a fork's base values, as a [`ForkBaseValueRange`] starting at this key. It is
+    /// requested after the position, so that it covers the position's values.
     BaseValues(B256),
     /// Requests the genesis. It is needed by a member that has missed the reset of a fork.
     Genesis,
 }
 
-/// One piece of a state transfer: the response to a [`Request`], or a record in a backup file.
+/// One piece of a state transfer: the response to a [`StateTransferRequest`], or a record in a
+/// backup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Part {
+pub enum StateTransferPart {
     /// The ranges of blocks and states that the source has.
-    Summary(Summary),
+    Summary(SourceChainSummary),
     /// The hash of the requested block, or `None` if it is not on the source's disk.
     Hash(Option<B256>),
     /// The base block and range of blocks that a backup covers. It is the backup's first record.
-    Plan(Plan),
+    Plan(StateTransferPlan),
     /// A range of the state at the base block.
-    State(StateRange),
+    State(EncodedStateRange),
     /// Consecutive blocks, with the diffs of those above the base block.
-    Blocks(BlockRange),
+    Blocks(EncodedBlockRange),
     /// The source's applied log index, pool and settings. It is the last record of a backup.
-    Position(Position),
+    Position(StateMachinePosition),
     /// A range of the values that a fork has read from its upstream.
-    BaseValues(BaseValueRange),
+    BaseValues(ForkBaseValueRange),
     /// The source's genesis file and genesis block.
     Genesis {
         /// The genesis file.
@@ -70,7 +72,7 @@ pub enum Part {
 
 /// The ranges of blocks and states that a state transfer's source has on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Summary {
+pub struct SourceChainSummary {
     /// The hash of block 0.
     pub genesis: B256,
     /// The number of the source's last persisted block.
@@ -85,11 +87,11 @@ pub struct Summary {
 
 /// The base block and the range of blocks that a state transfer or backup copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plan {
+pub struct StateTransferPlan {
     /// The hash of block 0.
     pub genesis: B256,
     /// The block whose state is copied; the copy's history begins there.
-    pub base: BlockId,
+    pub base: BlockNumberAndHash,
     /// The first block after block 0 that is copied.
     pub first_block: u64,
     /// An estimate of the accounts and slots, for progress.
@@ -101,7 +103,7 @@ pub struct Plan {
 /// A position in the key order in which the state is transferred. Codes come first, then the
 /// accounts, each followed by its slots; all in the order of their hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StateCursor {
+pub enum StateKeyCursor {
     /// A position among the bytecodes, given by a code hash.
     Code(B256),
     /// A position among the accounts, given by a hashed address and a hashed slot.
@@ -110,10 +112,10 @@ pub enum StateCursor {
 
 /// An encoded range of the codes, accounts and slots at the base block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StateRange {
-    pub(crate) from: StateCursor,
+pub struct EncodedStateRange {
+    pub(crate) from: StateKeyCursor,
     /// The start of the next range, or `None` if this is the last.
-    pub(crate) next: Option<StateCursor>,
+    pub(crate) next: Option<StateKeyCursor>,
     /// The number of accounts and slots in the range.
     pub(crate) keys: u64,
     /// RLP of a `StateDiff` that sets the range's keys, in hash order. It may include codes that
@@ -123,7 +125,7 @@ pub struct StateRange {
 
 /// Consecutive encoded blocks, with the state diffs of those above the base block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlockRange {
+pub struct EncodedBlockRange {
     pub(crate) last: u64,
     /// The blocks, encoded by `BlockRecord::encode_all`.
     pub(crate) records: Bytes,
@@ -133,8 +135,8 @@ pub struct BlockRange {
 
 /// Base values of a fork, in the order of their keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BaseValueRange {
-    pub(crate) values: Vec<BaseValue>,
+pub struct ForkBaseValueRange {
+    pub(crate) values: Vec<ForkBaseValue>,
     /// The first key of the next range, or `None` if this is the last.
     pub(crate) next: Option<B256>,
 }
@@ -142,11 +144,11 @@ pub struct BaseValueRange {
 /// The state machine's data other than blocks and accounts, at one log index: its head, finality,
 /// settings and pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Position {
+pub struct StateMachinePosition {
     /// The last applied log entry and the Raft membership.
     pub applied: AppliedPosition,
     /// The number and hash of the head block.
-    pub head: BlockId,
+    pub head: BlockNumberAndHash,
     /// The hashes of the safe and the finalized block.
     pub(crate) finality: (B256, B256),
     /// JSON of the `SettingsRecord`.
@@ -157,40 +159,44 @@ pub struct Position {
     pub(crate) pool: Vec<Bytes>,
 }
 
-impl StateCursor {
+impl StateKeyCursor {
     /// The cursor at the first key of the state.
     pub const START: Self = Self::Code(B256::ZERO);
 }
 
-impl Plan {
+impl StateTransferPlan {
     /// Plans a copy of all blocks that a source has, and of its state from `base` on.
-    pub fn new(summary: &Summary, base: BlockId) -> Self {
-        let Summary { genesis, first_block, keys, head, .. } = *summary;
+    pub fn new(summary: &SourceChainSummary, base: BlockNumberAndHash) -> Self {
+        let SourceChainSummary { genesis, first_block, keys, head, .. } = *summary;
         Self { genesis, base, first_block, keys, head }
     }
 }
 
-impl Request {
+impl StateTransferRequest {
     /// The request for the first base values.
-    pub const BASE_VALUES: Self = Self::BaseValues(B256::ZERO);
+    pub const FIRST_BASE_VALUES: Self = Self::BaseValues(B256::ZERO);
 
     /// Returns the request for the next range, given the response `part` to this request. Returns
     /// `None` after the last range.
-    pub fn after(&self, part: &Part) -> Option<Self> {
+    pub fn next_request(&self, part: &StateTransferPart) -> Option<Self> {
         match (*self, part) {
-            (Self::State { base, .. }, Part::State(range)) => {
+            (Self::State { base, .. }, StateTransferPart::State(range)) => {
                 range.next.map(|from| Self::State { base, from })
             }
-            (Self::Blocks { base, last, .. }, Part::Blocks(range)) if range.last < last.0 => {
+            (Self::Blocks { base, last, .. }, StateTransferPart::Blocks(range))
+                if range.last < last.0 =>
+            {
                 Some(Self::Blocks { from: range.last + 1, base, last })
             }
-            (Self::BaseValues(_), Part::BaseValues(range)) => range.next.map(Self::BaseValues),
+            (Self::BaseValues(_), StateTransferPart::BaseValues(range)) => {
+                range.next.map(Self::BaseValues)
+            }
             _ => None,
         }
     }
 }
 
-impl Part {
+impl StateTransferPart {
     /// Serialises the part and appends its checksum.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(self).expect("numbers and bytes always serialise");
@@ -222,10 +228,11 @@ mod tests {
     fn state_transfer_part_encoding_is_stable() {
         let hash = B256::repeat_byte(0xab);
         let bytes = Bytes::from_static(&[0xcd]);
-        let plan = Plan { genesis: hash, base: (1, hash), first_block: 2, keys: 3, head: 4 };
-        let from = StateCursor::Code(hash);
-        let next = Some(StateCursor::Account(hash, hash));
-        let position = Position {
+        let plan =
+            StateTransferPlan { genesis: hash, base: (1, hash), first_block: 2, keys: 3, head: 4 };
+        let from = StateKeyCursor::Code(hash);
+        let next = Some(StateKeyCursor::Account(hash, hash));
+        let position = StateMachinePosition {
             applied: AppliedPosition::default(),
             head: (7, hash),
             finality: (hash, hash),
@@ -233,20 +240,30 @@ mod tests {
             development: bytes.clone(),
             pool: vec![bytes.clone()],
         };
-        let blocks = BlockRange { last: 6, records: bytes.clone(), diffs: vec![bytes.clone()] };
-        let values = vec![BaseValue { key: hash, bytes: bytes.clone().into() }];
+        let blocks =
+            EncodedBlockRange { last: 6, records: bytes.clone(), diffs: vec![bytes.clone()] };
+        let values = vec![ForkBaseValue { key: hash, bytes: bytes.clone().into() }];
         for (part, expected) in [
-            (Part::BaseValues(BaseValueRange { values, next: Some(hash) }), "0601H01cd01H"),
-            (Part::Genesis { file: bytes.clone(), record: bytes.clone() }, "0701cd01cd"),
-            (Part::Plan(plan), "02H01H020304"),
-            (Part::State(StateRange { from, next, keys: 5, diff: bytes }), "0300H0101HH0501cd"),
-            (Part::Blocks(blocks), "040601cd0101cd"),
-            (Part::Position(position), "0500000007HHH01cd01cd0101cd"),
+            (
+                StateTransferPart::BaseValues(ForkBaseValueRange { values, next: Some(hash) }),
+                "0601H01cd01H",
+            ),
+            (
+                StateTransferPart::Genesis { file: bytes.clone(), record: bytes.clone() },
+                "0701cd01cd",
+            ),
+            (StateTransferPart::Plan(plan), "02H01H020304"),
+            (
+                StateTransferPart::State(EncodedStateRange { from, next, keys: 5, diff: bytes }),
+                "0300H0101HH0501cd",
+            ),
+            (StateTransferPart::Blocks(blocks), "040601cd0101cd"),
+            (StateTransferPart::Position(position), "0500000007HHH01cd01cd0101cd"),
         ] {
             let encoded = part.encode();
             let expected = expected.replace('H', &format!("20{}", "ab".repeat(32)));
             assert_eq!(hex::encode(&encoded[..encoded.len() - 4]), expected);
-            assert_eq!(Part::decode(&encoded, "test").unwrap(), part);
+            assert_eq!(StateTransferPart::decode(&encoded, "test").unwrap(), part);
         }
     }
 }

@@ -4,10 +4,10 @@
 use super::*;
 use proptest::prelude::*;
 
-const SENDERS: u64 = 4;
+const SENDER_COUNT: u64 = 4;
 
 #[derive(Clone, Debug)]
-enum Step {
+enum PoolTestStep {
     /// Admit transactions, each given as sender, nonce relative to the state nonce (it may be too
     /// low), and fee.
     Admit(Vec<(u64, u64, u128)>),
@@ -21,26 +21,26 @@ enum Step {
     Apply { sender: u64, worth: u64, extra_nonces: u64 },
 }
 
-fn step() -> impl Strategy<Value = Step> {
-    let tx = (0..SENDERS, 0..9u64, prop::sample::select(vec![5u128, 10, 11, 20]));
+fn step() -> impl Strategy<Value = PoolTestStep> {
+    let tx = (0..SENDER_COUNT, 0..9u64, prop::sample::select(vec![5u128, 10, 11, 20]));
     prop_oneof![
-        4 => prop::collection::vec(tx, 0..8).prop_map(Step::Admit),
+        4 => prop::collection::vec(tx, 0..8).prop_map(PoolTestStep::Admit),
         2 => (0..6usize, any::<bool>())
-            .prop_map(|(count, drop_first)| Step::Cut { count, drop_first }),
+            .prop_map(|(count, drop_first)| PoolTestStep::Cut { count, drop_first }),
         1 => (0..12usize, 0..4usize)
-            .prop_map(|(count, gapped)| Step::MakeRoom { count, gapped }),
-        2 => (0..SENDERS, 0..60u64, prop_oneof![4 => Just(0), 1 => 1..3u64]).prop_map(
-            |(sender, worth, extra_nonces)| Step::Apply { sender, worth, extra_nonces }
+            .prop_map(|(count, gapped)| PoolTestStep::MakeRoom { count, gapped }),
+        2 => (0..SENDER_COUNT, 0..60u64, prop_oneof![4 => Just(0), 1 => 1..3u64]).prop_map(
+            |(sender, worth, extra_nonces)| PoolTestStep::Apply { sender, worth, extra_nonces }
         ),
     ]
 }
 
 /// Runs tasks in reverse order. They share no mutable data, so threads could only change their
 /// order.
-struct Reversed;
+struct ReverseOrderRunner;
 
-impl PoolWorkers for Reversed {
-    fn run(&self, tasks: Vec<PoolTask<'_>>) {
+impl PoolTaskRunner for ReverseOrderRunner {
+    fn run(&self, tasks: Vec<PoolUpdateTask<'_>>) {
         tasks.into_iter().rev().for_each(|task| task());
     }
 }
@@ -52,39 +52,41 @@ struct ProposedBlock {
 }
 
 /// The cluster: two nodes that apply the same log, one of which also leads.
-struct Model {
-    leader: Fixture,
-    follower: Pool,
+struct ReplicatedPoolModel {
+    leader: PoolFixture,
+    follower: TransactionPool,
     proposed: std::collections::VecDeque<ProposedBlock>,
     /// Hashes of the transactions that were admitted and are in no block.
     requested: BTreeSet<B256>,
 }
 
-impl Model {
+impl ReplicatedPoolModel {
     fn new(capacity: usize, version: ClusterVersion) -> Self {
-        let pool = Pool::new().with_capacity(capacity);
-        let balances: Vec<_> = (0..SENDERS).map(|s| (s, 21_000 * 100)).collect();
+        let pool = TransactionPool::new().with_capacity(capacity);
+        let balances: Vec<_> = (0..SENDER_COUNT).map(|s| (s, 21_000 * 100)).collect();
         Self {
-            leader: Fixture { pool: pool.clone(), version, ..Fixture::new(&balances) },
+            leader: PoolFixture { pool: pool.clone(), version, ..PoolFixture::new(&balances) },
             follower: pool,
             proposed: Default::default(),
             requested: BTreeSet::new(),
         }
     }
 
-    fn run(&mut self, step: Step) {
+    fn run(&mut self, step: PoolTestStep) {
         match step {
-            Step::Admit(offers) => self.admit(&offers),
-            Step::Cut { count, drop_first } => self.cut(count, drop_first),
-            Step::MakeRoom { count, gapped } => self.make_room(count, gapped),
-            Step::Apply { sender, worth, extra_nonces } => self.apply(sender, worth, extra_nonces),
+            PoolTestStep::Admit(offers) => self.admit(&offers),
+            PoolTestStep::Cut { count, drop_first } => self.cut(count, drop_first),
+            PoolTestStep::MakeRoom { count, gapped } => self.make_room(count, gapped),
+            PoolTestStep::Apply { sender, worth, extra_nonces } => {
+                self.apply(sender, worth, extra_nonces)
+            }
         }
     }
 
     fn admit(&mut self, offers: &[(u64, u64, u128)]) {
         let tx = |(s, ahead, fee): &(u64, u64, u128)| {
-            let nonce = self.leader.accounts[&sender(*s)].nonce + ahead;
-            transfer(*s, nonce.saturating_sub(1), *fee)
+            let nonce = self.leader.accounts[&test_sender_address(*s)].nonce + ahead;
+            unsigned_transfer(*s, nonce.saturating_sub(1), *fee)
         };
         let transactions: Vec<_> = offers.iter().map(tx).collect();
         let admitted = self.leader.apply(&transactions);
@@ -95,32 +97,43 @@ impl Model {
         let mut rules = rules();
         rules.version = self.leader.version;
         let index = self.leader.index;
-        let batch = AdmitBatch { transactions };
-        let parallel = self.follower.admit_with(index, &batch, &accounts, &rules, Some(&Reversed));
+        let batch = AdmissionBatch { transactions };
+        let parallel = self.follower.admit_with_accounts(
+            index,
+            &batch,
+            &accounts,
+            &rules,
+            Some(&ReverseOrderRunner),
+        );
         assert_eq!(parallel, admitted);
     }
 
     fn make_room(&mut self, count: usize, gapped: usize) {
-        let capacity = eviction::Capacity { count, bytes: usize::MAX, gapped };
+        let capacity = eviction::PoolCapacity { count, bytes: usize::MAX, gapped };
         let is_idle = self.proposed.is_empty();
         let pool_index = if is_idle { self.leader.index } else { 0 };
         self.leader.index += 1;
         let index = self.leader.index;
         let changes = self.leader.pool.evict_down_to(&capacity, index, pool_index);
         assert_eq!(self.follower.evict_down_to(&capacity, index, pool_index), changes);
-        let (executable, queued) = self.leader.pool.status();
+        let (executable, queued) = self.leader.pool.executable_and_queued_counts();
         assert!(executable + queued <= count && queued <= gapped);
         assert!(!is_idle || self.leader.pool.retired.iter().all(|(at, _)| *at == index));
     }
 
     fn cut(&mut self, count: usize, drop_first: bool) {
-        let mut in_flight = PendingNonces::new();
+        let mut in_flight = InFlightNonces::new();
         for cut in &self.proposed {
-            in_flight.add(cut.chosen.iter().map(|(_, tx)| tx));
+            in_flight.add_included(cut.chosen.iter().map(|(_, tx)| tx));
             in_flight.add_dropped(cut.dropped.iter().map(|(_, tx)| tx));
         }
-        let mut chosen =
-            self.leader.pool.candidates_after(&in_flight, Priority::Age, 6, count, u64::MAX);
+        let mut chosen = self.leader.pool.block_candidates_after(
+            &in_flight,
+            BlockCandidateOrder::Age,
+            6,
+            count,
+            u64::MAX,
+        );
         let mut next: BTreeMap<Address, u64> = BTreeMap::new();
         for (_, tx) in &chosen {
             let state = self.leader.accounts[&tx.signer()].nonce;
@@ -156,8 +169,8 @@ impl Model {
             })
             .map(|(id, _)| id)
             .collect();
-        let state = self.leader.accounts[&sender(touched)];
-        let account = accounts.entry(sender(touched)).or_insert(state);
+        let state = self.leader.accounts[&test_sender_address(touched)];
+        let account = accounts.entry(test_sender_address(touched)).or_insert(state);
         account.balance = U256::from(worth * 21_000);
         account.nonce += extra_nonces;
         let dropped = cut.dropped.into_iter();
@@ -165,56 +178,71 @@ impl Model {
             header: Header::default(),
             transactions: runnable,
             dropped: dropped
-                .map(|(id, _)| DroppedTransaction { id, reason: DropReason::Invalid })
+                .map(|(id, _)| DroppedTransaction { id, reason: TransactionDropReason::Invalid })
                 .collect(),
             receipts: Vec::new(),
             diff: diff_of(&accounts).into(),
             pool_index: cut.pool_index,
-            subtrie_roots: Default::default(),
+            legacy_subtrie_roots: Default::default(),
             access_list: None,
         };
         let included = self.leader.include(&entry).expect("what is on its way can be resolved");
         let index = self.leader.index;
         self.requested.retain(|hash| included.transactions.iter().all(|tx| tx.tx_hash() != hash));
-        assert_eq!(self.follower.include_checked(index, &entry, Some(&Reversed)), included);
+        assert_eq!(
+            self.follower.include_checked_block(index, &entry, Some(&ReverseOrderRunner)),
+            included
+        );
     }
 
     fn check(&self) {
-        let Fixture { pool, accounts, .. } = &self.leader;
+        let PoolFixture { pool, accounts, .. } = &self.leader;
         assert_eq!(pool, &self.follower, "same entries, same pool");
-        let indexes = |pool: &Pool| {
-            let sender =
-                |(address, it): (&Address, &Sender)| (*address, (it.next, it.executable_cost));
+        let indexes = |pool: &TransactionPool| {
+            let sender = |(address, it): (&Address, &SenderQueue)| {
+                (*address, (it.next_nonce, it.executable_cost))
+            };
             let senders: BTreeMap<_, _> = pool.senders.iter().map(sender).collect();
-            let candidates = pool.candidates(6, usize::MAX, u64::MAX);
-            (senders, pool.by_hash.clone(), pool.status(), pool.bytes(), candidates)
+            let candidates = pool.block_candidates(6, usize::MAX, u64::MAX);
+            (
+                senders,
+                pool.ids_by_hash.clone(),
+                pool.executable_and_queued_counts(),
+                pool.size_bytes(),
+                candidates,
+            )
         };
         assert_eq!(indexes(pool), indexes(&self.follower));
         for hash in &self.requested {
-            assert_eq!(pool.departure(hash), self.follower.departure(hash));
-            assert!(pool.by_hash(hash).is_some() || pool.departure(hash).is_some(), "it vanished");
+            assert_eq!(pool.removal_reason(hash), self.follower.removal_reason(hash));
+            assert!(
+                pool.get_by_hash(hash).is_some() || pool.removal_reason(hash).is_some(),
+                "it vanished"
+            );
         }
         let records = pool.records().cloned().collect();
-        let restored = Pool::restore(records, pool.next_id(), |a| accounts[&a]);
+        let restored = TransactionPool::restore(records, pool.next_id(), |a| accounts[&a]);
         assert_eq!(pool, &restored, "same records, same pool");
-        assert_eq!(pool.status(), restored.status());
-        assert_eq!(pool.bytes(), restored.bytes());
+        assert_eq!(pool.executable_and_queued_counts(), restored.executable_and_queued_counts());
+        assert_eq!(pool.size_bytes(), restored.size_bytes());
         assert_eq!(
-            pool.candidates(6, usize::MAX, u64::MAX),
-            restored.candidates(6, usize::MAX, u64::MAX)
+            pool.block_candidates(6, usize::MAX, u64::MAX),
+            restored.block_candidates(6, usize::MAX, u64::MAX)
         );
-        assert_eq!(pool.has_executable(6), !pool.candidates(6, 1, u64::MAX).is_empty());
+        assert_eq!(pool.has_executable(6), !pool.block_candidates(6, 1, u64::MAX).is_empty());
         for (address, live) in pool.content() {
             let nonce = accounts[&address].nonce;
             let nonces: Vec<_> = live.executable.iter().map(|tx| tx.nonce()).collect();
             let next = pool.next_nonce(address).expect("a sender with content");
             assert_eq!(nonces, (nonce..next).collect::<Vec<_>>());
             assert!(live.queued.iter().all(|tx| tx.nonce() > next));
-            let costs = live.executable.iter().map(super::super::sender::cost_of);
+            let costs = live.executable.iter().map(super::super::sender::max_transaction_cost);
             assert_eq!(pool.senders.get(&address).unwrap().executable_cost, costs.sum::<U256>());
             for tx in live.executable.iter().chain(&live.queued) {
-                assert!(super::super::sender::cost_of(tx) <= accounts[&address].balance);
-                assert_eq!(pool.by_hash(tx.tx_hash()).map(|(_, found)| found), Some(tx));
+                assert!(
+                    super::super::sender::max_transaction_cost(tx) <= accounts[&address].balance
+                );
+                assert_eq!(pool.get_by_hash(tx.tx_hash()).map(|(_, found)| found), Some(tx));
             }
         }
     }
@@ -222,26 +250,29 @@ impl Model {
 
 #[test]
 fn parallel_pool_insertion_matches_serial_and_mining_clears_the_cached_tx_selection() {
-    let mut fixture = Fixture::new(&(0..100).map(|s| (s, RICH)).collect::<Vec<_>>());
-    let transactions: Vec<_> = (0..200).map(|n| transfer(n % 100, n / 100, 10)).collect();
+    let mut fixture = PoolFixture::new(&(0..100).map(|s| (s, LARGE_BALANCE)).collect::<Vec<_>>());
+    let transactions: Vec<_> = (0..200).map(|n| unsigned_transfer(n % 100, n / 100, 10)).collect();
     let accounts = fixture.accounts.clone().into_iter().collect();
-    let mut pool = Pool::new();
-    let mut result = AdmitResult { verdicts: vec![], changes: vec![], readied: vec![] };
-    pool.admit_in_parallel(1, &transactions, &accounts, &rules(), &Reversed, &mut result);
+    let mut pool = TransactionPool::new();
+    let mut result = PoolAdmissionResult { verdicts: vec![], changes: vec![], promoted: vec![] };
+    pool.admit_in_parallel(1, &transactions, &accounts, &rules(), &ReverseOrderRunner, &mut result);
     assert_eq!(result, fixture.apply(&transactions));
-    assert!(pool.has_executable(10) && pool.offers.get().is_none());
+    assert!(pool.has_executable(10) && pool.selection_index.get().is_none());
 
-    assert_eq!(ids_of(&pool.candidates(10, 2, u64::MAX)), [0, 1]);
+    assert_eq!(ids_of(&pool.block_candidates(10, 2, u64::MAX)), [0, 1]);
     let entry = fixture.entry(&(0..100).collect::<Vec<_>>(), &[], &[]);
-    assert_eq!(Ok(pool.include_checked(2, &entry, Some(&Reversed))), fixture.include(&entry));
-    assert!(pool.offers.get().is_none());
-    assert_eq!(ids_of(&pool.candidates(10, 2, u64::MAX)), [100, 101]);
+    assert_eq!(
+        Ok(pool.include_checked_block(2, &entry, Some(&ReverseOrderRunner))),
+        fixture.include(&entry)
+    );
+    assert!(pool.selection_index.get().is_none());
+    assert_eq!(ids_of(&pool.block_candidates(10, 2, u64::MAX)), [100, 101]);
 }
 
 #[test]
 fn block_that_references_a_pooled_transaction_twice_includes_it_twice() {
-    let mut fixture = Fixture::new(&[(0, RICH)]);
-    let tx = transfer(0, 0, 10);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
+    let tx = unsigned_transfer(0, 0, 10);
     fixture.admit_one(&tx).unwrap();
     let included = fixture.include(&fixture.entry(&[0, 0], &[], &[])).unwrap();
     assert_eq!(included.transactions, [tx.clone(), tx]);
@@ -256,7 +287,7 @@ proptest! {
         capacity in prop::sample::select(vec![6, 12, limits::POOL_TX_COUNT_MAX]),
         version in prop::sample::select(vec![ClusterVersion::V1, ClusterVersion::LATEST]),
     ) {
-        let mut model = Model::new(capacity, version);
+        let mut model = ReplicatedPoolModel::new(capacity, version);
         for step in steps {
             model.run(step);
             model.check();

@@ -14,7 +14,7 @@ fn authority() -> PrivateKeySigner {
 
 fn from_authority(nonce: u64) -> Transaction {
     Arc::new(Recovered::new_unchecked(
-        transfer(9, nonce, 10).inner().clone(),
+        unsigned_transfer(9, nonce, 10).inner().clone(),
         authority().address(),
     ))
 }
@@ -29,12 +29,12 @@ fn delegation(
 ) -> Transaction {
     let authorization = Authorization {
         chain_id: U256::from(chain_id),
-        address: sender(8),
+        address: test_sender_address(8),
         nonce: authorized_nonce,
     };
     let signature = authority().sign_hash_sync(&authorization.signature_hash()).unwrap();
     let tx = TxEip7702 {
-        chain_id: CHAIN_ID,
+        chain_id: TEST_CHAIN_ID,
         nonce,
         gas_limit: 50_000,
         max_fee_per_gas: fee,
@@ -46,9 +46,9 @@ fn delegation(
     Arc::new(Recovered::new_unchecked(envelope, from))
 }
 
-fn with_authority() -> (Fixture, Address) {
-    let mut fixture = Fixture::new(&[(0, RICH)]);
-    fixture.accounts.insert(authority().address(), account(0, RICH));
+fn with_authority() -> (PoolFixture, Address) {
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
+    fixture.accounts.insert(authority().address(), account(0, LARGE_BALANCE));
     (fixture, authority().address())
 }
 
@@ -56,88 +56,104 @@ fn with_authority() -> (Fixture, Address) {
 fn transfers_can_fill_the_nonce_gap_before_a_blob_from_cluster_version_4() {
     let batch = [
         (blob(0, 2, 10, 1), true),
-        (transfer(0, 1, 10), true),
+        (unsigned_transfer(0, 1, 10), true),
         (blob(0, 0, 10, 1), false),
-        (transfer(0, 0, 10), true),
-        (transfer(0, 1, 20), true),
+        (unsigned_transfer(0, 0, 10), true),
+        (unsigned_transfer(0, 1, 20), true),
         (blob(0, 1, 90, 9), false),
-        (transfer(0, 2, 90), false),
-        (transfer(0, 3, 10), false),
+        (unsigned_transfer(0, 2, 90), false),
+        (unsigned_transfer(0, 3, 10), false),
         (blob(0, 3, 10, 1), true),
     ];
-    let mut fixture = Fixture::new(&[(0, RICH)]);
+    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
     for (tx, is_accepted) in &batch {
         let refusal = (!is_accepted).then_some(PoolError::AddressReserved);
         assert_eq!(fixture.admit_one(tx).err(), refusal, "{tx:?}");
     }
     assert_eq!(fixture.candidate_ids(0, 10), [2, 3, 0, 4]);
 
-    let mut older = Fixture { version: ClusterVersion::V3, ..Fixture::new(&[(0, RICH)]) };
+    let mut older =
+        PoolFixture { version: ClusterVersion::V3, ..PoolFixture::new(&[(0, LARGE_BALANCE)]) };
     older.admit_one(&batch[0].0).unwrap();
     assert_eq!(older.admit_one(&batch[1].0), Err(PoolError::AddressReserved));
 }
 
 #[test]
 fn nonces_are_accepted_in_any_order() {
-    let mut fixture = Fixture::new(&[(0, u64::MAX), (1, RICH)]);
+    let mut fixture = PoolFixture::new(&[(0, u64::MAX), (1, LARGE_BALANCE)]);
     let count_max = limits::POOL_TX_PER_SENDER_MAX as u64;
-    let backwards: Vec<_> = (1..=count_max).rev().map(|nonce| transfer(0, nonce, 10)).collect();
+    let backwards: Vec<_> =
+        (1..=count_max).rev().map(|nonce| unsigned_transfer(0, nonce, 10)).collect();
     assert!(fixture.admit(&backwards).iter().all(Result::is_ok));
     let full = PoolError::AccountLimit { pooled: count_max };
-    assert_eq!(fixture.admit_one(&transfer(0, count_max + 1, 10)), Err(full));
-    fixture.admit_one(&transfer(0, 0, 10)).expect("it closes the gap");
-    assert_eq!(fixture.pool.status(), (count_max as usize + 1, 0));
+    assert_eq!(fixture.admit_one(&unsigned_transfer(0, count_max + 1, 10)), Err(full));
+    fixture.admit_one(&unsigned_transfer(0, 0, 10)).expect("it closes the gap");
+    assert_eq!(fixture.pool.executable_and_queued_counts(), (count_max as usize + 1, 0));
     assert!(fixture.admit(&[blob(1, 1, 10, 1), blob(1, 0, 10, 1)]).iter().all(Result::is_ok));
-    assert_eq!(fixture.pool.next_nonce(sender(1)), Some(2));
+    assert_eq!(fixture.pool.next_nonce(test_sender_address(1)), Some(2));
 }
 
 #[test]
 fn replacement_keeps_its_queue_position_across_restarts_from_cluster_version_2() {
     for (version, order) in [(ClusterVersion::V1, [1, 2, 4]), (ClusterVersion::V2, [4, 1, 2])] {
-        let mut fixture = Fixture { version, ..Fixture::new(&[(0, RICH), (1, RICH)]) };
-        fixture.admit(&[transfer(0, 0, 10), transfer(1, 0, 10), transfer(1, 1, 10)]);
-        fixture.admit(&[transfer(0, 0, 20), transfer(0, 0, 30)]);
+        let mut fixture =
+            PoolFixture { version, ..PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]) };
+        fixture.admit(&[
+            unsigned_transfer(0, 0, 10),
+            unsigned_transfer(1, 0, 10),
+            unsigned_transfer(1, 1, 10),
+        ]);
+        fixture.admit(&[unsigned_transfer(0, 0, 20), unsigned_transfer(0, 0, 30)]);
         assert_eq!(fixture.candidate_ids(1, 9), order);
-        let stored = fixture.pool.records().map(|r| PoolRecord::decode(&r.encode()).unwrap());
-        let restored = Pool::restore(stored.collect(), id(5), |_| account(0, RICH));
-        assert_eq!(ids_of(&restored.candidates(1, 9, BLOCK_GAS)), order);
+        let stored =
+            fixture.pool.records().map(|r| PoolTransactionRecord::decode(&r.encode()).unwrap());
+        let restored =
+            TransactionPool::restore(stored.collect(), id(5), |_| account(0, LARGE_BALANCE));
+        assert_eq!(ids_of(&restored.block_candidates(1, 9, BLOCK_GAS_LIMIT)), order);
     }
 }
 
 #[test]
 fn anvil_ordering_ranks_transactions_by_when_they_became_executable() {
-    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH), (2, RICH)]);
+    let mut fixture =
+        PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE), (2, LARGE_BALANCE)]);
     fixture.admit(&[
-        transfer(0, 0, 10),
-        transfer(0, 1, 20),
-        transfer(1, 1, 20),
-        transfer(2, 0, 20),
+        unsigned_transfer(0, 0, 10),
+        unsigned_transfer(0, 1, 20),
+        unsigned_transfer(1, 1, 20),
+        unsigned_transfer(2, 0, 20),
     ]);
     // One closes a gap, and one replaces the first.
-    fixture.admit(&[transfer(1, 0, 30), transfer(0, 0, 40)]);
+    fixture.admit(&[unsigned_transfer(1, 0, 30), unsigned_transfer(0, 0, 40)]);
     let order = |priority| {
-        ids_of(&fixture.pool.candidates_after(&PendingNonces::new(), priority, 1, 9, BLOCK_GAS))
+        ids_of(&fixture.pool.block_candidates_after(
+            &InFlightNonces::new(),
+            priority,
+            1,
+            9,
+            BLOCK_GAS_LIMIT,
+        ))
     };
-    assert_eq!(order(Priority::Age), [5, 1, 3, 4, 2]);
-    assert_eq!(order(Priority::Tip), [5, 4, 1, 2, 3]);
-    assert_eq!(order(Priority::Readiness), [3, 4, 2, 5, 1]);
-    assert_eq!(order(Priority::FeeCap), [5, 4, 1, 3, 2]);
+    assert_eq!(order(BlockCandidateOrder::Age), [5, 1, 3, 4, 2]);
+    assert_eq!(order(BlockCandidateOrder::Tip), [5, 4, 1, 2, 3]);
+    assert_eq!(order(BlockCandidateOrder::FirstExecutable), [3, 4, 2, 5, 1]);
+    assert_eq!(order(BlockCandidateOrder::FeeCap), [5, 4, 1, 3, 2]);
 }
 
 #[test]
 fn self_sponsored_authorization_consumes_a_nonce() {
     let (mut fixture, address) = with_authority();
-    fixture.admit_one(&delegation(address, 0, 10, CHAIN_ID, 1)).unwrap();
+    fixture.admit_one(&delegation(address, 0, 10, TEST_CHAIN_ID, 1)).unwrap();
     assert_eq!(fixture.pool.pending_nonce(address, 0, 1), 2);
     let used = PoolError::NonceTooLow { next: 2, nonce: 1 };
     assert_eq!(fixture.admit_one(&from_authority(1)), Err(used));
     fixture.admit_one(&from_authority(2)).unwrap();
     assert_eq!(fixture.pool.pending_nonce(address, 0, 1), 3);
-    assert!(!fixture.pool.is_behind_gap(&from_authority(2), 1));
+    assert!(!fixture.pool.is_behind_nonce_gap(&from_authority(2), 1));
     assert_eq!(fixture.candidate_ids(1, 9), [0, 1], "both go into one block");
 
     // For another chain it uses none.
-    fixture.admit_one(&delegation(address, 0, 20, CHAIN_ID + 1, 1)).unwrap();
+    fixture.admit_one(&delegation(address, 0, 20, TEST_CHAIN_ID + 1, 1)).unwrap();
     assert_eq!(fixture.pool.pending_nonce(address, 0, 1), 1);
     fixture.admit_one(&from_authority(1)).unwrap();
     let again = delegation(address, 0, 30, 0, 1);
@@ -147,11 +163,11 @@ fn self_sponsored_authorization_consumes_a_nonce() {
 #[test]
 fn sponsored_authorization_consumes_a_nonce_while_its_transaction_is_executable() {
     let (mut fixture, address) = with_authority();
-    fixture.admit_one(&delegation(sender(0), 1, 10, 0, 0)).unwrap();
+    fixture.admit_one(&delegation(test_sender_address(0), 1, 10, 0, 0)).unwrap();
     assert_eq!(fixture.pool.pending_nonce(address, 0, 1), 0, "the sponsor's is behind a gap");
-    fixture.admit_one(&transfer(0, 0, 10)).unwrap();
+    fixture.admit_one(&unsigned_transfer(0, 0, 10)).unwrap();
     assert_eq!([10, 11].map(|base_fee| fixture.pool.pending_nonce(address, 0, base_fee)), [1, 0]);
-    fixture.admit_one(&transfer(0, 1, 20)).unwrap();
+    fixture.admit_one(&unsigned_transfer(0, 1, 20)).unwrap();
     assert_eq!(
         (fixture.pool.pending_nonce(address, 0, 1), fixture.pool.authorizations.len()),
         (0, 0)
@@ -160,32 +176,38 @@ fn sponsored_authorization_consumes_a_nonce_while_its_transaction_is_executable(
 
 #[test]
 fn every_pool_removal_records_its_reason() {
-    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH), (2, RICH), (3, RICH), (4, RICH)]);
+    let mut fixture = PoolFixture::new(&[
+        (0, LARGE_BALANCE),
+        (1, LARGE_BALANCE),
+        (2, LARGE_BALANCE),
+        (3, LARGE_BALANCE),
+        (4, LARGE_BALANCE),
+    ]);
     let sent = [
-        transfer(0, 0, 10),
-        transfer(0, 0, 20),
-        transfer(1, 0, 10),
-        transfer(2, 0, 10),
-        transfer(3, 0, 10),
-        transfer(4, 1, 10),
-        transfer(4, 2, 10),
+        unsigned_transfer(0, 0, 10),
+        unsigned_transfer(0, 0, 20),
+        unsigned_transfer(1, 0, 10),
+        unsigned_transfer(2, 0, 10),
+        unsigned_transfer(3, 0, 10),
+        unsigned_transfer(4, 1, 10),
+        unsigned_transfer(4, 2, 10),
     ];
     fixture.admit(&sent);
-    fixture.accounts.insert(sender(3), account(1, RICH));
-    fixture.include(&fixture.entry(&[1], &[2], &[(2, 0), (3, RICH)])).unwrap();
-    assert_eq!([5, 6].map(|below| fixture.pool.has_expired(id(below))), [false, true]);
-    fixture.pool.expire(3, id(6));
+    fixture.accounts.insert(test_sender_address(3), account(1, LARGE_BALANCE));
+    fixture.include(&fixture.entry(&[1], &[2], &[(2, 0), (3, LARGE_BALANCE)])).unwrap();
+    assert_eq!([5, 6].map(|below| fixture.pool.has_expired_transactions(id(below))), [false, true]);
+    fixture.pool.expire_gapped(3, id(6));
     let expected = [
-        Some(Departure::Replaced { by: *sent[1].tx_hash() }),
+        Some(PoolRemovalReason::Replaced { by: *sent[1].tx_hash() }),
         None,
-        Some(Departure::Dropped(DropReason::Poison)),
-        Some(Departure::Unaffordable),
-        Some(Departure::NonceUsed),
-        Some(Departure::Expired),
+        Some(PoolRemovalReason::Dropped(TransactionDropReason::Poison)),
+        Some(PoolRemovalReason::Unaffordable),
+        Some(PoolRemovalReason::NonceUsed),
+        Some(PoolRemovalReason::Expired),
         None,
     ];
-    assert_eq!(sent.map(|tx| fixture.pool.departure(tx.tx_hash())), expected);
-    assert_eq!(fixture.pool.status(), (0, 1));
+    assert_eq!(sent.map(|tx| fixture.pool.removal_reason(tx.tx_hash())), expected);
+    assert_eq!(fixture.pool.executable_and_queued_counts(), (0, 1));
 }
 
 #[test]
@@ -193,12 +215,12 @@ fn underpriced_sender_waits_only_if_the_base_fee_can_fall_far_enough() {
     for (fee_cap, base_fee, waits) in
         [(6, 100, false), (7, 8, true), (99, 100, true), (100, 100, false), (7, 0, false)]
     {
-        let mut fixture = Fixture::new(&[(0, RICH)]);
-        let tx = transfer(0, 0, fee_cap);
+        let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
+        let tx = unsigned_transfer(0, 0, fee_cap);
         fixture.admit_one(&tx).unwrap();
-        let mut in_flight = PendingNonces::new();
+        let mut in_flight = InFlightNonces::new();
         assert_eq!(fixture.pool.waits_for_base_fee(&in_flight, base_fee), waits, "{fee_cap}");
-        in_flight.add([&tx]);
+        in_flight.add_included([&tx]);
         assert!(!fixture.pool.waits_for_base_fee(&in_flight, base_fee));
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::public::{files_in, transactions::rules_on};
 use alloy_primitives::{B256, hex};
-use blockraft_txpool::{decode, hash_of};
+use blockraft_txpool::{decode_raw_transaction, raw_transaction_hash};
 use serde_json::Value;
 
 const CHAIN_ID: u64 = 3_503_995_874_084_926;
@@ -20,9 +20,9 @@ fn execution_apis_raw_transactions_are_accepted_with_the_expected_hash() {
         };
         let raw = hex::decode(line(">>")["params"][0].as_str().unwrap()).unwrap();
         let hash: B256 = line("<<")["result"].as_str().unwrap().parse().unwrap();
-        let tx =
-            decode(&raw, &rules_on(CHAIN_ID, "Osaka")).unwrap_or_else(|e| panic!("{name}: {e}"));
-        assert_eq!((*tx.tx_hash(), hash_of(&raw)), (hash, hash), "{name}");
+        let tx = decode_raw_transaction(&raw, &rules_on(CHAIN_ID, "Osaka"))
+            .unwrap_or_else(|e| panic!("{name}: {e}"));
+        assert_eq!((*tx.tx_hash(), raw_transaction_hash(&raw)), (hash, hash), "{name}");
         blobs += usize::from(tx.is_eip4844());
     }
     assert!(cases.len() >= 5 && blobs == 1, "{} cases, {blobs} with blobs", cases.len());

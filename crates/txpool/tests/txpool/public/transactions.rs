@@ -4,14 +4,14 @@
 use crate::public::tests_in;
 use alloy_consensus::{Header, Transaction as _, TxEnvelope};
 use alloy_primitives::{Address, B256, U256, hex};
-use blockraft_primitives::{ChainSpec, ClusterOptions, network};
+use blockraft_primitives::{ChainSpec, ClusterOptions, fixture_network_config};
 use blockraft_txpool::{
-    AdmissionRules, IntrinsicInput, IntrinsicRules, PoolError, SubmissionRules,
-    UnpayableTransaction, check_unpayable, decode, intrinsic_gas,
+    AdmissionRules, IntrinsicGasInput, IntrinsicGasRules, PoolError, SubmissionRules,
+    UnpayableTransaction, decode_raw_transaction, intrinsic_gas, validate_unpayable_transaction,
 };
 use serde_json::Value;
 
-const FORKS: [&str; 15] = [
+const HARDFORKS: [&str; 15] = [
     "Frontier",
     "Homestead",
     "EIP150",
@@ -29,8 +29,8 @@ const FORKS: [&str; 15] = [
     "Osaka",
 ];
 
-fn level_of(hardfork: &str) -> usize {
-    FORKS
+fn hardfork_index(hardfork: &str) -> usize {
+    HARDFORKS
         .iter()
         .position(|known| *known == hardfork)
         .unwrap_or_else(|| panic!("unknown fork {hardfork}"))
@@ -43,22 +43,23 @@ fn rules(hardfork: &str) -> AdmissionRules {
 
 /// Returns admission rules for `fork` and `chain_id` that enforce only consensus rules.
 pub(crate) fn rules_on(chain_id: u64, hardfork: &str) -> AdmissionRules {
-    let spec = ChainSpec::new(&network(hardfork, chain_id).unwrap()).unwrap();
+    let spec = ChainSpec::new(&fixture_network_config(hardfork, chain_id).unwrap()).unwrap();
     let head = Header { gas_limit: u64::MAX, ..Header::default() };
-    let mut rules = AdmissionRules::at(&spec, &head, &ClusterOptions::default());
-    rules.submission = SubmissionRules { fee_cap: None, unprotected: true, unpaid: true };
+    let mut rules = AdmissionRules::after_head(&spec, &head, &ClusterOptions::default());
+    rules.submission =
+        SubmissionRules { fee_cap: None, allows_unprotected: true, allows_zero_gas_price: true };
     rules
 }
 
 fn intrinsic(tx: &TxEnvelope, hardfork: &str) -> u64 {
-    let active = |name: &str| level_of(hardfork) >= level_of(name);
-    let input = IntrinsicInput {
+    let active = |name: &str| hardfork_index(hardfork) >= hardfork_index(name);
+    let input = IntrinsicGasInput {
         data: tx.input(),
-        create: tx.is_create(),
+        is_create: tx.is_create(),
         access_list: tx.access_list(),
-        authorizations: tx.authorization_count().unwrap_or(0),
+        authorization_count: tx.authorization_count().unwrap_or(0),
     };
-    let rules = IntrinsicRules {
+    let rules = IntrinsicGasRules {
         homestead: active("Homestead"),
         istanbul: active("Istanbul"),
         shanghai: active("Shanghai"),
@@ -68,7 +69,7 @@ fn intrinsic(tx: &TxEnvelope, hardfork: &str) -> u64 {
 
 /// Returns whether an error matches the exception that the suite expects. Many of its exceptions
 /// map to the same decoding error.
-fn is_of_class(error: &PoolError, exception: &str) -> bool {
+fn matches_exception(error: &PoolError, exception: &str) -> bool {
     let class = exception.strip_prefix("TransactionException.").unwrap_or(exception);
     match class {
         "INTRINSIC_GAS_TOO_LOW" => matches!(error, PoolError::IntrinsicGas { .. }),
@@ -98,21 +99,21 @@ fn is_of_class(error: &PoolError, exception: &str) -> bool {
 /// Validates a raw transaction, and returns its hash, sender and intrinsic gas.
 fn verdict(raw: &[u8], hardfork: &str) -> Result<(B256, Address, u64), PoolError> {
     let rules = rules(hardfork);
-    if let Some(result) = check_unpayable(raw, &rules) {
+    if let Some(result) = validate_unpayable_transaction(raw, &rules) {
         // No block can include it, and the gateway reports why.
-        let refusal = decode(raw, &rules).unwrap_err();
-        let UnpayableTransaction { hash, sender, cost, narrowed } = result?;
+        let refusal = decode_raw_transaction(raw, &rules).unwrap_err();
+        let UnpayableTransaction { hash, sender, cost, with_clamped_fees } = result?;
         assert_eq!(refusal, PoolError::Unpayable { cost });
-        return Ok((hash, sender, intrinsic(&narrowed, hardfork)));
+        return Ok((hash, sender, intrinsic(&with_clamped_fees, hardfork)));
     }
-    let tx = decode(raw, &rules)?;
+    let tx = decode_raw_transaction(raw, &rules)?;
     Ok((*tx.tx_hash(), tx.signer(), intrinsic(&tx, hardfork)))
 }
 
 fn check(raw: &[u8], hardfork: &str, expected: &Value) -> Result<(), String> {
     match (verdict(raw, hardfork), expected.get("exception").and_then(Value::as_str)) {
         (Ok(_), Some(exception)) => Err(format!("taken, expected {exception}")),
-        (Err(error), Some(exception)) if is_of_class(&error, exception) => Ok(()),
+        (Err(error), Some(exception)) if matches_exception(&error, exception) => Ok(()),
         (Err(error), Some(exception)) => Err(format!("{error}, expected {exception}")),
         (Err(error), None) => Err(format!("refused: {error}")),
         (Ok((hash, sender, gas)), None) => {

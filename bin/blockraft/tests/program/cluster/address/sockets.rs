@@ -1,10 +1,13 @@
 //! Tests of WebSockets and filters at the cluster address when the serving member fails.
 
 use super::{
-    ALICE, PATIENCE, ask, emit, exchange, forwarder, lossy_forwarder, post, ready, request,
-    serving_member, start_stranger, wait_for_leader,
+    ALICE, OPERATION_TIMEOUT, emit_log, expect_result, json_rpc_request, raw_post_request,
+    send_raw_http, serving_member_id, start_forwarder, start_lossy_forwarder, start_unrelated_node,
+    wait_for_new_leader, wait_until_ready,
 };
-use crate::cluster::harness::{Devnet, client_with, eventually, quantity, signal};
+use crate::cluster::harness::{
+    Devnet, eventually, http_client_with_timeout, parse_quantity, send_signal,
+};
 use jsonrpsee::http_client::HttpClient;
 use serde_json::{Value, json};
 use soketto::{
@@ -17,14 +20,14 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
 
 /// A WebSocket client that reads only on demand, and records the notifications that it receives.
-pub(super) struct Socket {
+pub(super) struct WebSocketClient {
     sender: Sender<Compat<TcpStream>>,
     receiver: Receiver<Compat<TcpStream>>,
     /// Received notifications, by subscription id.
     events: BTreeMap<String, Vec<Value>>,
 }
 
-impl Socket {
+impl WebSocketClient {
     pub(super) async fn connect(url: &str, path: &str) -> Self {
         let host = url.trim_start_matches("http://");
         let mut client = Client::new(TcpStream::connect(host).await.unwrap().compat(), host, path);
@@ -36,7 +39,8 @@ impl Socket {
     /// Returns the next message, or the close frame.
     async fn receive(&mut self) -> Result<Value, CloseReason> {
         let mut bytes = Vec::new();
-        let incoming = timeout(PATIENCE, self.receiver.receive(&mut bytes)).await.unwrap().unwrap();
+        let incoming =
+            timeout(OPERATION_TIMEOUT, self.receiver.receive(&mut bytes)).await.unwrap().unwrap();
         if let Incoming::Closed(reason) = incoming {
             return Err(reason);
         }
@@ -49,7 +53,7 @@ impl Socket {
     }
 
     /// Sends a message, and returns its response.
-    async fn exchange(&mut self, request: Value) -> Value {
+    async fn send_request(&mut self, request: Value) -> Value {
         self.sender.send_text(request.to_string()).await.unwrap();
         self.sender.flush().await.unwrap();
         loop {
@@ -61,7 +65,7 @@ impl Socket {
     }
 
     pub(super) async fn call(&mut self, method: &str, params: Value) -> Value {
-        let mut response = self.exchange(request(method, params)).await;
+        let mut response = self.send_request(json_rpc_request(method, params)).await;
         assert_eq!(response.get("error"), None, "{method}");
         response["result"].take()
     }
@@ -72,8 +76,8 @@ impl Socket {
 
     /// Subscribes to heads `count` times in one batch.
     async fn subscribe_many(&mut self, count: usize) -> Vec<String> {
-        let batch = vec![request("eth_subscribe", json!(["newHeads"])); count];
-        let responses = self.exchange(batch.into()).await;
+        let batch = vec![json_rpc_request("eth_subscribe", json!(["newHeads"])); count];
+        let responses = self.send_request(batch.into()).await;
         let responses = responses.as_array().unwrap().iter();
         responses.map(|response| response["result"].as_str().unwrap().to_owned()).collect()
     }
@@ -94,28 +98,28 @@ impl Socket {
 }
 
 /// Waits until the member at `url` has applied everything that is committed.
-async fn pass_barrier(url: &str) {
-    let read = post("", "x-blockraft-consistency: linearizable\r\n", "eth_chainId", 0);
-    let probe = async || exchange(url, &read).await.filter(|response| response.0 == 200);
-    eventually("a read barrier", PATIENCE, probe).await;
+async fn pass_read_barrier(url: &str) {
+    let read = raw_post_request("", "x-blockraft-consistency: linearizable\r\n", "eth_chainId", 0);
+    let probe = async || send_raw_http(url, &read).await.filter(|response| response.0 == 200);
+    eventually("a read barrier", OPERATION_TIMEOUT, probe).await;
 }
 
-async fn head(client: &HttpClient) -> Value {
-    ask(client, "eth_getBlockByNumber", json!(["latest", false])).await
+async fn latest_block(client: &HttpClient) -> Value {
+    expect_result(client, "eth_getBlockByNumber", json!(["latest", false])).await
 }
 
 /// Polls a filter until it returns changes. A member that has just resumed from a pause returns
 /// empty results.
-async fn next_changes(client: &HttpClient, filter: &Value) -> Value {
-    eventually("the filter reports", PATIENCE, async || {
-        Some(ask(client, "eth_getFilterChanges", filter.clone()).await)
+async fn wait_for_filter_changes(client: &HttpClient, filter: &Value) -> Value {
+    eventually("the filter reports", OPERATION_TIMEOUT, async || {
+        Some(expect_result(client, "eth_getFilterChanges", filter.clone()).await)
             .filter(|it| *it != json!([]))
     })
     .await
 }
 
-fn numbers(heads: &[Value]) -> Vec<u64> {
-    heads.iter().map(|head| quantity(&head["number"])).collect()
+fn block_numbers(heads: &[Value]) -> Vec<u64> {
+    heads.iter().map(|head| parse_quantity(&head["number"])).collect()
 }
 
 /// Member 3 never fails, so its subscribers show what a client of the address must get.
@@ -123,17 +127,17 @@ fn numbers(heads: &[Value]) -> Vec<u64> {
 async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_during_a_failover() {
     let dir = tempfile::tempdir().unwrap();
     let key = [("BLOCKRAFT_TEST_KEY", "the-test-key")];
-    let mut net = Devnet::start_with(dir.path(), &["--block-time", "0"], &key);
+    let mut net = Devnet::start_with_env(dir.path(), &["--block-time", "0"], &key);
     let urls: Vec<_> = net.nodes.iter().map(|node| node.url.clone()).collect();
-    let url = forwarder(&[&urls[0], &urls[1]]).await;
+    let url = start_forwarder(&[&urls[0], &urls[1]]).await;
     let stable_url = &urls[2];
-    let cluster = client_with(&url, PATIENCE);
-    let stable = client_with(&format!("{stable_url}/the-test-key"), PATIENCE);
+    let cluster = http_client_with_timeout(&url, OPERATION_TIMEOUT);
+    let stable = http_client_with_timeout(&format!("{stable_url}/the-test-key"), OPERATION_TIMEOUT);
     // With a fixed interval, a block that the same leader mines again has the same hash.
-    ask(&stable, "anvil_setBlockTimestampInterval", json!([1])).await;
-    let mut socket = Socket::connect(&url, "/the-test-key").await;
-    let mut unauthenticated = Socket::connect(&url, "/").await;
-    let mut direct = Socket::connect(stable_url, "/").await;
+    expect_result(&stable, "anvil_setBlockTimestampInterval", json!([1])).await;
+    let mut socket = WebSocketClient::connect(&url, "/the-test-key").await;
+    let mut unauthenticated = WebSocketClient::connect(&url, "/").await;
+    let mut direct = WebSocketClient::connect(stable_url, "/").await;
     let mut pairs = Vec::new();
     for (kind, field) in [("newHeads", "hash"), ("logs", "blockHash")] {
         let ids = [socket.subscribe(json!([kind])).await, direct.subscribe(json!([kind])).await];
@@ -142,27 +146,27 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
     let pending = socket.subscribe(json!(["newPendingTransactions", true])).await;
     let unsubscribed = socket.subscribe(json!(["newHeads"])).await;
     assert_eq!(socket.call("eth_unsubscribe", json!([unsubscribed])).await, true);
-    let filter = json!([ask(&cluster, "eth_newBlockFilter", json!([])).await]);
+    let filter = json!([expect_result(&cluster, "eth_newBlockFilter", json!([])).await]);
 
     for (fault, unwinds) in [("STOP", true), ("KILL", false), ("KILL", true), ("STOP", false)] {
-        let snapshot = ask(&stable, "evm_snapshot", json!([])).await;
-        emit(&stable).await;
-        let first = head(&stable).await["hash"].clone();
-        pass_barrier(&url).await;
-        assert_eq!(next_changes(&cluster, &filter).await, json!([first]));
-        let failed = net.node(serving_member(&cluster).await);
+        let snapshot = expect_result(&stable, "evm_snapshot", json!([])).await;
+        emit_log(&stable).await;
+        let first = latest_block(&stable).await["hash"].clone();
+        pass_read_barrier(&url).await;
+        assert_eq!(wait_for_filter_changes(&cluster, &filter).await, json!([first]));
+        let failed = net.node(serving_member_id(&cluster).await);
         match fault {
             "KILL" => failed.kill(),
-            _ => signal(failed.pid, fault),
+            _ => send_signal(failed.pid, fault),
         }
         let mut expected = Vec::new();
-        wait_for_leader(stable_url, failed.id).await;
+        wait_for_new_leader(stable_url, failed.id).await;
         if unwinds {
-            ask(&stable, "evm_revert", json!([snapshot])).await;
-            emit(&stable).await;
-            expected.push(head(&stable).await["hash"].clone());
+            expect_result(&stable, "evm_revert", json!([snapshot])).await;
+            emit_log(&stable).await;
+            expected.push(latest_block(&stable).await["hash"].clone());
         }
-        pass_barrier(&urls[2 - failed.id as usize]).await;
+        pass_read_barrier(&urls[2 - failed.id as usize]).await;
         // The socket keeps its key. A non-idempotent request is not sent to the failed member.
         let payment = json!([{ "from": ALICE, "data": "0x5f5fa0" }]);
         let sent = socket.call("eth_sendTransaction", payment).await;
@@ -177,16 +181,16 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
         }
         socket.events_until(&pending, "hash", &sent).await;
         expected.push(last);
-        let polled = next_changes(&cluster, &filter).await;
+        let polled = wait_for_filter_changes(&cluster, &filter).await;
         assert_eq!(polled, json!(expected), "{fault}, unwinds: {unwinds}");
-        let refusal = unauthenticated.exchange(request("evm_mine", json!([]))).await;
+        let refusal = unauthenticated.send_request(json_rpc_request("evm_mine", json!([]))).await;
         assert!(refusal.to_string().contains("test key"), "{refusal}");
         match fault {
             "KILL" => failed.restart(),
-            _ => signal(failed.pid, "CONT"),
+            _ => send_signal(failed.pid, "CONT"),
         }
-        ready(&failed.url).await;
-        ready(&url).await;
+        wait_until_ready(&failed.url).await;
+        wait_until_ready(&url).await;
     }
     let removed = socket.events[&pairs[1].0[0]].iter().filter(|log| log["removed"] == true);
     assert_eq!(removed.count(), 2);
@@ -199,17 +203,18 @@ async fn thousand_subscriptions_continue_after_a_failover_beside_a_client_that_d
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let url = net.cluster_url.clone().unwrap();
-    let cluster = client_with(&url, PATIENCE);
-    let mut sockets = [Socket::connect(&url, "/").await, Socket::connect(&url, "/").await];
+    let cluster = http_client_with_timeout(&url, OPERATION_TIMEOUT);
+    let mut sockets =
+        [WebSocketClient::connect(&url, "/").await, WebSocketClient::connect(&url, "/").await];
     let ids = [sockets[0].subscribe_many(1000).await, sockets[1].subscribe_many(1000).await];
-    ask(&cluster, "anvil_mine", json!([2])).await;
-    let failed = net.node(serving_member(&cluster).await);
+    expect_result(&cluster, "anvil_mine", json!([2])).await;
+    let failed = net.node(serving_member_id(&cluster).await);
     failed.kill();
-    wait_for_leader(&url, failed.id).await;
-    ask(&cluster, "anvil_mine", json!([2])).await;
+    wait_for_new_leader(&url, failed.id).await;
+    expect_result(&cluster, "anvil_mine", json!([2])).await;
     for id in &ids[0] {
         assert_eq!(
-            numbers(&sockets[0].events_until(id, "number", &json!("0x4")).await),
+            block_numbers(&sockets[0].events_until(id, "number", &json!("0x4")).await),
             [1, 2, 3, 4]
         );
     }
@@ -225,49 +230,49 @@ async fn thousand_subscriptions_continue_after_a_failover_beside_a_client_that_d
         }
     }
     for heads in sockets[1].events.values() {
-        assert_eq!(numbers(heads), [1, 2, 3, 4][..heads.len()]);
+        assert_eq!(block_numbers(heads), [1, 2, 3, 4][..heads.len()]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_on_a_socket_is_retried_after_a_lost_response_only_if_it_may_be_repeated() {
     let dir = tempfile::tempdir().unwrap();
-    let net = Devnet::start_many(1, dir.path(), &["--block-time", "0"], &[]);
-    let (url, method_to_lose) = lossy_forwarder(&net.nodes[0].url).await;
-    let mut socket = Socket::connect(&url, "/").await;
+    let net = Devnet::start_nodes(1, dir.path(), &["--block-time", "0"], &[]);
+    let (url, method_to_lose) = start_lossy_forwarder(&net.nodes[0].url).await;
+    let mut socket = WebSocketClient::connect(&url, "/").await;
     let filter = json!([socket.call("eth_newBlockFilter", json!([])).await]);
     *method_to_lose.lock() = Some("eth_subscribe");
     let heads = socket.subscribe(json!(["newHeads"])).await;
     assert_eq!(method_to_lose.lock().replace("evm_mine"), None);
-    let error = socket.exchange(request("evm_mine", json!([]))).await;
+    let error = socket.send_request(json_rpc_request("evm_mine", json!([]))).await;
     assert!(error.to_string().contains("the outcome is unknown"), "{error}");
     let first = socket.events_until(&heads, "number", &json!("0x1")).await[0]["hash"].take();
 
     // The batch's events are in its first response, and are returned once.
     *method_to_lose.lock() = Some("eth_getFilterChanges");
-    let poll = request("eth_getFilterChanges", filter.clone());
-    let polls = socket.exchange(json!([poll, poll])).await;
+    let poll = json_rpc_request("eth_getFilterChanges", filter.clone());
+    let polls = socket.send_request(json!([poll, poll])).await;
     let hashes = polls.as_array().unwrap().iter().flat_map(|it| it["result"].as_array().unwrap());
     assert_eq!(hashes.collect::<Vec<_>>(), [&first]);
     assert_eq!(method_to_lose.lock().replace("eth_getFilterChanges"), None);
     assert_eq!(socket.call("eth_getFilterChanges", filter).await, json!([]));
 
     socket.call("evm_mine", json!([])).await;
-    assert_eq!(numbers(&socket.events_until(&heads, "number", &json!("0x2")).await), [1, 2]);
+    assert_eq!(block_numbers(&socket.events_until(&heads, "number", &json!("0x2")).await), [1, 2]);
     assert_eq!((socket.events.len(), *method_to_lose.lock()), (1, None));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn socket_is_closed_with_a_reason_when_another_chain_takes_the_only_address() {
     let dir = tempfile::tempdir().unwrap();
-    let mut net = Devnet::start_many(1, &dir.path().join("first"), &[], &[]);
-    let url = forwarder(&[&net.nodes[0].url]).await;
-    let mut socket = Socket::connect(&url, "/").await;
+    let mut net = Devnet::start_nodes(1, &dir.path().join("first"), &[], &[]);
+    let url = start_forwarder(&[&net.nodes[0].url]).await;
+    let mut socket = WebSocketClient::connect(&url, "/").await;
     net.stop();
-    let _unrelated_node = start_stranger(&net.nodes[0].url, &dir.path().join("second"));
+    let _unrelated_node = start_unrelated_node(&net.nodes[0].url, &dir.path().join("second"));
     let close = socket.receive().await.unwrap_err();
     // On a slow machine, the forwarder gives up before the other chain has started.
     let reasons = ["now serves a different chain", "no member of the cluster is available"];
     assert!(reasons.iter().any(|it| close.descr.as_ref().unwrap().ends_with(it)), "{close:?}");
-    ready(&url).await;
+    wait_until_ready(&url).await;
 }

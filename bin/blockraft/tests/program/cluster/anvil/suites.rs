@@ -1,8 +1,8 @@
 //! Tests the development node features that test suites use: reverts, time control, intervals and
 //! saved chains.
 
-use super::{Anvil, CODE, PAST, SLACK, STRANGER};
-use crate::cluster::harness::quantity;
+use super::{AnvilNode, KEYLESS_ACCOUNT, PAST_TIMESTAMP, STORE_AND_LOAD_CODE, TIME_MARGIN_SECS};
+use crate::cluster::harness::parse_quantity;
 use alloy_primitives::map::IndexMap;
 use jsonrpsee::{
     core::client::{ClientT, Subscription, SubscriptionClientT},
@@ -12,40 +12,43 @@ use jsonrpsee::{
 use serde_json::{Value, json};
 
 /// Init code that stores 1 in slot 0, and deploys a contract that emits a log.
-const LOGGER: &str = "0x60015f55635f5fa0005f526004601cf3";
+const LOGGER_INIT_CODE: &str = "0x60015f55635f5fa0005f526004601cf3";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mining_continues_after_concurrent_reverts() {
-    let node = Anvil::start(&[]);
-    let transfer = json!([{ "to": STRANGER, "gas": "0x5208" }]);
+    let node = AnvilNode::start(&[]);
+    let transfer = json!([{ "to": KEYLESS_ACCOUNT, "gas": "0x5208" }]);
     for round in 0..160 {
-        let snapshot = node.ask("evm_snapshot", json!([])).await;
+        let snapshot = node.call("evm_snapshot", json!([])).await;
         let revert = async {
             for _ in 0..round % 8 {
-                node.head().await;
+                node.head_number_and_timestamp().await;
             }
-            node.ask("evm_revert", json!([snapshot])).await
+            node.call("evm_revert", json!([snapshot])).await
         };
         // The transaction and the request for a block may come before or after the revert. Both
         // must complete.
         let (_, _, reverted) = tokio::join!(
-            node.try_ask("eth_sendTransaction", transfer.clone()),
-            node.ask("evm_mine", json!([])),
+            node.try_call("eth_sendTransaction", transfer.clone()),
+            node.call("evm_mine", json!([])),
             revert
         );
-        let (before, _) = node.head().await;
-        node.ask("evm_mine", json!([])).await;
-        assert!(reverted == true && node.head().await.0 > before, "round {round}");
+        let (before, _) = node.head_number_and_timestamp().await;
+        node.call("evm_mine", json!([])).await;
+        assert!(
+            reverted == true && node.head_number_and_timestamp().await.0 > before,
+            "round {round}"
+        );
     }
     node.stop();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn subscription_stays_open_after_evm_revert_unwinds_many_blocks() {
-    let node = Anvil::start(&[]);
-    let snapshot = node.ask("evm_snapshot", json!([])).await;
+    let node = AnvilNode::start(&[]);
+    let snapshot = node.call("evm_snapshot", json!([])).await;
     for _ in 0..11 {
-        node.ask("anvil_mine", json!([100])).await;
+        node.call("anvil_mine", json!([100])).await;
     }
     let socket =
         WsClientBuilder::default().build(format!("ws://127.0.0.1:{}", node.port)).await.unwrap();
@@ -53,8 +56,8 @@ async fn subscription_stays_open_after_evm_revert_unwinds_many_blocks() {
         .subscribe("eth_subscribe", rpc_params!["newHeads"], "eth_unsubscribe")
         .await
         .unwrap();
-    node.ask("evm_revert", json!([snapshot])).await;
-    node.ask("evm_mine", json!([])).await;
+    node.call("evm_revert", json!([snapshot])).await;
+    node.call("evm_mine", json!([])).await;
     assert_eq!(heads.next().await.unwrap().unwrap()["number"], "0x1");
     // The node must stop while the WebSocket is still open.
     node.stop();
@@ -66,29 +69,32 @@ async fn time_interval_and_instance_id_methods_match_anvil_or_hardhat() {
     let mut instances = Vec::new();
     let dev = ["--datadir", dir.path().to_str().unwrap()];
     for (command, flags) in [("anvil", &[][..]), ("dev", &dev)] {
-        let node = Anvil::start_command(command, flags);
+        let node = AnvilNode::start_command(command, flags);
         let is_anvil = command == "anvil";
         let instance =
-            async || node.ask("hardhat_metadata", json!([])).await["instanceId"].to_string();
+            async || node.call("hardhat_metadata", json!([])).await["instanceId"].to_string();
         instances.push(instance().await);
         for _ in 0..3 {
-            node.ask("eth_sendTransaction", json!([{ "to": STRANGER }])).await;
-            let (_, before) = node.head().await;
-            node.ask("hardhat_mine", json!(["0x1", "0x1"])).await;
-            assert!(node.head().await.1 > before, "{command}");
+            node.call("eth_sendTransaction", json!([{ "to": KEYLESS_ACCOUNT }])).await;
+            let (_, before) = node.head_number_and_timestamp().await;
+            node.call("hardhat_mine", json!(["0x1", "0x1"])).await;
+            assert!(node.head_number_and_timestamp().await.1 > before, "{command}");
         }
-        assert_eq!(node.try_ask("evm_setTime", json!([PAST])).await.is_ok(), is_anvil);
-        node.ask("evm_mine", json!([])).await;
-        assert_eq!(node.head().await.1 < PAST + SLACK, is_anvil);
-        node.ask("debug_setHead", json!(["0x2"])).await;
-        assert_eq!(node.head().await.0, 2);
-        assert!(node.try_ask("debug_setHead", json!(["0x3"])).await.is_err());
-        node.ask("anvil_reset", json!([])).await;
+        assert_eq!(node.try_call("evm_setTime", json!([PAST_TIMESTAMP])).await.is_ok(), is_anvil);
+        node.call("evm_mine", json!([])).await;
+        assert_eq!(
+            node.head_number_and_timestamp().await.1 < PAST_TIMESTAMP + TIME_MARGIN_SECS,
+            is_anvil
+        );
+        node.call("debug_setHead", json!(["0x2"])).await;
+        assert_eq!(node.head_number_and_timestamp().await.0, 2);
+        assert!(node.try_call("debug_setHead", json!(["0x3"])).await.is_err());
+        node.call("anvil_reset", json!([])).await;
         instances.push(instance().await);
         for (method, seconds) in [("anvil", 600_000), ("evm", if is_anvil { 600_000 } else { 600 })]
         {
-            node.ask(&format!("{method}_setIntervalMining"), json!([600_000])).await;
-            assert_eq!(node.ask("anvil_getIntervalMining", json!([])).await, seconds, "{command}");
+            node.call(&format!("{method}_setIntervalMining"), json!([600_000])).await;
+            assert_eq!(node.call("anvil_getIntervalMining", json!([])).await, seconds, "{command}");
         }
         node.stop();
     }
@@ -96,8 +102,8 @@ async fn time_interval_and_instance_id_methods_match_anvil_or_hardhat() {
     instances.sort();
     instances.dedup();
     assert_eq!(instances.len(), 4);
-    let node = Anvil::start_command("dev", &dev);
-    let same = node.ask("hardhat_metadata", json!([])).await["instanceId"].to_string();
+    let node = AnvilNode::start_command("dev", &dev);
+    let same = node.call("hardhat_metadata", json!([])).await["instanceId"].to_string();
     assert_eq!(same, last, "the same chain");
 }
 
@@ -106,14 +112,14 @@ async fn saved_chain_reloads_with_its_hashes_receipts_and_history() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("state.json");
     let flags = ["--state", file.to_str().unwrap(), "--auto-impersonate"];
-    let node = Anvil::start(&flags);
-    let created = node.ask("eth_sendTransactionSync", json!([{ "data": LOGGER }])).await;
+    let node = AnvilNode::start(&flags);
+    let created = node.call("eth_sendTransactionSync", json!([{ "data": LOGGER_INIT_CODE }])).await;
     let logger = &created["contractAddress"];
-    node.ask("anvil_setBalance", json!([STRANGER, "0xde0b6b3a7640000"])).await;
-    node.ask("eth_sendTransaction", json!([{ "from": STRANGER, "to": logger }])).await;
-    node.ask("anvil_mine", json!([300])).await;
-    node.ask("anvil_setStorageAt", json!([logger, 0, "0x0"])).await;
-    let read = async |node: &Anvil| {
+    node.call("anvil_setBalance", json!([KEYLESS_ACCOUNT, "0xde0b6b3a7640000"])).await;
+    node.call("eth_sendTransaction", json!([{ "from": KEYLESS_ACCOUNT, "to": logger }])).await;
+    node.call("anvil_mine", json!([300])).await;
+    node.call("anvil_setStorageAt", json!([logger, 0, "0x0"])).await;
+    let read = async |node: &AnvilNode| {
         let mut results = Vec::new();
         for (method, params) in [
             ("eth_getBlockByNumber", json!(["latest", true])),
@@ -126,15 +132,15 @@ async fn saved_chain_reloads_with_its_hashes_receipts_and_history() {
                 json!([created["transactionHash"], { "tracer": "callTracer" }]),
             ),
         ] {
-            results.push(node.ask(method, params).await);
+            results.push(node.call(method, params).await);
         }
         results
     };
     let before = read(&node).await;
-    assert_eq!((before[2].as_array().unwrap().len(), quantity(&before[3])), (1, 1));
+    assert_eq!((before[2].as_array().unwrap().len(), parse_quantity(&before[3])), (1, 1));
     node.stop();
     for _ in 0..2 {
-        let node = Anvil::start(&flags);
+        let node = AnvilNode::start(&flags);
         assert_eq!(read(&node).await, before);
         node.stop();
     }
@@ -144,28 +150,31 @@ async fn saved_chain_reloads_with_its_hashes_receipts_and_history() {
 async fn partially_loaded_state_file_is_not_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("state.json");
-    let account =
-        json!({ "nonce": 1, "balance": "0x1", "code": CODE, "storage": { "0x1": "0x5" } });
+    let account = json!({ "nonce": 1, "balance": "0x1", "code": STORE_AND_LOAD_CODE, "storage": { "0x1": "0x5" } });
     let block = json!({ "number": 20_000_000, "timestamp": 1 });
-    let fork = json!({ "block": block, "best_block_number": 20_000_000, "accounts": { STRANGER: account } });
+    let fork = json!({ "block": block, "best_block_number": 20_000_000, "accounts": { KEYLESS_ACCOUNT: account } });
     std::fs::write(&file, format!("\u{feff}{fork}")).unwrap();
-    let node = Anvil::start(&["--state", file.to_str().unwrap()]);
+    let node = AnvilNode::start(&["--state", file.to_str().unwrap()]);
     assert_eq!(
-        quantity(&node.ask("eth_getStorageAt", json!([STRANGER, "0x1", "latest"])).await),
+        parse_quantity(
+            &node.call("eth_getStorageAt", json!([KEYLESS_ACCOUNT, "0x1", "latest"])).await
+        ),
         5
     );
     node.stop();
     assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("\u{feff}{fork}"));
     assert!(
-        std::fs::read_to_string(dir.path().join("state.blockraft.json")).unwrap().contains(CODE)
+        std::fs::read_to_string(dir.path().join("state.blockraft.json"))
+            .unwrap()
+            .contains(STORE_AND_LOAD_CODE)
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn field_order_and_simulation_errors_match_anvil() {
-    let node = Anvil::start(&[]);
-    let from = node.ask("eth_accounts", json!([])).await[0].take();
-    let hash = node.ask("eth_sendTransaction", json!([{ "from": from, "to": from }])).await;
+    let node = AnvilNode::start(&[]);
+    let from = node.call("eth_accounts", json!([])).await[0].take();
+    let hash = node.call("eth_sendTransaction", json!([{ "from": from, "to": from }])).await;
     let socket =
         WsClientBuilder::default().build(format!("ws://127.0.0.1:{}", node.port)).await.unwrap();
     for (method, params, fields) in [
@@ -180,7 +189,10 @@ async fn field_order_and_simulation_errors_match_anvil() {
     }
     for (call, text) in [
         (json!({ "from": from, "to": from, "gas": "0x64" }), "intrinsic gas too high --"),
-        (json!({ "from": STRANGER, "to": from, "value": "0x1" }), "Insufficient funds for gas"),
+        (
+            json!({ "from": KEYLESS_ACCOUNT, "to": from, "value": "0x1" }),
+            "Insufficient funds for gas",
+        ),
     ] {
         let params = rpc_params![json!({ "blockStateCalls": [{ "calls": [call] }] })];
         let error = socket.request::<Value, _>("eth_simulateV1", params).await.unwrap_err();
@@ -190,12 +202,11 @@ async fn field_order_and_simulation_errors_match_anvil() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn call_sender_must_afford_its_fee_cap_even_with_zero_base_fee() {
-    let node = Anvil::start(&["--base-fee", "0"]);
-    let call =
-        json!([{ "from": STRANGER, "to": STRANGER, "gas": "0x5208", "maxFeePerGas": "0x2" }]);
-    node.ask("anvil_setBalance", json!([STRANGER, 2 * 21_000 - 1])).await;
-    let error = node.try_ask("eth_call", call.clone()).await.unwrap_err();
+    let node = AnvilNode::start(&["--base-fee", "0"]);
+    let call = json!([{ "from": KEYLESS_ACCOUNT, "to": KEYLESS_ACCOUNT, "gas": "0x5208", "maxFeePerGas": "0x2" }]);
+    node.call("anvil_setBalance", json!([KEYLESS_ACCOUNT, 2 * 21_000 - 1])).await;
+    let error = node.try_call("eth_call", call.clone()).await.unwrap_err();
     assert!(error.to_string().contains("Insufficient funds for gas"), "{error}");
-    node.ask("anvil_setBalance", json!([STRANGER, 2 * 21_000])).await;
-    assert_eq!(node.ask("eth_call", call).await, "0x");
+    node.call("anvil_setBalance", json!([KEYLESS_ACCOUNT, 2 * 21_000])).await;
+    assert_eq!(node.call("eth_call", call).await, "0x");
 }

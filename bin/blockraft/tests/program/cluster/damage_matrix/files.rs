@@ -9,31 +9,31 @@ use std::{
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Damage {
+pub(super) enum DamageKind {
     Missing,
     Empty,
     Truncated,
     Unreadable,
     Swapped,
-    Older,
+    Outdated,
 }
 
 /// One kind of damage to one file. Paths are relative to the damaged folder.
 #[derive(Debug)]
-pub(super) struct Case {
+pub(super) struct DamageCase {
     pub(super) file: PathBuf,
-    pub(super) damage: Damage,
+    pub(super) damage: DamageKind,
     /// Another file of the same kind; for a file that is the only one of its kind, the nearest
     /// other file.
     sibling: PathBuf,
     /// The absolute path of an older copy.
-    older: PathBuf,
+    older_copy: PathBuf,
 }
 
 /// The intact files that a case has moved aside, as pairs of their current and original path.
-pub(super) struct Originals(Vec<(PathBuf, PathBuf)>);
+pub(super) struct OriginalFiles(Vec<(PathBuf, PathBuf)>);
 
-impl Case {
+impl DamageCase {
     /// Returns the cases for every segment, and for the last file of each other kind. `older_copy`
     /// is an earlier copy of `folder`.
     ///
@@ -42,36 +42,37 @@ impl Case {
     pub(super) fn all(folder: &Path, older_copy: &Path, kinds: &[&str]) -> Vec<Self> {
         let files = list_files(folder);
         let older_files = list_files(older_copy);
-        let found: BTreeSet<String> = files.iter().map(|file| kind_of(file)).collect();
+        let found: BTreeSet<String> = files.iter().map(|file| file_kind(file)).collect();
         assert_eq!(Vec::from_iter(found), kinds, "the matrix must know every kind of file");
         let read = |file: &Path| fs::read(folder.join(file)).unwrap();
         let mut cases = Vec::new();
         for file in &files {
-            let kind = &kind_of(file);
-            if !is_segment(file) && files.iter().rfind(|last| kind_of(last) == *kind) != Some(file)
+            let kind = &file_kind(file);
+            if !is_segment(file)
+                && files.iter().rfind(|last| file_kind(last) == *kind) != Some(file)
             {
                 continue;
             }
             let others = files.iter().filter(|other| *other != file && !read(other).is_empty());
             let nearness =
-                |other: &&PathBuf| (kind_of(other) == *kind, other.parent() == file.parent());
+                |other: &&PathBuf| (file_kind(other) == *kind, other.parent() == file.parent());
             let sibling = others.max_by_key(nearness).unwrap();
             let older_copy =
-                older_copy.join(older_files.iter().rfind(|old| kind_of(old) == *kind).unwrap());
+                older_copy.join(older_files.iter().rfind(|old| file_kind(old) == *kind).unwrap());
             let content = read(file);
             for (damage, has_effect) in [
-                (Damage::Missing, true),
-                (Damage::Empty, !content.is_empty()),
-                (Damage::Truncated, !content.is_empty()),
-                (Damage::Unreadable, true),
-                (Damage::Swapped, true),
-                (Damage::Older, fs::read(&older_copy).unwrap() != content),
+                (DamageKind::Missing, true),
+                (DamageKind::Empty, !content.is_empty()),
+                (DamageKind::Truncated, !content.is_empty()),
+                (DamageKind::Unreadable, true),
+                (DamageKind::Swapped, true),
+                (DamageKind::Outdated, fs::read(&older_copy).unwrap() != content),
             ] {
                 if has_effect {
                     let file = file.clone();
                     let sibling = sibling.clone();
                     let older_copy = older_copy.clone();
-                    cases.push(Self { file, damage, sibling, older: older_copy });
+                    cases.push(Self { file, damage, sibling, older_copy });
                 }
             }
         }
@@ -79,11 +80,11 @@ impl Case {
     }
 
     pub(super) fn name(&self) -> String {
-        format!("{} {:?} ({})", kind_of(&self.file), self.damage, self.file.display())
+        format!("{} {:?} ({})", file_kind(&self.file), self.damage, self.file.display())
     }
 
     /// Damages a copy of the folder, and keeps the originals in the new folder `aside`.
-    pub(super) fn apply(&self, folder: &Path, aside: &Path) -> Originals {
+    pub(super) fn apply(&self, folder: &Path, aside: &Path) -> OriginalFiles {
         fs::create_dir(aside).unwrap();
         let mut moved = Vec::new();
         for (index, file) in self.damaged_files().enumerate() {
@@ -94,29 +95,29 @@ impl Case {
         }
         let (original, path) = &moved[0];
         match self.damage {
-            Damage::Missing => {}
-            Damage::Empty => fs::write(path, []).unwrap(),
-            Damage::Truncated => {
+            DamageKind::Missing => {}
+            DamageKind::Empty => fs::write(path, []).unwrap(),
+            DamageKind::Truncated => {
                 // Logs and databases end with unused zeros.
                 let content = fs::read(original).unwrap();
                 let used = content.iter().rposition(|byte| *byte != 0).unwrap();
                 fs::write(path, &content[..used / 2]).unwrap();
             }
-            Damage::Unreadable => make_unreadable(original, path),
-            Damage::Swapped => {
+            DamageKind::Unreadable => make_unreadable(original, path),
+            DamageKind::Swapped => {
                 copy_tree(original, &moved[1].1);
                 copy_tree(&moved[1].0, path);
             }
-            Damage::Older => copy_tree(&self.older, path),
+            DamageKind::Outdated => copy_tree(&self.older_copy, path),
         }
-        Originals(moved)
+        OriginalFiles(moved)
     }
 
     /// Returns whether `text` names a damaged file. MDBX files share their names, so their folder
     /// must be named too.
     pub(super) fn is_named_in(&self, text: &str) -> bool {
         // If the log's files are missing, the error cannot name their numbers.
-        if self.damage == Damage::Missing && kind_of(&self.file) == "log/N.wal" {
+        if self.damage == DamageKind::Missing && file_kind(&self.file) == "log/N.wal" {
             return text.contains("/log:");
         }
         self.damaged_files().any(|file| {
@@ -126,12 +127,14 @@ impl Case {
     }
 
     fn damaged_files(&self) -> impl Iterator<Item = &PathBuf> {
-        [&self.file].into_iter().chain((self.damage == Damage::Swapped).then_some(&self.sibling))
+        [&self.file]
+            .into_iter()
+            .chain((self.damage == DamageKind::Swapped).then_some(&self.sibling))
     }
 }
 
-impl Originals {
-    pub(super) fn put_back(self) {
+impl OriginalFiles {
+    pub(super) fn restore(self) {
         for (original, path) in self.0 {
             if path.is_dir() {
                 fs::remove_dir(&path).unwrap();
@@ -156,7 +159,7 @@ pub(super) fn is_segment(file: &Path) -> bool {
 }
 
 /// Returns a file's kind: its path with numbers and hashes replaced by `N`.
-fn kind_of(file: &Path) -> String {
+fn file_kind(file: &Path) -> String {
     let kind = |name: &std::ffi::OsStr| {
         let name = name.to_str().unwrap();
         let Some(digit) = name.find(|c: char| c.is_ascii_digit()) else { return name.to_owned() };

@@ -2,7 +2,9 @@
 //! node must return.
 
 use super::files::{copy_tree, is_segment, list_files};
-use crate::cluster::harness::{blockraft, call, client, receipt, signed};
+use crate::cluster::harness::{
+    blockraft_command, http_client, rpc_call, sign_transaction, wait_for_receipt,
+};
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{B256, TxKind, hex};
 use alloy_signer_local::PrivateKeySigner;
@@ -16,39 +18,39 @@ use std::{
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const POLL_PAUSE: Duration = Duration::from_millis(20);
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The member list of every node: a single member whose ports the operating system chooses.
-const MEMBER: &str = "1=127.0.0.1:0/127.0.0.1:0";
+const SINGLE_MEMBER_SPEC: &str = "1=127.0.0.1:0/127.0.0.1:0";
 /// Init code that sets a slot and emits a log.
-const CREATION: [u8; 10] = hex!("600160015560075f5fa1");
+const SMALL_LOG_INIT_CODE: [u8; 10] = hex!("600160015560075f5fa1");
 /// Init code that emits a log of 128 KiB, so that its block is sealed in slices.
-const LARGE_CREATION: [u8; 13] = hex!("60016001556007620200005fa1");
+const LARGE_LOG_INIT_CODE: [u8; 13] = hex!("60016001556007620200005fa1");
 /// The nonce of the only large creation. Its block is in the second segment.
-const LARGE_NONCE: u64 = 4;
+const LARGE_LOG_NONCE: u64 = 4;
 /// The genesis file size from which a data directory records that it has checked the file.
 const LARGE_GENESIS_BYTES: usize = 1 << 20;
 
 /// The intact files that each case of the damage matrix copies, with their expected RPC results.
-pub(super) struct Fixture {
+pub(super) struct DamageFixture {
     dir: TempDir,
     runtime: Runtime,
     key: PrivateKeySigner,
     /// The hashes of the chain's transactions, one per block.
     transactions: Vec<B256>,
     /// RPC methods and parameters, each with its expected result.
-    answers: Vec<(&'static str, Vec<Value>, Value)>,
+    expected_results: Vec<(&'static str, Vec<Value>, Value)>,
     /// The head block number of the older copies.
     older_head: usize,
 }
 
 /// A running node, which is killed when this is dropped.
-pub(super) struct Node {
+pub(super) struct FixtureNode {
     process: NodeProcess,
     url: String,
 }
 
-impl Fixture {
+impl DamageFixture {
     /// Builds a restored directory with a segment of each format, and with blocks that are not
     /// sealed.
     pub(super) fn new() -> Self {
@@ -57,37 +59,38 @@ impl Fixture {
             runtime: Runtime::new().unwrap(),
             key: PrivateKeySigner::from_bytes(&B256::repeat_byte(1)).unwrap(),
             transactions: Vec::new(),
-            answers: Vec::new(),
+            expected_results: Vec::new(),
             older_head: 0,
         };
         let first = fixture.path("first");
         let seed = fixture.path("seed");
-        let data = fixture.data();
+        let data = fixture.datadir();
         fixture.write_genesis();
-        let node = fixture.start_with(&first, &["--members", MEMBER]).unwrap();
+        let node =
+            fixture.start_node_with_flags(&first, &["--members", SINGLE_MEMBER_SPEC]).unwrap();
         fixture.add_blocks(&node);
-        super::save(&seed, &first).unwrap();
-        restore(&seed, &data).unwrap();
+        super::save_backup(&seed, &first).unwrap();
+        restore_backup(&seed, &data).unwrap();
         drop(node);
 
         fs::create_dir_all(fixture.backups().join("folder")).unwrap();
         for round in 0..3 {
-            let node = fixture.start(&data).unwrap();
+            let node = fixture.start_node(&data).unwrap();
             fixture.add_blocks(&node);
             let file = fixture.backups().join("chain.snap");
             if round > 0 {
                 fs::remove_file(&file).unwrap();
             }
-            super::save(&file, &data).unwrap();
-            super::save(&fixture.backups().join("folder"), &data).unwrap();
-            fixture.record_answers(&node);
+            super::save_backup(&file, &data).unwrap();
+            super::save_backup(&fixture.backups().join("folder"), &data).unwrap();
+            fixture.record_expected_results(&node);
             node.stop().unwrap();
             if round < 2 {
-                command(&["db", "compact", "--datadir"], &data).unwrap();
+                run_command_on_path(&["db", "compact", "--datadir"], &data).unwrap();
             }
             if round == 0 {
                 fixture.older_head = fixture.transactions.len();
-                copy_tree(&data, &fixture.older_data());
+                copy_tree(&data, &fixture.older_datadir());
                 copy_tree(&fixture.backups(), &fixture.older_backups());
             }
         }
@@ -97,11 +100,11 @@ impl Fixture {
         fixture
     }
 
-    pub(super) fn data(&self) -> PathBuf {
+    pub(super) fn datadir(&self) -> PathBuf {
         self.path("data")
     }
 
-    pub(super) fn older_data(&self) -> PathBuf {
+    pub(super) fn older_datadir(&self) -> PathBuf {
         self.path("older-data")
     }
 
@@ -114,26 +117,30 @@ impl Fixture {
     }
 
     /// Starts a node and waits until it is ready. If it exits instead, returns its error.
-    pub(super) fn start(&self, datadir: &Path) -> Result<Node, String> {
-        self.start_with(datadir, &[])
+    pub(super) fn start_node(&self, datadir: &Path) -> Result<FixtureNode, String> {
+        self.start_node_with_flags(datadir, &[])
     }
 
     /// Fails unless the node eventually returns every expected result. It may have to rebuild its
     /// index first.
-    pub(super) fn expect_all_answers(&self, node: &Node) -> Result<(), String> {
-        let deadline = Instant::now() + PATIENCE;
+    pub(super) fn expect_all_results(&self, node: &FixtureNode) -> Result<(), String> {
+        let deadline = Instant::now() + POLL_TIMEOUT;
         loop {
-            match self.errors_of(node)?.pop() {
+            match self.collect_rpc_errors(node)?.pop() {
                 None => return Ok(()),
                 Some(error) if Instant::now() > deadline => return Err(error),
-                Some(_) => std::thread::sleep(POLL_PAUSE),
+                Some(_) => std::thread::sleep(POLL_INTERVAL),
             }
         }
     }
 
     /// Fails if the node returns a wrong result, or an error that reveals its directory.
-    pub(super) fn expect_no_wrong_answer(&self, node: &Node, datadir: &Path) -> Result<(), String> {
-        let mut errors = self.errors_of(node)?.into_iter();
+    pub(super) fn expect_no_wrong_result(
+        &self,
+        node: &FixtureNode,
+        datadir: &Path,
+    ) -> Result<(), String> {
+        let mut errors = self.collect_rpc_errors(node)?.into_iter();
         errors.find(|error| error.contains(datadir.to_str().unwrap())).map_or(Ok(()), Err)
     }
 
@@ -167,8 +174,9 @@ impl Fixture {
         fs::write(self.path("given.json"), text).unwrap();
     }
 
-    fn start_with(&self, datadir: &Path, flags: &[&str]) -> Result<Node, String> {
-        let mut command = blockraft(&["node", "--node-id", "1", "--drain", "0", "--genesis"]);
+    fn start_node_with_flags(&self, datadir: &Path, flags: &[&str]) -> Result<FixtureNode, String> {
+        let mut command =
+            blockraft_command(&["node", "--node-id", "1", "--drain", "0", "--genesis"]);
         command.arg(self.path("given.json")).arg("--datadir").arg(datadir).args(flags);
         command.args(["--rpc-addr", "127.0.0.1:0", "--raft-addr", "127.0.0.1:0"]);
         let mut process = NodeProcess::spawn(&mut command);
@@ -183,10 +191,10 @@ impl Fixture {
             Some((_, error)) => format!("{}: {error}", process.wait_for_exit()),
             None => output,
         })?;
-        Ok(Node { process, url })
+        Ok(FixtureNode { process, url })
     }
 
-    fn add_blocks(&mut self, node: &Node) {
+    fn add_blocks(&mut self, node: &FixtureNode) {
         for _ in 0..2 {
             let nonce = self.transactions.len() as u64;
             let creation = TxEip1559 {
@@ -196,25 +204,31 @@ impl Fixture {
                 max_fee_per_gas: 100_000_000_000,
                 max_priority_fee_per_gas: 1_000_000_000,
                 to: TxKind::Create,
-                input: if nonce == LARGE_NONCE { LARGE_CREATION.into() } else { CREATION.into() },
+                input: if nonce == LARGE_LOG_NONCE {
+                    LARGE_LOG_INIT_CODE.into()
+                } else {
+                    SMALL_LOG_INIT_CODE.into()
+                },
                 ..Default::default()
             };
-            let (hash, raw) = signed(&self.key, creation);
-            self.ask(node, "eth_sendRawTransaction", vec![raw.into()]).unwrap();
-            let receipt = self.runtime.block_on(async { receipt(&client(&node.url), hash).await });
+            let (hash, raw) = sign_transaction(&self.key, creation);
+            self.call(node, "eth_sendRawTransaction", vec![raw.into()]).unwrap();
+            let receipt = self
+                .runtime
+                .block_on(async { wait_for_receipt(&http_client(&node.url), hash).await });
             assert_eq!(receipt["logs"].as_array().unwrap().len(), 1);
             self.transactions.push(hash);
         }
     }
 
-    fn record_answers(&mut self, node: &Node) {
+    fn record_expected_results(&mut self, node: &FixtureNode) {
         let mut requests = vec![
             ("eth_chainId", vec![]),
             ("eth_blockNumber", vec![]),
             ("eth_getLogs", vec![json!({ "fromBlock": "0x0" })]),
         ];
         for (nonce, hash) in (0..).zip(&self.transactions) {
-            let receipt = self.ask(node, "eth_getTransactionReceipt", vec![json!(hash)]).unwrap();
+            let receipt = self.call(node, "eth_getTransactionReceipt", vec![json!(hash)]).unwrap();
             let number = &receipt["blockNumber"];
             let contract = self.key.address().create(nonce);
             requests.extend([
@@ -226,20 +240,20 @@ impl Fixture {
             ]);
         }
         let with_result = |(method, params): (&'static str, Vec<Value>)| {
-            let result = self.ask(node, method, params.clone()).unwrap();
+            let result = self.call(node, method, params.clone()).unwrap();
             (method, params, result)
         };
-        self.answers = requests.into_iter().map(with_result).collect();
+        self.expected_results = requests.into_iter().map(with_result).collect();
     }
 
     /// Repeats the recorded calls and returns the errors among their responses. Fails on a wrong
     /// result.
-    fn errors_of(&self, node: &Node) -> Result<Vec<String>, String> {
+    fn collect_rpc_errors(&self, node: &FixtureNode) -> Result<Vec<String>, String> {
         self.runtime.block_on(async {
-            let client = client(&node.url);
+            let client = http_client(&node.url);
             let mut errors = Vec::new();
-            for (method, params, expected) in &self.answers {
-                match call(&client, method, params.clone()).await {
+            for (method, params, expected) in &self.expected_results {
+                match rpc_call(&client, method, params.clone()).await {
                     Ok(got) if got == *expected => {}
                     Ok(got) => {
                         return Err(format!("{method} {params:?} gives {got}, not {expected}"));
@@ -251,14 +265,15 @@ impl Fixture {
         })
     }
 
-    fn ask(&self, node: &Node, method: &str, params: Vec<Value>) -> Result<Value, String> {
-        let response =
-            self.runtime.block_on(async { call(&client(&node.url), method, params).await });
+    fn call(&self, node: &FixtureNode, method: &str, params: Vec<Value>) -> Result<Value, String> {
+        let response = self
+            .runtime
+            .block_on(async { rpc_call(&http_client(&node.url), method, params).await });
         response.map_err(|error| error.to_string())
     }
 }
 
-impl Node {
+impl FixtureNode {
     pub(super) fn stop(mut self) -> Result<(), String> {
         let exit = self.process.stop("TERM");
         if exit.success() { Ok(()) } else { Err(format!("the node stops with {exit}")) }
@@ -280,10 +295,10 @@ fn segment_format(path: &Path) -> Option<u8> {
 
 /// Runs a command whose last argument is `path`. Returns its JSON result, or its full output if it
 /// fails.
-pub(super) fn command(args: &[&str], path: &Path) -> Result<Value, String> {
+pub(super) fn run_command_on_path(args: &[&str], path: &Path) -> Result<Value, String> {
     // The `db` commands name the next step in their text.
     let format = if args[0] == "db" { "text" } else { "json" };
-    let output = blockraft(args).arg(path).args(["-o", format]).output().unwrap();
+    let output = blockraft_command(args).arg(path).args(["-o", format]).output().unwrap();
     if output.status.success() {
         return Ok(serde_json::from_slice(&output.stdout).unwrap_or_default());
     }
@@ -291,8 +306,8 @@ pub(super) fn command(args: &[&str], path: &Path) -> Result<Value, String> {
     Err(format!("{}: {}", output.status, String::from_utf8_lossy(&printed)))
 }
 
-pub(super) fn restore(backup: &Path, datadir: &Path) -> Result<Value, String> {
+pub(super) fn restore_backup(backup: &Path, datadir: &Path) -> Result<Value, String> {
     let backup = backup.to_str().unwrap();
-    let flags = ["--cluster-name", "restored", "--member", MEMBER, "--datadir"];
-    command(&[&["snapshot", "restore", backup], &flags[..]].concat(), datadir)
+    let flags = ["--cluster-name", "restored", "--member", SINGLE_MEMBER_SPEC, "--datadir"];
+    run_command_on_path(&[&["snapshot", "restore", backup], &flags[..]].concat(), datadir)
 }

@@ -2,18 +2,19 @@
 //! executed.
 
 use crate::cluster::{
-    distributed::{TOKEN, call_data, deployment, metric},
+    distributed::{TOKEN_CODE, call_data, init_code_for, read_metric},
     harness::{
-        CHAIN_ID, Devnet, block_number, blockraft, call, client, eventually, free_ports, quantity,
-        receipt, run, signal, signed, transfer,
+        CHAIN_ID, Devnet, blockraft_command, eventually, http_client, latest_block_number,
+        parse_quantity, reserve_ports, rpc_call, run_on_datadir, send_signal, sign_transaction,
+        signed_transfer, wait_for_receipt,
     },
     replay,
-    upgrade::{BEFORE_PREVIOUS, PREVIOUS, release},
+    upgrade::{PREVIOUS_RELEASE, RELEASE_BEFORE_PREVIOUS, release_binary},
 };
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, Bytes, TxKind, keccak256};
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_api::{BlockraftApiClient, BuildReport, ClusterReport, LocalReason};
+use blockraft_api::{BlockBuildReport, BlockraftApiClient, BuilderExecutionReason, ClusterReport};
 use blockraft_test_support::NodeProcess;
 use futures::future::join_all;
 use jsonrpsee::http_client::HttpClient;
@@ -24,22 +25,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytecode that performs `slot[caller] += 1`.
-const COUNTER: &str = "3354600101335500";
+const COUNTER_CODE: &str = "3354600101335500";
 
 /// A devnet that prints its startup banner as text instead of JSON.
-struct TextDevnet {
+struct TextBannerDevnet {
     process: NodeProcess,
     banner: String,
 }
 
-impl TextDevnet {
+impl TextBannerDevnet {
     fn start(datadir: &std::path::Path) -> Self {
-        let port = free_ports(6);
+        let port = reserve_ports(6);
         let rpc = port.to_string();
         let raft = (port + 3).to_string();
-        let mut command = blockraft(&["devnet", "--exit-with-parent", "--port", &rpc]);
+        let mut command = blockraft_command(&["devnet", "--exit-with-parent", "--port", &rpc]);
         command.args(["--raft-port", &raft, "--datadir"]).arg(datadir);
         let mut process = NodeProcess::spawn_graceful(command.stdin(Stdio::piped()));
         let banner =
@@ -48,20 +49,25 @@ impl TextDevnet {
     }
 
     /// Returns the words of the banner's lines that contain `text`.
-    fn lines_with(&self, text: &str) -> Vec<Vec<&str>> {
+    fn banner_lines_with(&self, text: &str) -> Vec<Vec<&str>> {
         let lines = self.banner.lines().filter(|line| line.contains(text));
         lines.map(|line| line.split_whitespace().collect()).collect()
     }
 }
 
 /// Runs the program, and returns its standard output, or its standard error if it fails.
-fn output_of(args: &[&str]) -> Result<String, String> {
-    let output = blockraft(args).output().unwrap();
+fn command_output(args: &[&str]) -> Result<String, String> {
+    let output = blockraft_command(args).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
 }
 
-fn contract_call(key: &PrivateKeySigner, nonce: u64, to: TxKind, input: Bytes) -> (B256, String) {
+fn signed_contract_call(
+    key: &PrivateKeySigner,
+    nonce: u64,
+    to: TxKind,
+    input: Bytes,
+) -> (B256, String) {
     let tx = TxEip1559 {
         chain_id: CHAIN_ID,
         nonce,
@@ -72,26 +78,26 @@ fn contract_call(key: &PrivateKeySigner, nonce: u64, to: TxKind, input: Bytes) -
         input,
         ..Default::default()
     };
-    signed(key, tx)
+    sign_transaction(key, tx)
 }
 
 /// Sends transactions concurrently, and waits until all have succeeded.
-async fn send_all(client: &HttpClient, transactions: Vec<(B256, String)>) {
+async fn send_and_confirm_all(client: &HttpClient, transactions: Vec<(B256, String)>) {
     let send = async |(hash, raw): (B256, String)| {
-        call(client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+        rpc_call(client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
         hash
     };
     for hash in join_all(transactions.into_iter().map(send)).await {
-        assert_eq!(receipt(client, hash).await["status"], "0x1");
+        assert_eq!(wait_for_receipt(client, hash).await["status"], "0x1");
     }
 }
 
 /// The builder id and build report of each block, by block number. They are collected during a test
 /// because members retain only recent ones.
 #[derive(Default)]
-struct Builds(BTreeMap<u64, (u64, BuildReport)>);
+struct BuildReports(BTreeMap<u64, (u64, BlockBuildReport)>);
 
-impl Builds {
+impl BuildReports {
     fn add(&mut self, report: ClusterReport) {
         for block in report.blocks {
             self.0.extend(block.builder_id.zip(block.build).map(|build| (block.number, build)));
@@ -100,10 +106,10 @@ impl Builds {
 
     /// Collects the build reports up to the current head, and returns its number. Every member is
     /// queried, since each knows only the blocks that it built.
-    async fn update(&mut self, net: &Devnet) -> u64 {
-        let head = block_number(&net.nodes[0].client()).await.unwrap();
+    async fn collect_from_members(&mut self, net: &Devnet) -> u64 {
+        let head = latest_block_number(&net.nodes[0].client()).await.unwrap();
         for node in &net.nodes {
-            let report = eventually("a current report", PATIENCE, async || {
+            let report = eventually("a current report", POLL_TIMEOUT, async || {
                 let report = node.client().cluster_report(None).await.ok()?;
                 (report.blocks.last()?.number >= head).then_some(report)
             });
@@ -114,7 +120,7 @@ impl Builds {
 
     /// Counts the kept execution outcomes in the blocks above `after`. Returns the count of each
     /// member, and the total from members other than a block's builder.
-    fn kept(&self, after: u64) -> ([u64; 3], u64) {
+    fn count_kept_outcomes(&self, after: u64) -> ([u64; 3], u64) {
         let mut kept = [0; 3];
         let mut follower_count = 0;
         for (builder, build) in self.0.range(after + 1..).map(|(_, build)| build) {
@@ -132,13 +138,19 @@ impl Builds {
 #[tokio::test(flavor = "multi_thread")]
 async fn example_transaction_from_the_startup_banner_is_executed_by_a_follower() {
     let dir = tempfile::tempdir().unwrap();
-    let net = TextDevnet::start(dir.path());
-    let [send, show] = ["cast send", "blockraft tx"].map(|text| net.lines_with(text).remove(0));
-    let client = client(send[3]);
+    let net = TextBannerDevnet::start(dir.path());
+    let [send, show] =
+        ["cast send", "blockraft tx"].map(|text| net.banner_lines_with(text).remove(0));
+    let client = http_client(send[3]);
     let key = send[5].parse::<PrivateKeySigner>().unwrap();
     let partition = keccak256(key.address())[0];
     let owner = usize::from(partition) * 3 / 256 + 1;
-    assert_eq!(net.lines_with(&format!("Node {owner} "))[0][3], "follower", "{}", net.banner);
+    assert_eq!(
+        net.banner_lines_with(&format!("Node {owner} "))[0][3],
+        "follower",
+        "{}",
+        net.banner
+    );
 
     // On a busy machine the owner may miss a deadline, and another member then runs the
     // transaction.
@@ -147,11 +159,11 @@ async fn example_transaction_from_the_startup_banner_is_executed_by_a_follower()
         partition / 64
     );
     let mut nonce = 0;
-    let (hash, path) = eventually("the owner executes it", PATIENCE, async || {
-        let (hash, raw) = transfer(&key, nonce, send[6].parse().unwrap());
+    let (hash, path) = eventually("the owner executes it", POLL_TIMEOUT, async || {
+        let (hash, raw) = signed_transfer(&key, nonce, send[6].parse().unwrap());
         nonce += 1;
-        send_all(&client, vec![(hash, raw)]).await;
-        let path = output_of(&show[1..]).unwrap();
+        send_and_confirm_all(&client, vec![(hash, raw)]).await;
+        let path = command_output(&show[1..]).unwrap();
         println!("{path}");
         (path.contains(&expected) && path.contains("checked by 3 of 3")).then_some((hash, path))
     })
@@ -161,14 +173,14 @@ async fn example_transaction_from_the_startup_banner_is_executed_by_a_follower()
         "{path}"
     );
 
-    let json = output_of(&["tx", &hash.to_string(), "--rpc", send[3], "-o", "json"]).unwrap();
+    let json = command_output(&["tx", &hash.to_string(), "--rpc", send[3], "-o", "json"]).unwrap();
     let json: Value = serde_json::from_str(&json).unwrap();
     let block =
-        call(&client, "eth_getBlockByNumber", vec![json["blockNumber"].clone(), false.into()]);
+        rpc_call(&client, "eth_getBlockByNumber", vec![json["blockNumber"].clone(), false.into()]);
     assert_eq!(json["stateRoot"], block.await.unwrap()["stateRoot"]);
     assert!(json["admitLogIndex"].as_u64().unwrap() < json["blockLogIndex"].as_u64().unwrap());
 
-    let refusal = |target: &str| output_of(&["tx", target, "--rpc", send[3]]).unwrap_err();
+    let refusal = |target: &str| command_output(&["tx", target, "--rpc", send[3]]).unwrap_err();
     assert!(refusal(&B256::ZERO.to_string()).contains("does not know the transaction"));
     assert!(refusal(&Address::ZERO.to_string()).contains("no block has a transaction from"));
     assert!(refusal("0x12").contains("expected a transaction hash or an address"));
@@ -179,64 +191,68 @@ async fn every_member_executes_the_transactions_of_its_account_range_and_reports
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &[]);
     let client = net.nodes[0].client();
-    let mut builds = Builds::default();
+    let mut builds = BuildReports::default();
     let mut nonces = [0; 20];
     let mut next = |sender: usize| {
         nonces[sender] += 1;
         nonces[sender] - 1
     };
-    let codes = [COUNTER, COUNTER, COUNTER, TOKEN];
-    let create = |code| contract_call(&net.keys[0], next(0), TxKind::Create, deployment(code));
-    send_all(&client, codes.map(create).to_vec()).await;
+    let codes = [COUNTER_CODE, COUNTER_CODE, COUNTER_CODE, TOKEN_CODE];
+    let create =
+        |code| signed_contract_call(&net.keys[0], next(0), TxKind::Create, init_code_for(code));
+    send_and_confirm_all(&client, codes.map(create).to_vec()).await;
     let contract = |nonce: usize| TxKind::Call(net.keys[0].address().create(nonce as u64));
 
     // On a busy machine a member may miss deadlines and lose its work to the others, so each load
     // is repeated until none does.
     let mut sent = 4;
-    eventually("every member executes light calls", PATIENCE, async || {
-        let before = builds.update(&net).await;
+    eventually("every member executes light calls", POLL_TIMEOUT, async || {
+        let before = builds.collect_from_members(&net).await;
         for round in 0..6 {
             let light = |sender: usize| {
                 let to = contract((round + sender) % 3);
-                contract_call(&net.keys[sender], next(sender), to, call_data(&[]))
+                signed_contract_call(&net.keys[sender], next(sender), to, call_data(&[]))
             };
-            send_all(&client, (0..20).map(light).collect()).await;
+            send_and_confirm_all(&client, (0..20).map(light).collect()).await;
         }
         sent += 120;
-        builds.update(&net).await;
-        let (kept, _) = builds.kept(before);
+        builds.collect_from_members(&net).await;
+        let (kept, _) = builds.count_kept_outcomes(before);
         println!("{kept:?} of 120 light calls");
         (!kept.contains(&0)).then_some(())
     })
     .await;
 
-    eventually("every member executes a fifth of the transfers", PATIENCE, async || {
-        let before = builds.update(&net).await;
+    eventually("every member executes a fifth of the transfers", POLL_TIMEOUT, async || {
+        let before = builds.collect_from_members(&net).await;
         for round in 0..25 {
             let mut transactions = Vec::new();
             for (sender, key) in net.keys.iter().enumerate() {
                 let to = Address::from_word(keccak256([round, sender as u8]));
-                transactions.push(transfer(key, next(sender), to));
+                transactions.push(signed_transfer(key, next(sender), to));
                 let input = call_data(&[to.into_word(), B256::with_last_byte(1)]);
-                transactions.push(contract_call(key, next(sender), contract(3), input));
+                transactions.push(signed_contract_call(key, next(sender), contract(3), input));
             }
-            send_all(&client, transactions).await;
+            send_and_confirm_all(&client, transactions).await;
             builds.add(client.cluster_report(None).await.unwrap());
         }
-        builds.update(&net).await;
+        builds.collect_from_members(&net).await;
         sent += 1_000;
-        let (kept, _) = builds.kept(before);
+        let (kept, _) = builds.count_kept_outcomes(before);
         println!("{kept:?} of 1,000 transfers");
         kept.iter().all(|count| *count >= 200).then_some(())
     })
     .await;
 
-    let sum = |name: &str| net.nodes.iter().map(|node| metric(&node.url, name)).sum::<u64>();
+    let sum = |name: &str| net.nodes.iter().map(|node| read_metric(&node.url, name)).sum::<u64>();
     let by_member = [1, 2, 3]
         .map(|id| sum(&format!("blockraft_execution_outcomes_kept_total{{member=\"{id}\"}}")));
-    assert_eq!((by_member, sum("blockraft_execution_seeds_kept_total")), builds.kept(0));
+    assert_eq!(
+        (by_member, sum("blockraft_execution_seeds_kept_total")),
+        builds.count_kept_outcomes(0)
+    );
     net.stop();
-    assert_eq!(replay::serially(&net.nodes[0].datadir).transactions, sent);
+    assert_eq!(replay::reexecute_chain(&net.nodes[0].datadir).transaction_count, sent);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -244,26 +260,27 @@ async fn adaptive_scheduling_runs_transfers_on_the_leader_and_counts_no_probes_a
     let dir = tempfile::tempdir().unwrap();
     // The flag takes precedence over the variable, also in the nodes.
     let variables = [("BLOCKRAFT_DISTRIBUTION", "always")];
-    let net = Devnet::start_with(dir.path(), &["--distribution", "auto"], &variables);
+    let net = Devnet::start_with_env(dir.path(), &["--distribution", "auto"], &variables);
     let client = net.nodes[0].client();
-    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
-    send_all(&client, vec![(hash, raw)]).await;
-    let builder_timeline = eventually("the builder's timeline", PATIENCE, async || {
+    let (hash, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    send_and_confirm_all(&client, vec![(hash, raw)]).await;
+    let builder_timeline = eventually("the builder's timeline", POLL_TIMEOUT, async || {
         let timelines = client.tx_timelines(hash).await.ok()?;
         timelines.into_iter().find(|timeline| Some(timeline.node_id) == timeline.builder_id)
     })
     .await;
-    let expected = (builder_timeline.builder_id, Some(LocalReason::Light));
+    let expected = (builder_timeline.builder_id, Some(BuilderExecutionReason::Light));
     assert_eq!((builder_timeline.executor_id, builder_timeline.local_reason), expected);
 
     // A block with enough transfers makes the leader probe its peers.
-    let sum = |name: &str| net.nodes.iter().map(|node| metric(&node.url, name)).sum::<u64>();
+    let sum = |name: &str| net.nodes.iter().map(|node| read_metric(&node.url, name)).sum::<u64>();
     let mut nonces = 0..0;
-    eventually("a probe", PATIENCE, async || {
+    eventually("a probe", POLL_TIMEOUT, async || {
         nonces = nonces.end..nonces.end + 20;
-        let transfers_of =
-            |key| nonces.clone().map(move |nonce| transfer(key, nonce, Address::repeat_byte(1)));
-        send_all(&client, net.keys[1..].iter().flat_map(transfers_of).collect()).await;
+        let transfers_of = |key| {
+            nonces.clone().map(move |nonce| signed_transfer(key, nonce, Address::repeat_byte(1)))
+        };
+        send_and_confirm_all(&client, net.keys[1..].iter().flat_map(transfers_of).collect()).await;
         (sum("blockraft_execution_probes_run_total") > 0).then_some(())
     })
     .await;
@@ -275,32 +292,35 @@ async fn adaptive_scheduling_runs_transfers_on_the_leader_and_counts_no_probes_a
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outcomes_are_kept_during_an_upgrade_from_the_previous_release() {
-    share_during_upgrade(PREVIOUS).await;
+    check_work_sharing_during_upgrade(PREVIOUS_RELEASE).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outcomes_are_kept_during_an_upgrade_from_the_release_before_the_previous() {
-    share_during_upgrade(BEFORE_PREVIOUS).await;
+    check_work_sharing_during_upgrade(RELEASE_BEFORE_PREVIOUS).await;
 }
 
 /// Lets an old and a new member lead a mixed cluster. Once all are upgraded, the payments of one
 /// sender are spread over the members.
-async fn share_during_upgrade(commit: &str) {
-    let Some(program) = release(commit) else { return };
+async fn check_work_sharing_during_upgrade(commit: &str) {
+    let Some(program) = release_binary(commit) else { return };
     let dir = tempfile::tempdir().unwrap();
     let variables = [("BLOCKRAFT_DISTRIBUTION", "always")];
     let mut net =
         Devnet::start_program(&program, 3, dir.path(), &["--block-time", "0.1"], &variables);
     let mut nonces = vec![0; net.keys.len()];
-    net.node(2).replace().await;
+    net.node(2).restart_gracefully().await;
     for leader in [1, 2] {
         pay_until_all_members_execute(&net, leader, &mut nonces, 3).await;
     }
-    net.node(1).replace().await;
-    net.node(3).replace().await;
+    net.node(1).restart_gracefully().await;
+    net.node(3).restart_gracefully().await;
     pay_until_all_members_execute(&net, 3, &mut nonces[..1], 30).await;
     net.stop();
-    assert_eq!(replay::serially(&net.node(3).datadir).transactions, nonces.iter().sum::<u64>());
+    assert_eq!(
+        replay::reexecute_chain(&net.node(3).datadir).transaction_count,
+        nonces.iter().sum::<u64>()
+    );
 }
 
 /// Sends rounds of `count` payments from each sender that has an entry in `nonces`, until `leader`
@@ -308,36 +328,37 @@ async fn share_during_upgrade(commit: &str) {
 async fn pay_until_all_members_execute(net: &Devnet, leader: u64, nonces: &mut [u64], count: u64) {
     let node = &net.nodes[leader as usize - 1];
     let client = node.client();
-    eventually("every member's outcomes are kept", PATIENCE, async || {
+    eventually("every member's outcomes are kept", POLL_TIMEOUT, async || {
         if client.status().await.ok()?.cluster.leader != Some(leader) {
             // It is refused until the members know a leader.
-            let _ = run(&node.datadir, &["member", "move-leader", &leader.to_string()]);
+            let _ = run_on_datadir(&node.datadir, &["member", "move-leader", &leader.to_string()]);
             return None;
         }
         let mut payments = Vec::new();
         for (key, next) in net.keys.iter().zip(&mut *nonces) {
             let recipient = |nonce| key.address().create(nonce);
-            payments
-                .extend((*next..*next + count).map(|nonce| transfer(key, nonce, recipient(nonce))));
+            payments.extend(
+                (*next..*next + count).map(|nonce| signed_transfer(key, nonce, recipient(nonce))),
+            );
             *next += count;
         }
-        send_all(&client, payments).await;
+        send_and_confirm_all(&client, payments).await;
         let kept = |id| format!("blockraft_execution_outcomes_kept_total{{member=\"{id}\"}}");
-        (1..=3).all(|id: u64| metric(&node.url, &kept(id)) > 0).then_some(())
+        (1..=3).all(|id: u64| read_metric(&node.url, &kept(id)) > 0).then_some(())
     })
     .await;
-    assert_eq!(metric(&node.url, "blockraft_execution_executed_again_txs_total"), 0);
+    assert_eq!(read_metric(&node.url, "blockraft_execution_executed_again_txs_total"), 0);
     assert_eq!(
-        call(&client, "blockraft_evidence", vec![]).await.unwrap(),
+        rpc_call(&client, "blockraft_evidence", vec![]).await.unwrap(),
         Value::Array(Vec::new())
     );
 }
 
 /// Waits until exactly these members own partitions and have run parts of a new block.
-async fn wait_for_owners(client: &HttpClient, expected: &BTreeSet<u64>) {
+async fn wait_for_partition_owners(client: &HttpClient, expected: &BTreeSet<u64>) {
     let start = Instant::now();
-    let height = block_number(client).await.unwrap();
-    eventually(&format!("{expected:?} own all partitions"), PATIENCE, async || {
+    let height = latest_block_number(client).await.unwrap();
+    eventually(&format!("{expected:?} own all partitions"), POLL_TIMEOUT, async || {
         let report = client.cluster_report(None).await.ok()?;
         let owners: BTreeSet<u64> = report.partition_map?.owners.into_iter().collect();
         let mut new = report.blocks.into_iter().filter(|block| block.number > height);
@@ -361,51 +382,52 @@ async fn account_partitions_are_reassigned_under_load_when_a_follower_pauses_or_
     let client = net.node(leader).client();
     let all = BTreeSet::from([1, 2, 3]);
     let others = &all - &BTreeSet::from([follower]);
-    wait_for_owners(&client, &all).await;
+    wait_for_partition_owners(&client, &all).await;
 
-    signal(net.node(follower).pid, "STOP");
-    wait_for_owners(&client, &others).await;
-    signal(net.node(follower).pid, "CONT");
-    wait_for_owners(&client, &all).await;
+    send_signal(net.node(follower).pid, "STOP");
+    wait_for_partition_owners(&client, &others).await;
+    send_signal(net.node(follower).pid, "CONT");
+    wait_for_partition_owners(&client, &all).await;
     net.node(follower).kill();
-    wait_for_owners(&client, &others).await;
+    wait_for_partition_owners(&client, &others).await;
     net.node(follower).restart();
-    wait_for_owners(&client, &all).await;
+    wait_for_partition_owners(&client, &all).await;
 
     for key in &net.keys {
         let params = vec![key.address().to_string().into(), "pending".into()];
-        assert_eq!(call(&client, "eth_getTransactionCount", params).await.unwrap(), "0x0");
+        assert_eq!(rpc_call(&client, "eth_getTransactionCount", params).await.unwrap(), "0x0");
     }
     net.stop();
-    assert!(replay::serially(&net.node(leader).datadir).transactions > 500);
+    assert!(replay::reexecute_chain(&net.node(leader).datadir).transaction_count > 500);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn load_command_sends_the_requested_number_of_successful_transactions() {
     let dir = tempfile::tempdir().unwrap();
-    let net = Devnet::start_many(1, dir.path(), &["--block-time", "0.1"], &[]);
+    let net = Devnet::start_nodes(1, dir.path(), &["--block-time", "0.1"], &[]);
     let client = net.nodes[0].client();
-    let closed = format!("http://127.0.0.1:{}", free_ports(1));
+    let closed = format!("http://127.0.0.1:{}", reserve_ports(1));
     let urls = format!("{closed},{}", net.nodes[0].url);
     let load = ["load", "--rpc", &urls, "--tps", "100", "--seconds", "1", "-o", "json"];
-    let summary: Value = serde_json::from_str(&output_of(&load).unwrap()).unwrap();
+    let summary: Value = serde_json::from_str(&command_output(&load).unwrap()).unwrap();
     assert_eq!(summary["acknowledged"], 100);
-    eventually("the pool empties", PATIENCE, async || {
+    eventually("the pool empties", POLL_TIMEOUT, async || {
         (client.status().await.ok()?.pool_pending == 0).then_some(())
     })
     .await;
     let mut statuses = Vec::new();
-    for number in 1..=block_number(&client).await.unwrap() {
-        let receipts = call(&client, "eth_getBlockReceipts", vec![format!("{number:#x}").into()]);
+    for number in 1..=latest_block_number(&client).await.unwrap() {
+        let receipts =
+            rpc_call(&client, "eth_getBlockReceipts", vec![format!("{number:#x}").into()]);
         let receipts = receipts.await.unwrap();
         statuses.extend(
-            receipts.as_array().unwrap().iter().map(|receipt| quantity(&receipt["status"])),
+            receipts.as_array().unwrap().iter().map(|receipt| parse_quantity(&receipt["status"])),
         );
     }
     assert!(statuses.len() > 100 && !statuses.contains(&0), "{statuses:?}");
 
     let with_key =
-        |key: &str| output_of(&[&load[..], &["--private-key", key]].concat()).unwrap_err();
+        |key: &str| command_output(&[&load[..], &["--private-key", key]].concat()).unwrap_err();
     assert!(with_key(&B256::repeat_byte(7).to_string()).contains("has less than 500 ETH"));
     let malformed = with_key("secret");
     assert!(malformed.contains("64 hexadecimal digits") && !malformed.contains("secret"));
@@ -414,9 +436,9 @@ async fn load_command_sends_the_requested_number_of_successful_transactions() {
 #[test]
 fn a_devnet_fails_once_all_its_nodes_have_died() {
     let dir = tempfile::tempdir().unwrap();
-    let mut net = TextDevnet::start(dir.path());
-    for node in net.lines_with("  pid ") {
-        signal(node[5].parse().unwrap(), "KILL");
+    let mut net = TextBannerDevnet::start(dir.path());
+    for node in net.banner_lines_with("  pid ") {
+        send_signal(node[5].parse().unwrap(), "KILL");
     }
     assert_eq!(net.process.wait_for_exit().code(), Some(1));
     let errors = net.process.stderr();

@@ -2,19 +2,19 @@
 //! transport.
 
 use crate::{
-    cluster::harness::{Devnet, blockraft, free_ports},
-    fork::harness::{Client, Node},
+    cluster::harness::{Devnet, blockraft_command, reserve_ports},
+    fork::harness::{DevNode, NodeClient},
 };
 use blockraft_test_support::NodeProcess;
 use jsonrpsee::{core::client::ClientT, ws_client::WsClientBuilder};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, path::Path};
 
-const KEY: &str = "key-of-the-team";
+const TEST_KEY: &str = "key-of-the-team";
 
 /// Methods that need no test key, in addition to those of `rpc-spec/openrpc.json`, which every node
 /// serves.
-const PUBLIC: &[&str] = &[
+const EXTRA_PUBLIC_METHODS: &[&str] = &[
     "anvil_getBlobByHash",
     "anvil_getBlobsByTransactionHash",
     "anvil_getLastBlockWallTime",
@@ -39,10 +39,10 @@ const PUBLIC: &[&str] = &[
 
 /// Adds to `names` every string literal in the sources below `path` that looks like an RPC method
 /// name.
-fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
+fn collect_method_names(path: &Path, names: &mut BTreeSet<String>) {
     if path.is_dir() {
         let entries = fs::read_dir(path).unwrap();
-        return entries.for_each(|entry| collect_names(&entry.unwrap().path(), names));
+        return entries.for_each(|entry| collect_method_names(&entry.unwrap().path(), names));
     }
     let is_name = |text: &&str| {
         text.contains('_') && text.bytes().all(|c| c == b'_' || c.is_ascii_alphanumeric())
@@ -52,17 +52,22 @@ fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
 
 /// Calls every method with too many parameters, so that none has an effect, and checks which ones
 /// require the test key.
-async fn check_every_method(unauthenticated: &Client) {
+async fn assert_only_public_methods_are_open(unauthenticated: &NodeClient) {
     let mut names = BTreeSet::new();
-    collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/rpc/src"), &mut names);
+    collect_method_names(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/rpc/src"),
+        &mut names,
+    );
     let document = unauthenticated.call("rpc.discover", json!([]));
     let documented = document["methods"].as_array().unwrap().iter();
-    let public: BTreeSet<&str> =
-        documented.map(|method| method["name"].as_str().unwrap()).chain(PUBLIC.to_vec()).collect();
+    let public: BTreeSet<&str> = documented
+        .map(|method| method["name"].as_str().unwrap())
+        .chain(EXTRA_PUBLIC_METHODS.to_vec())
+        .collect();
     let params = vec![Value::Null; 7];
     let call = |name| json!({ "jsonrpc": "2.0", "id": 1, "method": name, "params": params });
     let batch: Value = names.iter().map(call).collect();
-    let authenticated = unauthenticated.with_path(KEY);
+    let authenticated = unauthenticated.with_path(TEST_KEY);
     let [with_key, without_key] = [&authenticated, &unauthenticated.rpc]
         .map(|client| client.post(&batch.to_string()).unwrap());
     let url = format!("ws://127.0.0.1:{}", unauthenticated.port);
@@ -92,25 +97,29 @@ async fn only_public_methods_are_served_without_the_access_key() {
         serde_json::from_str(include_str!("../../../../../../genesis/dev.json")).unwrap();
     genesis["config"]["blockraft"] = json!({ "development": true, "dialect": { "anvil": {} } });
     fs::write(folder.path().join("anvil.json"), genesis.to_string()).unwrap();
-    let upstream = Node::start(&folder, "anvil");
+    let upstream = DevNode::start(&folder, "anvil");
     let fork = format!("--fork-url http://127.0.0.1:{}", upstream.port);
     for flags in ["", "--genesis anvil.json", &fork] {
-        check_every_method(&Node::start(&folder, &format!("dev --test-key {KEY} {flags}"))).await;
+        assert_only_public_methods_are_open(&DevNode::start(
+            &folder,
+            &format!("dev --test-key {TEST_KEY} {flags}"),
+        ))
+        .await;
     }
-    let cluster = Devnet::start(&folder.path().join("cluster"), &["--test-key", KEY]);
+    let cluster = Devnet::start(&folder.path().join("cluster"), &["--test-key", TEST_KEY]);
     let port = cluster.nodes[1].url.rsplit(':').next().unwrap().parse().unwrap();
-    check_every_method(&Client::new(port)).await;
+    assert_only_public_methods_are_open(&NodeClient::new(port)).await;
 }
 
 #[test]
 fn empty_access_key_fails_as_a_flag_and_warns_as_an_env_variable() {
     let folder = tempfile::tempdir().unwrap();
     for command in ["dev", "devnet"] {
-        let refusal = Node::try_start(&folder, &format!("{command} --test-key=")).err();
+        let refusal = DevNode::try_start(&folder, &format!("{command} --test-key=")).err();
         assert!(refusal.is_some_and(|text| text.contains("a test key must have")), "{command}");
     }
-    let port = free_ports(1);
-    let mut node = blockraft(&["dev", "--port", &port.to_string()]);
+    let port = reserve_ports(1);
+    let mut node = blockraft_command(&["dev", "--port", &port.to_string()]);
     node.env("BLOCKRAFT_TEST_KEY", "").env("TMPDIR", folder.path());
     let mut node = NodeProcess::spawn(&mut node);
     node.wait_for_rpc(port).call("evm_mine", json!([]));

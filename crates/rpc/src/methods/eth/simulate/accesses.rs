@@ -1,8 +1,8 @@
 //! Records the state reads and writes of a simulated block for its block access list (EIP-7928).
 
-use crate::methods::eth::evm::CallState;
+use crate::methods::eth::evm::CachedCallState;
 use alloy_primitives::{Address, B256, U256, map::AddressMap};
-use blockraft_execution::{AccessListBuilder, DatabaseError};
+use blockraft_execution::{BlockAccessListBuilder, DatabaseError};
 use revm::{
     Database, DatabaseCommit,
     state::{Account, AccountInfo, Bytecode},
@@ -10,12 +10,12 @@ use revm::{
 
 /// A state wrapper that records reads and writes. It records nothing before Amsterdam.
 #[derive(Debug)]
-pub(super) struct AccessRecorder<'a> {
-    pub(super) state: &'a mut CallState,
-    pub(super) accesses: Option<&'a mut AccessListBuilder>,
+pub(super) struct StateAccessRecorder<'a> {
+    pub(super) state: &'a mut CachedCallState,
+    pub(super) bal_builder: Option<&'a mut BlockAccessListBuilder>,
 }
 
-impl Database for AccessRecorder<'_> {
+impl Database for StateAccessRecorder<'_> {
     type Error = DatabaseError;
 
     fn basic(&mut self, address: Address) -> Result<Option<AccountInfo>, Self::Error> {
@@ -35,10 +35,12 @@ impl Database for AccessRecorder<'_> {
     }
 }
 
-impl DatabaseCommit for AccessRecorder<'_> {
+impl DatabaseCommit for StateAccessRecorder<'_> {
     fn commit(&mut self, changes: AddressMap<Account>) {
-        if let Some(accesses) = &mut self.accesses {
-            changes.iter().for_each(|(address, account)| accesses.add(*address, account));
+        if let Some(accesses) = &mut self.bal_builder {
+            changes
+                .iter()
+                .for_each(|(address, account)| accesses.add_evm_account(*address, account));
         }
         self.state.commit(changes);
     }

@@ -1,6 +1,6 @@
 //! The state changes of simulated blocks, for the state root.
 
-use crate::methods::eth::evm::CallState;
+use crate::methods::eth::evm::CachedCallState;
 use alloy_primitives::Address;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange, StateDiff};
 use revm::database::{AccountState, DbAccount};
@@ -8,16 +8,21 @@ use revm::database::{AccountState, DbAccount};
 /// Returns the sorted diff against the underlying state, which may include unchanged entries.
 /// Bytecode is omitted, because the state root does not need it. Empty accounts are kept before
 /// EIP-161.
-pub(crate) fn changes(state: &CallState, keeps_empty: bool) -> StateDiff {
-    let changed =
-        |(address, account): (&Address, &DbAccount)| change(*address, account, keeps_empty);
+pub(crate) fn cached_state_diff(state: &CachedCallState, keeps_empty: bool) -> StateDiff {
+    let changed = |(address, account): (&Address, &DbAccount)| {
+        cached_account_diff(*address, account, keeps_empty)
+    };
     let mut accounts = Vec::with_capacity(state.cache.accounts.len());
     accounts.extend(state.cache.accounts.iter().filter_map(changed));
     accounts.sort_unstable_by_key(|account| account.address);
     StateDiff { accounts, codes: Vec::new() }
 }
 
-fn change(address: Address, account: &DbAccount, keeps_empty: bool) -> Option<AccountDiff> {
+fn cached_account_diff(
+    address: Address,
+    account: &DbAccount,
+    keeps_empty: bool,
+) -> Option<AccountDiff> {
     let is_deleted = match account.account_state {
         // The account was only read.
         AccountState::None => return None,

@@ -4,7 +4,10 @@ use super::{BlockCalls, HeaderOverrides};
 use crate::{
     methods::eth::overrides::StateOverrides,
     {
-        error::{BLOCK_NUMBER_ORDER, BLOCK_TIME_ORDER, REQUEST_TOO_LARGE, RpcError, RpcResult},
+        error::{
+            CLIENT_LIMIT_EXCEEDED_CODE, INVALID_BLOCK_NUMBER_CODE, INVALID_BLOCK_TIMESTAMP_CODE,
+            RpcError, RpcResult,
+        },
         methods::request::TransactionArgs,
     },
 };
@@ -12,16 +15,16 @@ use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{U256, aliases::U64};
 use alloy_rpc_types_eth::BlockOverrides;
-use blockraft_execution::{BlockAttributes, next_header};
+use blockraft_execution::{BlockAttributes, next_block_header};
 use blockraft_primitives::{ChainSpec, limits::RPC_SIMULATED_BLOCK_COUNT_MAX};
 
 /// Seconds between a simulated block and its parent, unless the request overrides its timestamp.
-const BLOCK_SECONDS: u64 = 12;
+const DEFAULT_BLOCK_INTERVAL_SECONDS: u64 = 12;
 
 /// A block to simulate, with its resolved timestamp. Its number follows its parent's.
 #[derive(Debug, Default)]
-pub(super) struct PlannedBlock {
-    time: u64,
+pub(super) struct SimulatedBlockPlan {
+    timestamp: u64,
     pub(super) overrides: BlockOverrides,
     pub(super) withdrawals: Withdrawals,
     pub(super) state_overrides: Option<StateOverrides>,
@@ -30,28 +33,33 @@ pub(super) struct PlannedBlock {
 
 /// Assigns each requested block a number and a timestamp after `base`. Gaps in the numbers are
 /// filled with empty blocks.
-pub(super) fn plan(base: &Header, blocks: Vec<BlockCalls>) -> RpcResult<Vec<PlannedBlock>> {
-    let mut planned: Vec<PlannedBlock> = Vec::with_capacity(blocks.len());
+pub(super) fn plan_simulated_blocks(
+    base: &Header,
+    blocks: Vec<BlockCalls>,
+) -> RpcResult<Vec<SimulatedBlockPlan>> {
+    let mut planned: Vec<SimulatedBlockPlan> = Vec::with_capacity(blocks.len());
     let mut last_time = base.timestamp;
     for BlockCalls { block_overrides, state_overrides, calls } in blocks {
         let HeaderOverrides { fields, withdrawals } = block_overrides.unwrap_or_default();
         let last_number = base.number + planned.len() as u64;
-        let number = number_after(last_number, fields.number)?;
+        let number = resolve_next_block_number(last_number, fields.number)?;
         if number - base.number > RPC_SIMULATED_BLOCK_COUNT_MAX {
-            return Err(RpcError::new(REQUEST_TOO_LARGE, "too many blocks"));
+            return Err(RpcError::new(CLIENT_LIMIT_EXCEEDED_CODE, "too many blocks"));
         }
         for _ in last_number + 1..number {
-            last_time = last_time.saturating_add(BLOCK_SECONDS);
-            planned.push(PlannedBlock { time: last_time, ..PlannedBlock::default() });
+            last_time = last_time.saturating_add(DEFAULT_BLOCK_INTERVAL_SECONDS);
+            planned
+                .push(SimulatedBlockPlan { timestamp: last_time, ..SimulatedBlockPlan::default() });
         }
-        let time = fields.time.unwrap_or_else(|| last_time.saturating_add(BLOCK_SECONDS));
-        if time <= last_time {
-            let text = format!("block timestamps must be in order: {time} <= {last_time}");
-            return Err(RpcError::new(BLOCK_TIME_ORDER, text));
+        let timestamp =
+            fields.time.unwrap_or_else(|| last_time.saturating_add(DEFAULT_BLOCK_INTERVAL_SECONDS));
+        if timestamp <= last_time {
+            let text = format!("block timestamps must be in order: {timestamp} <= {last_time}");
+            return Err(RpcError::new(INVALID_BLOCK_TIMESTAMP_CODE, text));
         }
-        last_time = time;
-        planned.push(PlannedBlock {
-            time,
+        last_time = timestamp;
+        planned.push(SimulatedBlockPlan {
+            timestamp,
             overrides: fields,
             withdrawals: withdrawals.unwrap_or_default(),
             state_overrides,
@@ -61,20 +69,20 @@ pub(super) fn plan(base: &Header, blocks: Vec<BlockCalls>) -> RpcResult<Vec<Plan
     Ok(planned)
 }
 
-fn number_after(last: u64, requested: Option<U256>) -> RpcResult<u64> {
+fn resolve_next_block_number(last: u64, requested: Option<U256>) -> RpcResult<u64> {
     let number = requested.map_or(last + 1, |number| number.saturating_to());
     if number <= last {
         let text = format!("block numbers must be in order: {number} <= {last}");
-        return Err(RpcError::new(BLOCK_NUMBER_ORDER, text));
+        return Err(RpcError::new(INVALID_BLOCK_NUMBER_CODE, text));
     }
     Ok(number)
 }
 
-impl PlannedBlock {
+impl SimulatedBlockPlan {
     /// Builds the header fields that are known before execution. The fee recipient and gas limit
     /// default to the parent's. The base fee is derived from the parent only if `derives_base_fee`
     /// is set.
-    pub(super) fn header(
+    pub(super) fn build_header(
         &self,
         spec: &ChainSpec,
         parent: &Sealed<Header>,
@@ -82,7 +90,7 @@ impl PlannedBlock {
     ) -> Header {
         let overrides = &self.overrides;
         let attributes = BlockAttributes {
-            timestamp: self.time,
+            timestamp: self.timestamp,
             fee_recipient: overrides.coinbase.unwrap_or(parent.beneficiary),
             gas_limit: parent.gas_limit,
             prev_randao: overrides.random.unwrap_or_default(),
@@ -91,7 +99,7 @@ impl PlannedBlock {
             gasless: !derives_base_fee,
             ..BlockAttributes::default()
         };
-        let mut header = next_header(spec, parent, &attributes);
+        let mut header = next_block_header(spec, parent, &attributes);
         header.gas_limit = overrides.gas_limit.unwrap_or(parent.gas_limit);
         if !header.difficulty.is_zero() {
             header.difficulty = overrides.difficulty.unwrap_or(parent.difficulty);

@@ -1,21 +1,22 @@
 //! Executes the blocks of `eth_simulateV1`, each on the state left by the previous one.
 
 use super::{
-    Options,
-    accesses::AccessRecorder,
-    changes::changes,
-    logs::{CallLogs, NumberedLogs},
-    plan::PlannedBlock,
+    SimulateOptions,
+    accesses::StateAccessRecorder,
+    changes::cached_state_diff,
+    logs::{CallLogInspector, IndexedCallLogs},
+    plan::SimulatedBlockPlan,
 };
 use crate::{
-    context::{api::Api, block_id::BlockState, convert, workers::CancelToken},
+    context::{api::RpcApi, block_id::StateAtBlock, convert, workers::CancelToken},
     error::{
-        BASE_FEE_TOO_LOW, BLOCK_GAS_LIMIT, INIT_CODE_SIZE, INSUFFICIENT_FUNDS, INTERNAL,
-        INTRINSIC_GAS, INVALID_PARAMS, NONCE_TOO_HIGH, NONCE_TOO_LOW, REQUEST_TOO_LARGE, REVERT,
-        RpcError, RpcResult, VM_ERROR, revert_text,
+        BASE_FEE_TOO_LOW_CODE, BLOCK_GAS_LIMIT_EXCEEDED_CODE, CLIENT_LIMIT_EXCEEDED_CODE,
+        EXECUTION_REVERTED_CODE, INIT_CODE_TOO_LARGE_CODE, INSUFFICIENT_FUNDS_CODE,
+        INTERNAL_ERROR_CODE, INTRINSIC_GAS_TOO_LOW_CODE, INVALID_PARAMS_CODE, NONCE_TOO_HIGH_CODE,
+        NONCE_TOO_LOW_CODE, RpcError, RpcResult, VM_ERROR_CODE, revert_message,
     },
     methods::{
-        eth::evm::{CallState, DynInspector, Simulation},
+        eth::evm::{CachedCallState, CallSimulation, DynInspector},
         request::check_compatible_fields,
     },
 };
@@ -36,7 +37,8 @@ use alloy_rpc_types_eth::{
     simulate::{SimCallResult, SimulateError, SimulatedBlock},
 };
 use blockraft_execution::{
-    AccessListBuilder, GasUsed, PostBlockRules, after_transactions, before_transactions,
+    BlockAccessListBuilder, GasUsed, PostExecutionRules, apply_post_execution_changes,
+    apply_pre_execution_changes,
 };
 use blockraft_primitives::{Receipt, SealedBlock, Transaction};
 use blockraft_validation::receipts_root_and_bloom;
@@ -52,12 +54,12 @@ use revm::{
 use std::sync::Arc;
 
 /// Executes simulated blocks in sequence, and holds the state between them.
-pub(super) struct Simulator<'a> {
-    api: &'a Api,
-    options: Options,
-    simulation: Simulation<'a>,
+pub(super) struct BlockSimulator<'a> {
+    api: &'a RpcApi,
+    options: SimulateOptions,
+    simulation: CallSimulation<'a>,
     /// Number of the block on which the simulation is based.
-    base: u64,
+    base_block_number: u64,
     parent: Sealed<Header>,
     /// Execution gas that the request may still use.
     gas_left: u64,
@@ -65,79 +67,85 @@ pub(super) struct Simulator<'a> {
 
 /// The transactions, receipts and call results of a simulated block so far.
 #[derive(Default)]
-struct BlockResults {
+struct SimulatedBlockResults {
     transactions: Vec<Transaction>,
     receipts: Vec<Receipt>,
     gas_used: GasUsed,
     /// The block access list builder, present from Amsterdam on.
-    accesses: Option<AccessListBuilder>,
-    steps: u64,
+    bal_builder: Option<BlockAccessListBuilder>,
+    next_access_index: u64,
     /// The result and the logs of each call, including its ether transfers.
-    results: Vec<(SimCallResult, NumberedLogs)>,
+    call_results: Vec<(SimCallResult, IndexedCallLogs)>,
 }
 
-impl BlockResults {
+impl SimulatedBlockResults {
     /// Returns the recording state for the block's next step: the pre-execution changes, one call,
     /// or the post-execution changes.
-    fn recorder<'s>(&'s mut self, state: &'s mut CallState) -> AccessRecorder<'s> {
-        if let Some(accesses) = &mut self.accesses {
-            accesses.begin_step(self.steps);
-            self.steps += 1;
+    fn next_step_recorder<'s>(
+        &'s mut self,
+        state: &'s mut CachedCallState,
+    ) -> StateAccessRecorder<'s> {
+        if let Some(accesses) = &mut self.bal_builder {
+            accesses.start_step(self.next_access_index);
+            self.next_access_index += 1;
         }
-        AccessRecorder { state, accesses: self.accesses.as_mut() }
+        StateAccessRecorder { state, bal_builder: self.bal_builder.as_mut() }
     }
 
-    fn take_access_list_hash(&mut self) -> Option<B256> {
-        let list = self.accesses.take()?.into_list();
+    fn take_bal_hash(&mut self) -> Option<B256> {
+        let list = self.bal_builder.take()?.build();
         Some(compute_block_access_list_hash(&list))
     }
 }
 
-impl<'a> Simulator<'a> {
+impl<'a> BlockSimulator<'a> {
     pub(super) fn new(
-        api: &'a Api,
-        base: BlockState,
-        options: Options,
+        api: &'a RpcApi,
+        base: StateAtBlock,
+        options: SimulateOptions,
         cancel: &'a CancelToken,
     ) -> Self {
-        let simulation = Simulation::new(api, base.view, &base.header, cancel);
+        let simulation = CallSimulation::new(api, base.view, &base.header, cancel);
         Self {
             api,
             options,
             gas_left: simulation.execution_gas_cap(),
             simulation,
-            base: base.header.number,
+            base_block_number: base.header.number,
             parent: base.header,
         }
     }
 
-    pub(super) fn run(&mut self, block: PlannedBlock) -> RpcResult<SimulatedBlock> {
-        self.simulation.check_time()?;
-        let spec = self.api.spec();
+    pub(super) fn simulate_block(
+        &mut self,
+        block: SimulatedBlockPlan,
+    ) -> RpcResult<SimulatedBlock> {
+        self.simulation.check_not_cancelled()?;
+        let spec = self.api.chain_spec();
         let derives_base_fee = self.options.validation && !self.api.is_gasless();
-        let mut header = block.header(&spec, &self.parent, derives_base_fee);
+        let mut header = block.build_header(&spec, &self.parent, derives_base_fee);
         let follows_head = self.parent.hash() == self.api.store.head().hash();
         if derives_base_fee && follows_head && block.overrides.base_fee.is_none() {
             // A test method may have set the next base fee.
             header.base_fee_per_gas = self.api.next_base_fee().or(header.base_fee_per_gas);
         }
-        self.prepare(&header, &block);
-        let PlannedBlock { calls, withdrawals, state_overrides, .. } = block;
+        self.prepare_block_env(&header, &block);
+        let SimulatedBlockPlan { calls, withdrawals, state_overrides, .. } = block;
         self.simulation.override_state(state_overrides.unwrap_or_default())?;
-        let accesses = header.block_access_list_hash.map(|_| AccessListBuilder::default());
-        let mut results = BlockResults { accesses, ..BlockResults::default() };
-        self.begin_block(&header, &mut results)?;
+        let bal_builder = header.block_access_list_hash.map(|_| BlockAccessListBuilder::default());
+        let mut results = SimulatedBlockResults { bal_builder, ..SimulatedBlockResults::default() };
+        self.apply_pre_execution_changes(&header, &mut results)?;
         for call in calls {
-            self.call(&header, call.resolve()?, &mut results)?;
+            self.simulate_call(&header, call.into_call_request()?, &mut results)?;
         }
-        let requests = self.end_block(&header, &mut results, &withdrawals)?;
+        let requests = self.apply_post_execution_changes(&header, &mut results, &withdrawals)?;
 
         let (receipts_root, logs_bloom) =
             receipts_root_and_bloom(&results.transactions, &results.receipts);
         header.receipts_root = receipts_root;
         header.logs_bloom = logs_bloom;
-        header.gas_used = results.gas_used.in_header();
-        header.block_access_list_hash = results.take_access_list_hash();
+        header.gas_used = results.gas_used.header_gas_used();
+        header.block_access_list_hash = results.take_bal_hash();
         header.requests_hash = header.requests_hash.map(|_| requests.requests_hash());
         let blob_gas = results.transactions.iter().filter_map(|tx| tx.blob_gas_used()).sum();
         header.blob_gas_used = header.blob_gas_used.map(|_| blob_gas);
@@ -146,14 +154,14 @@ impl<'a> Simulator<'a> {
         header.state_root = self.state_root(header.number)?;
         let withdrawals = header.withdrawals_root.map(|_| withdrawals);
         self.parent = header.seal_slow();
-        Ok(answer(results, self.parent.clone(), withdrawals, self.options))
+        Ok(simulated_block_response(results, self.parent.clone(), withdrawals, self.options))
     }
 
     /// Sets up the EVM environment for a block's calls.
-    fn prepare(&mut self, header: &Header, block: &PlannedBlock) {
+    fn prepare_block_env(&mut self, header: &Header, block: &SimulatedBlockPlan) {
         let simulation = &mut self.simulation;
-        simulation.enter_block(header);
-        simulation.relax_checks();
+        simulation.set_block_env(header);
+        simulation.disable_inclusion_checks();
         simulation.env.cfg_env.disable_nonce_check = !self.options.validation;
         if header.block_access_list_hash.is_some() {
             // A call's gas beyond the cap is for state gas alone, as in a real block (EIP-8037).
@@ -169,54 +177,59 @@ impl<'a> Simulator<'a> {
         simulation.state.cache.block_hashes.extend([parent]);
     }
 
-    fn begin_block(&mut self, header: &Header, results: &mut BlockResults) -> RpcResult<()> {
-        let env = self.simulation.env.clone();
-        let state = results.recorder(&mut self.simulation.state);
-        let mut evm = EthEvmFactory::default().create_evm(state, env);
-        before_transactions(&self.api.spec(), &mut evm, header).map_err(RpcError::server)
-    }
-
-    fn end_block(
+    fn apply_pre_execution_changes(
         &mut self,
         header: &Header,
-        results: &mut BlockResults,
+        results: &mut SimulatedBlockResults,
+    ) -> RpcResult<()> {
+        let env = self.simulation.env.clone();
+        let state = results.next_step_recorder(&mut self.simulation.state);
+        let mut evm = EthEvmFactory::default().create_evm(state, env);
+        apply_pre_execution_changes(&self.api.chain_spec(), &mut evm, header)
+            .map_err(RpcError::server)
+    }
+
+    fn apply_post_execution_changes(
+        &mut self,
+        header: &Header,
+        results: &mut SimulatedBlockResults,
         withdrawals: &[Withdrawal],
     ) -> RpcResult<Requests> {
         let env = self.simulation.env.clone();
         let receipts = std::mem::take(&mut results.receipts);
-        let state = results.recorder(&mut self.simulation.state);
+        let state = results.next_step_recorder(&mut self.simulation.state);
         let mut evm = EthEvmFactory::default().create_evm(state, env);
-        let spec = self.api.spec();
-        let rules = PostBlockRules::of(&spec, header);
-        let requests = after_transactions(&spec, &mut evm, rules, &receipts, &[], withdrawals);
+        let spec = self.api.chain_spec();
+        let rules = PostExecutionRules::for_header(&spec, header);
+        let requests =
+            apply_post_execution_changes(&spec, &mut evm, rules, &receipts, &[], withdrawals);
         drop(evm);
         results.receipts = receipts;
         requests.map_err(RpcError::server)
     }
 
     fn state_root(&self, number: u64) -> RpcResult<B256> {
-        let keeps_empty = !self.api.spec().is_spurious_dragon_active_at_block(number);
-        let changes = changes(&self.simulation.state, keeps_empty);
-        Ok(self
-            .api
-            .backend
-            .state_root(self.base, &changes, &|| self.simulation.check_time().is_err())?)
+        let keeps_empty = !self.api.chain_spec().is_spurious_dragon_active_at_block(number);
+        let changes = cached_state_diff(&self.simulation.state, keeps_empty);
+        Ok(self.api.backend.state_root_with_changes(self.base_block_number, &changes, &|| {
+            self.simulation.check_not_cancelled().is_err()
+        })?)
     }
 
-    fn call(
+    fn simulate_call(
         &mut self,
         header: &Header,
         call: TransactionRequest,
-        results: &mut BlockResults,
+        results: &mut SimulatedBlockResults,
     ) -> RpcResult<()> {
-        let tx = self.transaction(header, call, &results.gas_used)?;
+        let tx = self.build_transaction(header, call, &results.gas_used)?;
         let (result, logs) = self.transact(&tx, results)?;
-        let gas_used = GasUsed::of(result.gas(), self.simulation.env.cfg_env.spec);
+        let gas_used = GasUsed::from_result_gas(result.gas(), self.simulation.env.cfg_env.spec);
         results.gas_used += gas_used;
         self.gas_left = self.gas_left.saturating_sub(gas_used.execution);
-        results.results.push((call_result(&self.simulation, &result), logs));
+        results.call_results.push((simulated_call_result(&self.simulation, &result), logs));
         results.receipts.push(Receipt {
-            status: self.status(header.number, result.is_success())?,
+            status: self.receipt_status(header.number, result.is_success())?,
             cumulative_gas_used: results.gas_used.paid,
             logs: result.into_logs(),
         });
@@ -228,13 +241,15 @@ impl<'a> Simulator<'a> {
     fn transact(
         &mut self,
         tx: &Transaction,
-        block: &mut BlockResults,
-    ) -> RpcResult<(ExecutionResult, NumberedLogs)> {
-        let Options { validation, trace_transfers, .. } = self.options;
+        block: &mut SimulatedBlockResults,
+    ) -> RpcResult<(ExecutionResult, IndexedCallLogs)> {
+        let SimulateOptions { validation, trace_transfers, .. } = self.options;
         let mut env: TxEnv = tx.as_ref().to_tx_env();
         let is_max_nonce = env.nonce == u64::MAX;
         if is_max_nonce && validation {
-            return Err(self.refusal(&InvalidTransaction::NonceOverflowInTransaction, &env));
+            return Err(
+                self.invalid_tx_error(&InvalidTransaction::NonceOverflowInTransaction, &env)
+            );
         }
         if is_max_nonce {
             // The EVM rejects the maximum nonce. Without validation it wraps to zero, as in geth.
@@ -244,38 +259,44 @@ impl<'a> Simulator<'a> {
         let is_free = tx.max_fee_per_gas() == 0 && tx.max_priority_fee_per_gas().unwrap_or(0) == 0;
         self.simulation.env.cfg_env.disable_base_fee = is_free && !validation;
         // From Amsterdam on the EVM itself logs value transfers (EIP-7708).
-        let trace_transfers = trace_transfers && block.accesses.is_none();
-        let mut inspector = (CallLogs::new(trace_transfers), self.simulation.stopper());
+        let trace_transfers = trace_transfers && block.bal_builder.is_none();
+        let mut inspector =
+            (CallLogInspector::new(trace_transfers), self.simulation.cancel_inspector());
         let blob_price = self.simulation.env.block_env.blob_excess_gas_and_price;
         if !validation {
-            self.simulation.waive_unpriced_blobs(&env);
+            self.simulation.waive_blob_fee_if_unpriced(&env);
         }
-        let executed = self.simulation.run_with::<DynInspector<'_>>(env.clone(), &mut inspector)?;
+        let executed =
+            self.simulation.run_with_inspector::<DynInspector<'_>>(env.clone(), &mut inspector)?;
         self.simulation.env.block_env.blob_excess_gas_and_price = blob_price;
-        let mut executed = executed.map_err(|invalid| self.refusal(&invalid, &env))?;
+        let mut executed = executed.map_err(|invalid| self.invalid_tx_error(&invalid, &env))?;
         if is_max_nonce && let Some(sender) = executed.state.get_mut(&env.caller) {
             sender.info.nonce = 0;
         }
-        block.recorder(&mut self.simulation.state).commit(executed.state);
-        let logs = if block.accesses.is_some() {
-            NumberedLogs::of_receipt(executed.result.logs())
+        block.next_step_recorder(&mut self.simulation.state).commit(executed.state);
+        let logs = if block.bal_builder.is_some() {
+            IndexedCallLogs::from_receipt_logs(executed.result.logs())
         } else {
             inspector.0.into_logs()
         };
         Ok((executed.result, logs))
     }
 
-    fn refusal(&self, invalid: &InvalidTransaction, tx: &TxEnv) -> RpcError {
-        let text = self.simulation.invalid_text(invalid, tx);
-        let code = code(invalid);
+    fn invalid_tx_error(&self, invalid: &InvalidTransaction, tx: &TxEnv) -> RpcError {
+        let text = self.simulation.invalid_tx_text(invalid, tx);
+        let code = invalid_tx_error_code(invalid);
         let error = RpcError::new(code, format!("err: {text} (supplied gas {})", tx.gas_limit));
         // Faults without a specific code keep geth's form on every chain.
-        if matches!(code, INVALID_PARAMS | INTERNAL) { error } else { error.with_kind(invalid) }
+        if matches!(code, INVALID_PARAMS_CODE | INTERNAL_ERROR_CODE) {
+            error
+        } else {
+            error.with_kind(invalid)
+        }
     }
 
     /// Returns the status field of a receipt, which is a state root before EIP-658.
-    fn status(&self, number: u64, is_success: bool) -> RpcResult<Eip658Value> {
-        if self.api.spec().is_byzantium_active_at_block(number) {
+    fn receipt_status(&self, number: u64, is_success: bool) -> RpcResult<Eip658Value> {
+        if self.api.chain_spec().is_byzantium_active_at_block(number) {
             Ok(Eip658Value::Eip658(is_success))
         } else {
             self.state_root(number).map(Eip658Value::PostState)
@@ -283,14 +304,14 @@ impl<'a> Simulator<'a> {
     }
 
     /// Builds the unsigned transaction for a call, filling in the missing fields.
-    fn transaction(
+    fn build_transaction(
         &mut self,
         header: &Header,
         mut call: TransactionRequest,
         gas_used: &GasUsed,
     ) -> RpcResult<Transaction> {
         let sender = call.from.unwrap_or_default();
-        let chain_id = self.api.spec().chain_id;
+        let chain_id = self.api.chain_spec().chain_id;
         let have = call.chain_id.unwrap_or(chain_id);
         if have != chain_id {
             let text = format!("chainId does not match node's (have={have}, want={chain_id})");
@@ -313,13 +334,13 @@ impl<'a> Simulator<'a> {
         check_compatible_fields(&call, header.base_fee_per_gas.is_some())?;
         // A block has no sidecars.
         call.sidecar = None;
-        let required = call.gas.unwrap_or_else(|| header.gas_limit - gas_used.in_header());
+        let required = call.gas.unwrap_or_else(|| header.gas_limit - gas_used.header_gas_used());
         let cfg = &self.simulation.env.cfg_env;
         let cap = (cfg.spec >= SpecId::AMSTERDAM).then(|| cfg.tx_gas_limit_cap());
-        gas_used.check_room(header.gas_limit, required, cap).map_err(|remaining| {
+        gas_used.check_transaction_fits(header.gas_limit, required, cap).map_err(|remaining| {
             let text =
                 format!("block gas limit reached: remaining: {remaining}, required: {required}");
-            RpcError::new(BLOCK_GAS_LIMIT, text)
+            RpcError::new(BLOCK_GAS_LIMIT_EXCEEDED_CODE, text)
         })?;
         if call.nonce.is_none() {
             let account = self.simulation.state.basic(sender);
@@ -329,7 +350,7 @@ impl<'a> Simulator<'a> {
         if cap.is_some() && self.gas_left == 0 {
             let limit = self.simulation.execution_gas_cap();
             let text = format!("the calls of one request may execute at most {limit} gas");
-            return Err(RpcError::new(REQUEST_TOO_LARGE, text));
+            return Err(RpcError::new(CLIENT_LIMIT_EXCEEDED_CODE, text));
         }
         // From Amsterdam on the cap bounds a call's execution, and the rest of its gas is state
         // gas.
@@ -351,16 +372,19 @@ impl<'a> Simulator<'a> {
 }
 
 /// Returns the result of a call without its logs, which need the hash of the finished block.
-fn call_result(simulation: &Simulation<'_>, result: &ExecutionResult) -> SimCallResult {
+fn simulated_call_result(
+    simulation: &CallSimulation<'_>,
+    result: &ExecutionResult,
+) -> SimCallResult {
     let error = match result {
         ExecutionResult::Success { .. } => None,
         ExecutionResult::Revert { output, .. } => Some(SimulateError {
-            code: REVERT,
-            message: revert_text(output),
+            code: EXECUTION_REVERTED_CODE,
+            message: revert_message(output),
             data: Some(output.clone()),
         }),
         ExecutionResult::Halt { reason, .. } => Some(SimulateError {
-            code: VM_ERROR,
+            code: VM_ERROR_CODE,
             message: simulation.halt_text(reason),
             data: None,
         }),
@@ -377,35 +401,35 @@ fn call_result(simulation: &Simulation<'_>, result: &ExecutionResult) -> SimCall
     }
 }
 
-fn answer(
-    block_results: BlockResults,
+fn simulated_block_response(
+    block_results: SimulatedBlockResults,
     header: Sealed<Header>,
     withdrawals: Option<Withdrawals>,
-    options: Options,
+    options: SimulateOptions,
 ) -> SimulatedBlock {
-    let BlockResults { transactions, receipts, results, .. } = block_results;
+    let SimulatedBlockResults { transactions, receipts, call_results, .. } = block_results;
     let block = SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals };
     let mut logs_before = 0;
-    let located = |(index, (result, logs)): (usize, (SimCallResult, NumberedLogs))| {
+    let located = |(index, (result, logs)): (usize, (SimCallResult, IndexedCallLogs))| {
         let first = logs_before;
-        logs_before += logs.count;
-        let to_rpc_log = |(number, log)| convert::place(&block, index, first + number, log);
-        SimCallResult { logs: logs.kept.into_iter().map(to_rpc_log).collect(), ..result }
+        logs_before += logs.emitted_count;
+        let to_rpc_log = |(number, log)| convert::to_rpc_log(&block, index, first + number, log);
+        SimCallResult { logs: logs.retained.into_iter().map(to_rpc_log).collect(), ..result }
     };
-    let calls = results.into_iter().enumerate().map(located).collect();
-    SimulatedBlock { inner: convert::block(&block, options.return_full_transactions), calls }
+    let calls = call_results.into_iter().enumerate().map(located).collect();
+    SimulatedBlock { inner: convert::to_rpc_block(&block, options.return_full_transactions), calls }
 }
 
 /// Returns geth's error code for a call that no block could include.
-fn code(invalid: &InvalidTransaction) -> i32 {
+fn invalid_tx_error_code(invalid: &InvalidTransaction) -> i32 {
     match invalid {
-        InvalidTransaction::NonceTooLow { .. } => NONCE_TOO_LOW,
-        InvalidTransaction::NonceTooHigh { .. } => NONCE_TOO_HIGH,
-        InvalidTransaction::GasPriceLessThanBasefee => BASE_FEE_TOO_LOW,
-        InvalidTransaction::PriorityFeeGreaterThanMaxFee => INVALID_PARAMS,
-        InvalidTransaction::CallGasCostMoreThanGasLimit { .. } => INTRINSIC_GAS,
-        InvalidTransaction::LackOfFundForMaxFee { .. } => INSUFFICIENT_FUNDS,
-        InvalidTransaction::CreateInitCodeSizeLimit => INIT_CODE_SIZE,
-        _ => INTERNAL,
+        InvalidTransaction::NonceTooLow { .. } => NONCE_TOO_LOW_CODE,
+        InvalidTransaction::NonceTooHigh { .. } => NONCE_TOO_HIGH_CODE,
+        InvalidTransaction::GasPriceLessThanBasefee => BASE_FEE_TOO_LOW_CODE,
+        InvalidTransaction::PriorityFeeGreaterThanMaxFee => INVALID_PARAMS_CODE,
+        InvalidTransaction::CallGasCostMoreThanGasLimit { .. } => INTRINSIC_GAS_TOO_LOW_CODE,
+        InvalidTransaction::LackOfFundForMaxFee { .. } => INSUFFICIENT_FUNDS_CODE,
+        InvalidTransaction::CreateInitCodeSizeLimit => INIT_CODE_TOO_LARGE_CODE,
+        _ => INTERNAL_ERROR_CODE,
     }
 }

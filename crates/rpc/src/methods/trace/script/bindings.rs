@@ -1,10 +1,10 @@
-//! The JavaScript objects of geth's tracer API, which read a shared [`View`].
+//! The JavaScript objects of geth's tracer API, which read a shared [`ScriptExecutionView`].
 
 use super::{
-    node_connection::{Node, PipeError},
-    view::View,
+    node_connection::{NodeConnection, NodeDisconnectedError},
+    view::ScriptExecutionView,
 };
-use crate::methods::trace::{instruction::opcode_name, live_state::LiveState};
+use crate::methods::trace::{instruction::opcode_name, live_state::InFlightTxState};
 use alloy_primitives::{Address, B256, Bytes, U256};
 use revm::{
     bytecode::opcode::{PUSH0, PUSH32},
@@ -18,10 +18,10 @@ use rquickjs::{
 use std::{cell::RefCell, fmt::Display, rc::Rc, str::FromStr};
 
 /// The script that defines the global functions and `db`.
-const BUILTINS: &str = include_str!("builtins.js");
+const BUILTINS_SOURCE: &str = include_str!("builtins.js");
 
 /// The objects that callbacks receive. Each is created once and shows the view's current data.
-pub(super) struct Bindings<'js> {
+pub(super) struct JsTracerBindings<'js> {
     pub(super) log: Object<'js>,
     pub(super) db: Object<'js>,
     pub(super) frame: Object<'js>,
@@ -29,7 +29,7 @@ pub(super) struct Bindings<'js> {
 }
 
 /// A value that is passed to a JavaScript tracer.
-pub(super) enum Output {
+pub(super) enum JsReturnValue {
     Undefined,
     Bool(bool),
     Number(u64),
@@ -40,145 +40,171 @@ pub(super) enum Output {
 
 /// A Rust function that a JavaScript tracer can call. All have one type, so that the engine's glue
 /// code is instantiated once.
-type Method = fn(&Call<'_, '_>) -> Result<Output>;
+type JsNativeFunction = fn(&JsNativeCall<'_, '_>) -> Result<JsReturnValue>;
 
-/// The arguments and the context of a script's call to a [`Method`].
+/// The arguments and the context of a script's call to a [`JsNativeFunction`].
 ///
 /// Converting an argument can run the script, which can call another method. Methods therefore
 /// convert their arguments before they borrow the view.
-struct Call<'a, 'js> {
+struct JsNativeCall<'a, 'js> {
     ctx: &'a Ctx<'js>,
     arguments: &'a [Value<'js>],
-    view: &'a RefCell<View>,
+    view: &'a RefCell<ScriptExecutionView>,
 }
 
-const LOG: &[(&str, Method)] = &[
-    ("getPC", |call| call.read(|view| view.step.pc.into())),
-    ("getError", |call| call.read(|view| view.step.error.clone().into())),
-    ("getGas", |call| call.read(|view| Output::Number(view.step.gas))),
-    ("getCost", |call| call.read(|view| Output::Number(view.step.cost))),
-    ("getDepth", |call| call.read(|view| view.step.depth.into())),
-    ("getRefund", |call| call.read(|view| Output::Number(view.step.refund))),
+const JS_LOG_METHODS: &[(&str, JsNativeFunction)] = &[
+    ("getPC", |call| call.read_view(|view| view.step.pc.into())),
+    ("getError", |call| call.read_view(|view| view.step.error.clone().into())),
+    ("getGas", |call| call.read_view(|view| JsReturnValue::Number(view.step.gas))),
+    ("getCost", |call| call.read_view(|view| JsReturnValue::Number(view.step.cost))),
+    ("getDepth", |call| call.read_view(|view| view.step.depth.into())),
+    ("getRefund", |call| call.read_view(|view| JsReturnValue::Number(view.step.refund))),
 ];
 
-const OP: &[(&str, Method)] = &[
-    ("toNumber", |call| call.read(|view| Output::Number(view.step.op.into()))),
-    ("toString", |call| call.read(|view| Output::Text(opcode_name(view.step.op).into()))),
-    ("isPush", |call| call.read(|view| Output::Bool((PUSH0..=PUSH32).contains(&view.step.op)))),
+const JS_OP_METHODS: &[(&str, JsNativeFunction)] = &[
+    ("toNumber", |call| call.read_view(|view| JsReturnValue::Number(view.step.op.into()))),
+    ("toString", |call| {
+        call.read_view(|view| JsReturnValue::Text(opcode_name(view.step.op).into()))
+    }),
+    ("isPush", |call| {
+        call.read_view(|view| JsReturnValue::Bool((PUSH0..=PUSH32).contains(&view.step.op)))
+    }),
 ];
 
-const MEMORY: &[(&str, Method)] = &[
-    ("slice", |call| call.memory(call.memory_index(0, "start")?, call.memory_index(1, "end")?)),
+const JS_MEMORY_METHODS: &[(&str, JsNativeFunction)] = &[
+    ("slice", |call| {
+        call.read_memory(
+            call.memory_index_argument(0, "start")?,
+            call.memory_index_argument(1, "end")?,
+        )
+    }),
     ("getUint", |call| {
-        let offset = call.memory_index(0, "offset")?;
+        let offset = call.memory_index_argument(0, "offset")?;
         let available = call.view.borrow().step.memory.len();
         if offset.saturating_add(32) > available {
-            return Err(call.error(format!("tracer accessed out of bound memory: available {available}, offset {offset}, size 32")));
+            return Err(call.throw_type_error(format!("tracer accessed out of bound memory: available {available}, offset {offset}, size 32")));
         }
-        call.memory(offset, offset + 32)
+        call.read_memory(offset, offset + 32)
     }),
-    ("length", |call| call.read(|view| view.step.memory.len().into())),
+    ("length", |call| call.read_view(|view| view.step.memory.len().into())),
 ];
 
-const STACK: &[(&str, Method)] = &[
-    ("length", |call| call.read(|view| view.step.stack.len().into())),
-    ("peek", |call| call.peek(call.number(0)?)),
+const JS_STACK_METHODS: &[(&str, JsNativeFunction)] = &[
+    ("length", |call| call.read_view(|view| view.step.stack.len().into())),
+    ("peek", |call| call.peek_stack(call.number_argument(0)?)),
 ];
 
-const CONTRACT: &[(&str, Method)] = &[
-    ("getCaller", |call| call.read(|view| Output::bytes(view.step.caller))),
-    ("getAddress", |call| call.read(|view| Output::bytes(view.step.address))),
-    ("getValue", |call| call.read(|view| Output::BigInt(view.step.value))),
-    ("getInput", |call| call.read(|view| Output::bytes(&view.step.input))),
+const JS_CONTRACT_METHODS: &[(&str, JsNativeFunction)] = &[
+    ("getCaller", |call| call.read_view(|view| JsReturnValue::bytes(view.step.caller))),
+    ("getAddress", |call| call.read_view(|view| JsReturnValue::bytes(view.step.address))),
+    ("getValue", |call| call.read_view(|view| JsReturnValue::BigInt(view.step.value))),
+    ("getInput", |call| call.read_view(|view| JsReturnValue::bytes(&view.step.input))),
 ];
 
-const FRAME: &[(&str, Method)] = &[
-    ("getFrom", |call| call.read(|view| Output::bytes(view.frame.from))),
-    ("getTo", |call| call.read(|view| Output::bytes(view.frame.to))),
+const JS_FRAME_METHODS: &[(&str, JsNativeFunction)] = &[
+    ("getFrom", |call| call.read_view(|view| JsReturnValue::bytes(view.frame.from))),
+    ("getTo", |call| call.read_view(|view| JsReturnValue::bytes(view.frame.to))),
     ("getValue", |call| {
-        call.read(|view| view.frame.value.map_or(Output::Undefined, Output::BigInt))
+        call.read_view(|view| {
+            view.frame.value.map_or(JsReturnValue::Undefined, JsReturnValue::BigInt)
+        })
     }),
-    ("getInput", |call| call.read(|view| Output::bytes(&view.frame.input))),
-    ("getGas", |call| call.read(|view| Output::Number(view.frame.gas))),
-    ("getType", |call| call.read(|view| Output::Text(view.frame.kind.to_owned()))),
+    ("getInput", |call| call.read_view(|view| JsReturnValue::bytes(&view.frame.input))),
+    ("getGas", |call| call.read_view(|view| JsReturnValue::Number(view.frame.gas))),
+    ("getType", |call| call.read_view(|view| JsReturnValue::Text(view.frame.kind.to_owned()))),
 ];
 
-const FRAME_RESULT: &[(&str, Method)] = &[
-    ("getGasUsed", |call| call.read(|view| Output::Number(view.frame_result.gas_used))),
-    ("getOutput", |call| call.read(|view| Output::bytes(&view.frame_result.output))),
+const JS_FRAME_RESULT_METHODS: &[(&str, JsNativeFunction)] = &[
+    ("getGasUsed", |call| call.read_view(|view| JsReturnValue::Number(view.frame_result.gas_used))),
+    ("getOutput", |call| call.read_view(|view| JsReturnValue::bytes(&view.frame_result.output))),
     ("getError", |call| {
-        call.read(|view| view.frame_result.error.as_ref().map(|error| error.message.clone()).into())
+        call.read_view(|view| {
+            view.frame_result.error.as_ref().map(|error| error.message.clone()).into()
+        })
     }),
 ];
 
-/// The functions that [`BUILTINS`] wraps.
-const NATIVE: &[(&str, Method)] = &[
-    ("exists", |call| Ok(Output::Bool(call.account()?.is_some()))),
-    ("getBalance", |call| Ok(Output::BigInt(call.account()?.unwrap_or_default().balance))),
-    ("getNonce", |call| Ok(Output::Number(call.account()?.unwrap_or_default().nonce))),
-    ("getCode", |call| {
-        let address = call.parse(0)?;
-        call.state(|state| state.code(address)).map(Output::bytes)
+/// The functions that [`BUILTINS_SOURCE`] wraps.
+const JS_NATIVE_FUNCTIONS: &[(&str, JsNativeFunction)] = &[
+    ("exists", |call| Ok(JsReturnValue::Bool(call.read_account()?.is_some()))),
+    ("getBalance", |call| {
+        Ok(JsReturnValue::BigInt(call.read_account()?.unwrap_or_default().balance))
     }),
-    ("getState", |call| call.storage().map(|value| Output::bytes(B256::from(value)))),
+    ("getNonce", |call| Ok(JsReturnValue::Number(call.read_account()?.unwrap_or_default().nonce))),
+    ("getCode", |call| {
+        let address = call.parse_argument(0)?;
+        call.read_state(|state| state.code(address)).map(JsReturnValue::bytes)
+    }),
+    ("getState", |call| call.read_storage().map(|value| JsReturnValue::bytes(B256::from(value)))),
     ("isPrecompiled", |call| {
-        let address: Address = call.parse(0)?;
-        call.read(|view| Output::Bool(view.precompiles.contains(&address)))
+        let address: Address = call.parse_argument(0)?;
+        call.read_view(|view| JsReturnValue::Bool(view.precompiles.contains(&address)))
     }),
     ("toContract", |call| {
-        Ok(Output::bytes(call.parse::<Address>(0)?.create(call.number(1)? as u64)))
+        Ok(JsReturnValue::bytes(
+            call.parse_argument::<Address>(0)?.create(call.number_argument(1)? as u64),
+        ))
     }),
     ("toContract2", |call| {
-        let salt = call.parse::<B256>(1)?;
-        let code = call.parse::<Bytes>(2)?;
-        Ok(Output::bytes(call.parse::<Address>(0)?.create2_from_code(salt, code)))
+        let salt = call.parse_argument::<B256>(1)?;
+        let code = call.parse_argument::<Bytes>(2)?;
+        Ok(JsReturnValue::bytes(call.parse_argument::<Address>(0)?.create2_from_code(salt, code)))
     }),
 ];
 
-impl<'js> Bindings<'js> {
+impl<'js> JsTracerBindings<'js> {
     /// Creates the objects and defines the global functions.
-    pub(super) fn new(ctx: &Ctx<'js>, view: &Rc<RefCell<View>>) -> Result<Self> {
-        let object = |methods: &[(&str, Method)]| -> Result<Object<'js>> {
+    pub(super) fn new(ctx: &Ctx<'js>, view: &Rc<RefCell<ScriptExecutionView>>) -> Result<Self> {
+        let object = |methods: &[(&str, JsNativeFunction)]| -> Result<Object<'js>> {
             let object = Object::new(ctx.clone())?;
             for &(name, method) in methods {
                 let view = Rc::clone(view);
                 let function = move |ctx: Ctx<'js>, arguments: Rest<Value<'js>>| {
-                    method(&Call { ctx: &ctx, arguments: &arguments.0, view: &view })
+                    method(&JsNativeCall { ctx: &ctx, arguments: &arguments.0, view: &view })
                 };
                 object.set(name, Function::new(ctx.clone(), function)?)?;
             }
             Ok(object)
         };
-        let log = object(LOG)?;
-        for (name, methods) in
-            [("op", OP), ("memory", MEMORY), ("stack", STACK), ("contract", CONTRACT)]
-        {
+        let log = object(JS_LOG_METHODS)?;
+        for (name, methods) in [
+            ("op", JS_OP_METHODS),
+            ("memory", JS_MEMORY_METHODS),
+            ("stack", JS_STACK_METHODS),
+            ("contract", JS_CONTRACT_METHODS),
+        ] {
             log.set(name, object(methods)?)?;
         }
-        let db = ctx.eval::<Function<'js>, _>(BUILTINS)?.call((object(NATIVE)?,))?;
-        Ok(Self { log, db, frame: object(FRAME)?, frame_result: object(FRAME_RESULT)? })
+        let db =
+            ctx.eval::<Function<'js>, _>(BUILTINS_SOURCE)?.call((object(JS_NATIVE_FUNCTIONS)?,))?;
+        Ok(Self {
+            log,
+            db,
+            frame: object(JS_FRAME_METHODS)?,
+            frame_result: object(JS_FRAME_RESULT_METHODS)?,
+        })
     }
 }
 
-impl Output {
+impl JsReturnValue {
     pub(super) fn bytes(bytes: impl AsRef<[u8]>) -> Self {
         Self::Bytes(bytes.as_ref().to_vec())
     }
 }
 
-impl From<usize> for Output {
+impl From<usize> for JsReturnValue {
     fn from(number: usize) -> Self {
         Self::Number(number as u64)
     }
 }
 
-impl From<Option<String>> for Output {
+impl From<Option<String>> for JsReturnValue {
     fn from(text: Option<String>) -> Self {
         text.map_or(Self::Undefined, Self::Text)
     }
 }
 
-impl<'js> IntoJs<'js> for Output {
+impl<'js> IntoJs<'js> for JsReturnValue {
     fn into_js(self, ctx: &Ctx<'js>) -> Result<Value<'js>> {
         match self {
             Self::Undefined => Ok(Value::new_undefined(ctx.clone())),
@@ -197,31 +223,37 @@ impl<'js> IntoJs<'js> for Output {
     }
 }
 
-impl Call<'_, '_> {
-    fn read(&self, read: impl FnOnce(&View) -> Output) -> Result<Output> {
+impl JsNativeCall<'_, '_> {
+    fn read_view(
+        &self,
+        read: impl FnOnce(&ScriptExecutionView) -> JsReturnValue,
+    ) -> Result<JsReturnValue> {
         Ok(read(&self.view.borrow()))
     }
 
-    fn peek(&self, depth: f64) -> Result<Output> {
+    fn peek_stack(&self, depth: f64) -> Result<JsReturnValue> {
         let step = &self.view.borrow().step;
-        let item = if depth >= 0.0 { step.peek(depth as usize) } else { None };
-        item.map(Output::BigInt).ok_or_else(|| {
+        let item = if depth >= 0.0 { step.peek_stack(depth as usize) } else { None };
+        item.map(JsReturnValue::BigInt).ok_or_else(|| {
             let size = step.stack.len();
-            self.error(format!("tracer accessed out of bound stack: size {size}, index {depth}"))
+            self.throw_type_error(format!(
+                "tracer accessed out of bound stack: size {size}, index {depth}"
+            ))
         })
     }
 
-    fn memory(&self, start: usize, end: usize) -> Result<Output> {
+    fn read_memory(&self, start: usize, end: usize) -> Result<JsReturnValue> {
         if start == end {
-            return Ok(Output::Bytes(Vec::new()));
+            return Ok(JsReturnValue::Bytes(Vec::new()));
         }
         if start > end {
-            return Err(self
-                .error(format!("tracer accessed out of bound memory: offset {start}, end {end}")));
+            return Err(self.throw_type_error(format!(
+                "tracer accessed out of bound memory: offset {start}, end {end}"
+            )));
         }
         let memory = &self.view.borrow().step.memory;
-        memory.read(start..end).map(Output::Bytes).ok_or_else(|| {
-            self.error(format!(
+        memory.read(start..end).map(JsReturnValue::Bytes).ok_or_else(|| {
+            self.throw_type_error(format!(
                 "reached limit for padding memory slice: {}",
                 end.saturating_sub(memory.len())
             ))
@@ -229,22 +261,26 @@ impl Call<'_, '_> {
     }
 
     /// Reads the current state, which only a callback may do.
-    fn state<T>(
+    fn read_state<T>(
         &self,
-        read: impl FnOnce(&mut LiveState<'_, CacheDB<Node>>) -> std::result::Result<T, PipeError>,
+        read: impl FnOnce(
+            &mut InFlightTxState<'_, CacheDB<NodeConnection>>,
+        ) -> std::result::Result<T, NodeDisconnectedError>,
     ) -> Result<T> {
         let value = {
-            let View { accounts, database, .. } = &mut *self.view.borrow_mut();
-            accounts.as_ref().map(|loaded| read(&mut LiveState { loaded, database }))
+            let ScriptExecutionView { accounts, database, .. } = &mut *self.view.borrow_mut();
+            accounts
+                .as_ref()
+                .map(|loaded_accounts| read(&mut InFlightTxState { loaded_accounts, database }))
         };
         value
-            .ok_or_else(|| self.error("tracer accessed db outside of a callback"))?
-            .map_err(|error| self.error(error))
+            .ok_or_else(|| self.throw_type_error("tracer accessed db outside of a callback"))?
+            .map_err(|error| self.throw_type_error(error))
     }
 
     /// Returns the account that the first argument names, as it was before the current instruction.
-    fn account(&self) -> Result<Option<AccountInfo>> {
-        let address: Address = self.parse(0)?;
+    fn read_account(&self) -> Result<Option<AccountInfo>> {
+        let address: Address = self.parse_argument(0)?;
         let overwritten = self
             .view
             .borrow()
@@ -253,47 +289,51 @@ impl Call<'_, '_> {
             .iter()
             .find(|(key, _)| *key == address)
             .cloned();
-        overwritten.map_or_else(|| self.state(|state| state.account(address)), |(_, info)| Ok(info))
+        overwritten
+            .map_or_else(|| self.read_state(|state| state.account(address)), |(_, info)| Ok(info))
     }
 
     /// Returns the slot that the arguments name, as it was before the current instruction.
-    fn storage(&self) -> Result<U256> {
-        let address: Address = self.parse(0)?;
-        let slot: U256 = self.parse::<B256>(1)?.into();
+    fn read_storage(&self) -> Result<U256> {
+        let address: Address = self.parse_argument(0)?;
+        let slot: U256 = self.parse_argument::<B256>(1)?.into();
         let overwritten =
             self.view.borrow().step.overwritten_slot.filter(|(key, _)| *key == (address, slot));
         overwritten.map_or_else(
-            || self.state(|state| state.storage(address, slot)),
+            || self.read_state(|state| state.storage(address, slot)),
             |(_, value)| Ok(value),
         )
     }
 
     /// Converts an argument to a number as `Number()` does.
-    fn number(&self, position: usize) -> Result<f64> {
+    fn number_argument(&self, position: usize) -> Result<f64> {
         match self.arguments.get(position) {
             None => Ok(f64::NAN),
-            Some(value) if value.is_big_int() => self.parse(position),
+            Some(value) if value.is_big_int() => self.parse_argument(position),
             Some(value) => Ok(value.get::<Coerced<f64>>()?.0),
         }
     }
 
-    fn memory_index(&self, position: usize, name: &str) -> Result<usize> {
-        match self.number(position)? {
+    fn memory_index_argument(&self, position: usize, name: &str) -> Result<usize> {
+        match self.number_argument(position)? {
             index if index >= 0.0 => Ok(index as usize),
             // goja converts `NaN` and `undefined` to zero.
             index if index.is_nan() => Ok(0),
-            index => Err(self.error(format!("invalid memory {name}: {index}"))),
+            index => Err(self.throw_type_error(format!("invalid memory {name}: {index}"))),
         }
     }
 
     /// Converts an argument to text and parses it.
-    fn parse<T: FromStr<Err: Display>>(&self, position: usize) -> Result<T> {
-        let value = self.arguments.get(position).ok_or_else(|| self.error("missing argument"))?;
-        value.get::<Coerced<String>>()?.0.parse().map_err(|error| self.error(error))
+    fn parse_argument<T: FromStr<Err: Display>>(&self, position: usize) -> Result<T> {
+        let value = self
+            .arguments
+            .get(position)
+            .ok_or_else(|| self.throw_type_error("missing argument"))?;
+        value.get::<Coerced<String>>()?.0.parse().map_err(|error| self.throw_type_error(error))
     }
 
     /// Throws a `TypeError`.
-    fn error(&self, message: impl Display) -> Error {
+    fn throw_type_error(&self, message: impl Display) -> Error {
         Exception::throw_type(self.ctx, &message.to_string())
     }
 }

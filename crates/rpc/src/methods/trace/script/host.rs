@@ -1,12 +1,12 @@
 //! The script host: the child process in which JavaScript tracers run.
 
 use super::{
-    Job, Message, ScriptError, ScriptResult, memory_error_text, node_connection::Node,
-    tracer::ScriptTracer,
+    ScriptError, ScriptHostMessage, ScriptResult, ScriptTraceJob, memory_error_text,
+    node_connection::NodeConnection, tracer::ScriptTracer,
 };
-use crate::methods::{eth::evm::replace_precompiles, trace::hooks::HookInspector};
+use crate::methods::{eth::evm::apply_precompile_overrides, trace::hooks::GethHookInspector};
 use alloy_evm::{Evm, EvmEnv, EvmFactory, eth::EthEvmFactory};
-use blockraft_primitives::limits::SCRIPT_MEMORY_BYTES_MAX;
+use blockraft_primitives::limits::JS_TRACER_MEMORY_BYTES_MAX;
 use revm::database::CacheDB;
 use rquickjs::{Coerced, Context, Ctx, Runtime};
 use serde_json::value::RawValue;
@@ -16,18 +16,18 @@ use std::{
 };
 
 /// Maximum stack size of a script, in bytes. A deeper recursion throws a `RangeError`.
-const STACK_BYTES_MAX: usize = 4 * 1024 * 1024;
+const SCRIPT_STACK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The start of the exception that QuickJS throws when an allocation fails.
-const OUT_OF_MEMORY: &str = "InternalError: out of memory";
+const OUT_OF_MEMORY_PREFIX: &str = "InternalError: out of memory";
 
 /// Runs tracer scripts for the connected node until it disconnects. The caller sets the resource
 /// limits of the process.
-pub fn host_scripts(input: Box<dyn BufRead>, output: Box<dyn Write>) {
-    let node = Node::new(input, output);
-    while let Some(job) = node.receive::<Job>() {
-        let message = match run(&node, &job) {
-            Ok(result) => Message::Result(result),
-            Err(error) => Message::Failure(error),
+pub fn run_script_host(input: Box<dyn BufRead>, output: Box<dyn Write>) {
+    let node = NodeConnection::new(input, output);
+    while let Some(job) = node.receive::<ScriptTraceJob>() {
+        let message = match run_job(&node, &job) {
+            Ok(result) => ScriptHostMessage::Result(result),
+            Err(error) => ScriptHostMessage::Failure(error),
         };
         if node.send(&message).is_err() {
             return;
@@ -36,30 +36,34 @@ pub fn host_scripts(input: Box<dyn BufRead>, output: Box<dyn Write>) {
 }
 
 /// Runs a job in a new JavaScript runtime, so that no transaction sees the variables of another.
-fn run(node: &Node, job: &Job) -> ScriptResult {
+fn run_job(node: &NodeConnection, job: &ScriptTraceJob) -> ScriptResult {
     let runtime = Runtime::new().map_err(ScriptError::failed)?;
-    runtime.set_max_stack_size(STACK_BYTES_MAX);
-    runtime.set_memory_limit(SCRIPT_MEMORY_BYTES_MAX.try_into().unwrap_or(usize::MAX));
+    runtime.set_max_stack_size(SCRIPT_STACK_BYTES_MAX);
+    runtime.set_memory_limit(JS_TRACER_MEMORY_BYTES_MAX.try_into().unwrap_or(usize::MAX));
     // A node that is killed cannot stop its host.
     let parent = parent_id();
     runtime.set_interrupt_handler(Some(Box::new(move || parent_id() != parent)));
     let context = Context::full(&runtime).map_err(ScriptError::failed)?;
-    let json = context.with(|ctx| trace(&ctx, node, job))?;
+    let json = context.with(|ctx| trace_with_script(&ctx, node, job))?;
     RawValue::from_string(json)
         .map_err(|error| ScriptError::Failed(format!("invalid tracer result: {error}")))
 }
 
 /// Executes the job's transaction under its script and returns the result as JSON text.
-fn trace(ctx: &Ctx<'_>, node: &Node, job: &Job) -> Result<String, ScriptError> {
+fn trace_with_script(
+    ctx: &Ctx<'_>,
+    node: &NodeConnection,
+    job: &ScriptTraceJob,
+) -> Result<String, ScriptError> {
     let describe = |error| ScriptError::Failed(describe_error(ctx, &error));
     let mut inspector =
-        HookInspector::new(ScriptTracer::new(ctx, node.clone(), job).map_err(describe)?);
+        GethHookInspector::new(ScriptTracer::new(ctx, node.clone(), job).map_err(describe)?);
     let env = EvmEnv { cfg_env: job.rules.clone(), block_env: job.block.clone() };
     let state = CacheDB::new(node.clone());
     let evm = EthEvmFactory::default().create_evm_with_inspector(state, env, &mut inspector);
-    let mut evm = blockraft_execution::with_block_instructions(evm, true);
+    let mut evm = blockraft_execution::with_block_execution_opcodes(evm, true);
     // The node has already validated the overrides.
-    let _ = replace_precompiles(evm.precompiles_mut(), &job.overridden);
+    let _ = apply_precompile_overrides(evm.precompiles_mut(), &job.overridden);
     let executed = evm.transact_raw(job.tx.clone()).map_err(ScriptError::failed)?;
     drop(evm);
     inspector.tracer.finish(job, executed).map_err(describe)
@@ -76,7 +80,7 @@ fn describe_error(ctx: &Ctx<'_>, error: &rquickjs::Error) -> String {
         Ok(Coerced(text)) if text == "null" || text.starts_with("null    in") => {
             format!("{text}; probably {}", memory_error_text())
         }
-        Ok(Coerced(text)) if !text.starts_with(OUT_OF_MEMORY) => text,
+        Ok(Coerced(text)) if !text.starts_with(OUT_OF_MEMORY_PREFIX) => text,
         _ => memory_error_text(),
     }
 }

@@ -1,6 +1,6 @@
 //! The script host's connection to the node, from which it receives jobs and reads the state.
 
-use super::{AccountAnswer, Message, read_line, write_line};
+use super::{AccountResponse, ScriptHostMessage, read_json_line, write_json_line};
 use alloy_primitives::{Address, B256, Bytes, U256};
 use revm::{
     DatabaseRef,
@@ -17,12 +17,12 @@ use std::{
 
 /// The script host's connection to the node. As a database, it requests each value from the node.
 #[derive(Clone)]
-pub(super) struct Node(Rc<RefCell<Pipes>>);
+pub(super) struct NodeConnection(Rc<RefCell<NodeStreams>>);
 
 /// The streams from and to the node.
-type Pipes = (Box<dyn BufRead>, Box<dyn Write>);
+type NodeStreams = (Box<dyn BufRead>, Box<dyn Write>);
 
-impl fmt::Debug for Node {
+impl fmt::Debug for NodeConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Node")
     }
@@ -31,34 +31,37 @@ impl fmt::Debug for Node {
 /// The error of a script host whose node has stopped responding.
 #[derive(Debug, thiserror::Error)]
 #[error("the node is gone")]
-pub(super) struct PipeError;
+pub(super) struct NodeDisconnectedError;
 
-impl DBErrorMarker for PipeError {}
+impl DBErrorMarker for NodeDisconnectedError {}
 
-impl Node {
+impl NodeConnection {
     pub(super) fn new(input: Box<dyn BufRead>, output: Box<dyn Write>) -> Self {
         Self(Rc::new(RefCell::new((input, output))))
     }
 
     pub(super) fn receive<T: DeserializeOwned>(&self) -> Option<T> {
-        read_line(&mut self.0.borrow_mut().0)
+        read_json_line(&mut self.0.borrow_mut().0)
     }
 
-    pub(super) fn send(&self, message: &impl Serialize) -> Result<(), PipeError> {
-        write_line(&mut self.0.borrow_mut().1, message).map_err(|_| PipeError)
+    pub(super) fn send(&self, message: &impl Serialize) -> Result<(), NodeDisconnectedError> {
+        write_json_line(&mut self.0.borrow_mut().1, message).map_err(|_| NodeDisconnectedError)
     }
 
-    fn ask<T: DeserializeOwned>(&self, request: Message) -> Result<T, PipeError> {
+    fn request<T: DeserializeOwned>(
+        &self,
+        request: ScriptHostMessage,
+    ) -> Result<T, NodeDisconnectedError> {
         self.send(&request)?;
-        self.receive().ok_or(PipeError)
+        self.receive().ok_or(NodeDisconnectedError)
     }
 }
 
-impl DatabaseRef for Node {
-    type Error = PipeError;
+impl DatabaseRef for NodeConnection {
+    type Error = NodeDisconnectedError;
 
-    fn basic_ref(&self, address: Address) -> Result<Option<AccountInfo>, PipeError> {
-        let account: AccountAnswer = self.ask(Message::Account(address))?;
+    fn basic_ref(&self, address: Address) -> Result<Option<AccountInfo>, NodeDisconnectedError> {
+        let account: AccountResponse = self.request(ScriptHostMessage::Account(address))?;
         Ok(account.map(|(balance, nonce, code_hash)| AccountInfo {
             balance,
             nonce,
@@ -68,15 +71,15 @@ impl DatabaseRef for Node {
         }))
     }
 
-    fn code_by_hash_ref(&self, code_hash: B256) -> Result<Bytecode, PipeError> {
-        self.ask::<Bytes>(Message::Code(code_hash)).map(Bytecode::new_raw)
+    fn code_by_hash_ref(&self, code_hash: B256) -> Result<Bytecode, NodeDisconnectedError> {
+        self.request::<Bytes>(ScriptHostMessage::Code(code_hash)).map(Bytecode::new_raw)
     }
 
-    fn storage_ref(&self, address: Address, slot: U256) -> Result<U256, PipeError> {
-        self.ask(Message::Storage(address, slot))
+    fn storage_ref(&self, address: Address, slot: U256) -> Result<U256, NodeDisconnectedError> {
+        self.request(ScriptHostMessage::Storage(address, slot))
     }
 
-    fn block_hash_ref(&self, number: u64) -> Result<B256, PipeError> {
-        self.ask(Message::BlockHash(number))
+    fn block_hash_ref(&self, number: u64) -> Result<B256, NodeDisconnectedError> {
+        self.request(ScriptHostMessage::BlockHash(number))
     }
 }

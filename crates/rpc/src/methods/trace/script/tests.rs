@@ -18,9 +18,9 @@ fn trace_raw(script: &str, outer: &[u8], inner: &[u8]) -> Result<Box<RawValue>, 
     let (mut stream, host) = UnixStream::pair().unwrap();
     // The thread has the stack of a main thread.
     let thread = std::thread::Builder::new().stack_size(8 << 20).spawn(move || {
-        host_scripts(Box::new(BufReader::new(host.try_clone().unwrap())), Box::new(host));
+        run_script_host(Box::new(BufReader::new(host.try_clone().unwrap())), Box::new(host));
     });
-    let job = Job {
+    let job = ScriptTraceJob {
         code: script.to_owned(),
         settings: json!({ "limit": 2 }),
         rules: CfgEnv::default(),
@@ -39,11 +39,11 @@ fn trace_raw(script: &str, outer: &[u8], inner: &[u8]) -> Result<Box<RawValue>, 
         tx_hash: Some(B256::with_last_byte(1)),
         tx_index: Some(4),
     };
-    write_line(&mut stream, &job).unwrap();
+    write_json_line(&mut stream, &job).unwrap();
     let mut input = BufReader::new(stream.try_clone().unwrap());
     let result = loop {
-        let response = match read_line(&mut input).unwrap() {
-            Message::Account(address) => {
+        let response = match read_json_line(&mut input).unwrap() {
+            ScriptHostMessage::Account(address) => {
                 let code = match address {
                     OUTER => Some(outer),
                     INNER => Some(inner),
@@ -52,15 +52,15 @@ fn trace_raw(script: &str, outer: &[u8], inner: &[u8]) -> Result<Box<RawValue>, 
                 };
                 json!(code.map(|code| (U256::from(1000), 3, keccak256(code))))
             }
-            Message::Code(hash) => {
+            ScriptHostMessage::Code(hash) => {
                 json!(hex::encode_prefixed(if hash == keccak256(outer) { outer } else { inner }))
             }
-            Message::Storage(..) => json!(U256::from(7)),
-            Message::BlockHash(_) => json!(B256::ZERO),
-            Message::Result(result) => break Ok(result),
-            Message::Failure(error) => break Err(error.to_string()),
+            ScriptHostMessage::Storage(..) => json!(U256::from(7)),
+            ScriptHostMessage::BlockHash(_) => json!(B256::ZERO),
+            ScriptHostMessage::Result(result) => break Ok(result),
+            ScriptHostMessage::Failure(error) => break Err(error.to_string()),
         };
-        write_line(&mut stream, &response).unwrap();
+        write_json_line(&mut stream, &response).unwrap();
     };
     drop((stream, input));
     thread.unwrap().join().unwrap();

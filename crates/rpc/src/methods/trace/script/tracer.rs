@@ -1,15 +1,15 @@
 //! The tracer that calls a script's `step`, `fault`, `enter`, `exit` and `result`.
 
 use super::{
-    Job,
-    bindings::{Bindings, Output},
-    node_connection::Node,
-    view::View,
+    ScriptTraceJob,
+    bindings::{JsReturnValue, JsTracerBindings},
+    node_connection::NodeConnection,
+    view::ScriptExecutionView,
 };
 use crate::methods::trace::{
-    hooks::{Frame, FrameResult, Hooks},
-    instruction::{Failure, Instruction, step_cost},
-    live_state::LiveState,
+    hooks::{CallFrameResult, CallFrameStart, GethTracerHooks},
+    instruction::{InstructionFailure, TracedInstruction, step_gas_cost},
+    live_state::InFlightTxState,
 };
 use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::Address;
@@ -25,11 +25,11 @@ use rquickjs::{Ctx, Function, Object, Result, Value, context::EvalOptions};
 use std::{cell::RefCell, mem, rc::Rc};
 
 /// The JavaScript that wraps every script and catches its exceptions.
-const GUARD: &str = include_str!("guard.js");
+const GUARD_SOURCE: &str = include_str!("guard.js");
 
 /// A function of the script that is called during execution.
 #[derive(Clone, Copy)]
-enum Callback {
+enum TracerCallback {
     Step,
     Fault,
     Enter,
@@ -39,35 +39,35 @@ enum Callback {
 /// Runs a script on one transaction.
 pub(super) struct ScriptTracer<'js> {
     ctx: Ctx<'js>,
-    view: Rc<RefCell<View>>,
-    bindings: Bindings<'js>,
+    view: Rc<RefCell<ScriptExecutionView>>,
+    bindings: JsTracerBindings<'js>,
     step: Option<Function<'js>>,
     fault: Function<'js>,
     enter: Option<Function<'js>>,
     exit: Option<Function<'js>>,
     result: Function<'js>,
     /// The active frames, outermost first, each with the refund counter at its start.
-    frames: Vec<(Frame, u64)>,
+    frames: Vec<(CallFrameStart, u64)>,
     /// The recipient or the created address of the top frame, and its error, once it has ended.
-    outcome: Option<(Address, Option<String>)>,
+    top_frame_outcome: Option<(Address, Option<String>)>,
     /// The length of the journal before the current instruction.
     journal_len: usize,
     /// An error that the guard could not catch, such as an allocation failure. No callback runs
     /// after it.
-    failure: Option<rquickjs::Error>,
+    uncaught_error: Option<rquickjs::Error>,
 }
 
 impl<'js> ScriptTracer<'js> {
     /// Evaluates the job's script and calls its `setup`.
-    pub(super) fn new(ctx: &Ctx<'js>, node: Node, job: &Job) -> Result<Self> {
-        let view = Rc::new(RefCell::new(View::new(node)));
-        let bindings = Bindings::new(ctx, &view)?;
+    pub(super) fn new(ctx: &Ctx<'js>, node: NodeConnection, job: &ScriptTraceJob) -> Result<Self> {
+        let view = Rc::new(RefCell::new(ScriptExecutionView::new(node)));
+        let bindings = JsTracerBindings::new(ctx, &view)?;
         // Tracers that are written for geth assign to undeclared variables.
         let mut options = EvalOptions::default();
         options.strict = false;
         // The script's last line may be a comment.
         let tracer: Object<'js> =
-            ctx.eval_with_options(format!("{GUARD}({}\n)", job.code), options)?;
+            ctx.eval_with_options(format!("{GUARD_SOURCE}({}\n)", job.code), options)?;
         let optional = |name: &str| tracer.get::<_, Option<Function<'js>>>(name);
         let required = |name: &str| {
             optional(name)?.ok_or_else(|| {
@@ -91,19 +91,23 @@ impl<'js> ScriptTracer<'js> {
             exit: optional("exit")?,
             result,
             frames: Vec::new(),
-            outcome: None,
+            top_frame_outcome: None,
             journal_len: 0,
-            failure: None,
+            uncaught_error: None,
         })
     }
 
     /// Calls the script's `result` and returns the JSON text of its value.
-    pub(super) fn finish(self, job: &Job, mut executed: ResultAndState) -> Result<String> {
-        if let Some(error) = self.failure {
+    pub(super) fn finish(
+        self,
+        job: &ScriptTraceJob,
+        mut executed: ResultAndState,
+    ) -> Result<String> {
+        if let Some(error) = self.uncaught_error {
             return Err(error);
         }
         let context = Object::new(self.ctx.clone())?;
-        for (name, value) in transaction_context(job, &executed, self.outcome) {
+        for (name, value) in result_context_properties(job, &executed, self.top_frame_outcome) {
             context.set(name, value)?;
         }
         for account in executed.state.values_mut().filter(|account| account.is_selfdestructed()) {
@@ -122,27 +126,31 @@ impl<'js> ScriptTracer<'js> {
 
     /// Calls a function of the script, if it has that function. The loaded accounts move into the
     /// view for the call.
-    fn call<DB: Database>(&mut self, context: &mut EthEvmContext<DB>, callback: Callback) {
-        let Bindings { log, db, frame, frame_result } = &self.bindings;
+    fn invoke_callback<DB: Database>(
+        &mut self,
+        context: &mut EthEvmContext<DB>,
+        callback: TracerCallback,
+    ) {
+        let JsTracerBindings { log, db, frame, frame_result } = &self.bindings;
         let (function, first, second) = match callback {
-            Callback::Step => (self.step.as_ref(), log, Some(db)),
-            Callback::Fault => (Some(&self.fault), log, Some(db)),
-            Callback::Enter => (self.enter.as_ref(), frame, None),
-            Callback::Exit => (self.exit.as_ref(), frame_result, None),
+            TracerCallback::Step => (self.step.as_ref(), log, Some(db)),
+            TracerCallback::Fault => (Some(&self.fault), log, Some(db)),
+            TracerCallback::Enter => (self.enter.as_ref(), frame, None),
+            TracerCallback::Exit => (self.exit.as_ref(), frame_result, None),
         };
-        let (Some(function), None) = (function, &self.failure) else { return };
+        let (Some(function), None) = (function, &self.uncaught_error) else { return };
         let loaded = &mut context.journaled_state.inner.state;
         self.view.borrow_mut().accounts = Some(mem::take(loaded));
-        self.failure = function.call::<_, ()>((first.clone(), second.cloned())).err();
+        self.uncaught_error = function.call::<_, ()>((first.clone(), second.cloned())).err();
         *loaded = self.view.borrow_mut().accounts.take().unwrap_or_default();
     }
 
     /// Returns the cost of the instruction that has just run.
-    fn cost<DB: Database>(
+    fn instruction_cost<DB: Database>(
         &self,
         context: &EthEvmContext<DB>,
         interpreter: &mut Interpreter,
-        failure: Option<&Failure>,
+        failure: Option<&InstructionFailure>,
     ) -> u64 {
         let gas = self.view.borrow().step.gas;
         match failure {
@@ -150,7 +158,7 @@ impl<'js> ScriptTracer<'js> {
                 failure.cost.max(self.sstore_cost(context).unwrap_or(0))
             }
             Some(failure) => failure.cost,
-            None => step_cost(gas, interpreter),
+            None => step_gas_cost(gas, interpreter),
         }
     }
 
@@ -161,7 +169,8 @@ impl<'js> ScriptTracer<'js> {
         let prices = &context.cfg.gas_params;
         let ((address, slot), present_value) = view.step.overwritten_slot?;
         let original_value = journal.state.get(&address)?.storage.get(&slot)?.original_value;
-        let values = SStoreResult { original_value, present_value, new_value: view.step.peek(1)? };
+        let values =
+            SStoreResult { original_value, present_value, new_value: view.step.peek_stack(1)? };
         let is_cold = journal.journal[self.journal_len..]
             .iter()
             .any(|entry| matches!(entry, JournalEntry::StorageWarmed { .. }));
@@ -170,26 +179,26 @@ impl<'js> ScriptTracer<'js> {
     }
 }
 
-impl<DB: Database> Hooks<DB> for ScriptTracer<'_> {
-    fn enter(&mut self, context: &mut EthEvmContext<DB>, frame: Frame) {
+impl<DB: Database> GethTracerHooks<DB> for ScriptTracer<'_> {
+    fn enter(&mut self, context: &mut EthEvmContext<DB>, frame: CallFrameStart) {
         if self.frames.is_empty() {
             let precompiles = context.journaled_state.precompile_addresses();
             self.view.borrow_mut().precompiles.clone_from(precompiles);
         } else {
             self.view.borrow_mut().frame = frame.clone();
-            self.call(context, Callback::Enter);
+            self.invoke_callback(context, TracerCallback::Enter);
         }
         self.frames.push((frame, self.view.borrow().step.refund));
     }
 
-    fn exit(&mut self, context: &mut EthEvmContext<DB>, result: FrameResult) {
+    fn exit(&mut self, context: &mut EthEvmContext<DB>, result: CallFrameResult) {
         let frame = self.frames.pop();
         if self.frames.is_empty() {
-            self.outcome =
+            self.top_frame_outcome =
                 frame.map(|(frame, _)| (frame.to, result.error.map(|error| error.message)));
         } else {
             self.view.borrow_mut().frame_result = result;
-            self.call(context, Callback::Exit);
+            self.invoke_callback(context, TracerCallback::Exit);
         }
     }
 
@@ -197,13 +206,13 @@ impl<DB: Database> Hooks<DB> for ScriptTracer<'_> {
         &mut self,
         context: &mut EthEvmContext<DB>,
         interpreter: &mut Interpreter,
-        instruction: &Instruction,
+        instruction: &TracedInstruction,
     ) {
         let step = &mut self.view.borrow_mut().step;
-        step.locate(interpreter);
+        step.record_position(interpreter);
         if self.step.is_some() {
             self.journal_len = context.journaled_state.inner.journal.len();
-            step.capture(interpreter, instruction, LiveState::of(context));
+            step.capture(interpreter, instruction, InFlightTxState::from_context(context));
         }
     }
 
@@ -212,13 +221,13 @@ impl<DB: Database> Hooks<DB> for ScriptTracer<'_> {
         &mut self,
         context: &mut EthEvmContext<DB>,
         interpreter: &mut Interpreter,
-        failure: Option<&Failure>,
+        failure: Option<&InstructionFailure>,
     ) {
         let Some((frame, refund)) = self.frames.last() else { return };
         if self.step.is_none() && failure.is_none() {
             return;
         }
-        let cost = self.cost(context, interpreter, failure);
+        let cost = self.instruction_cost(context, interpreter, failure);
         {
             let step = &mut self.view.borrow_mut().step;
             step.cost = cost;
@@ -234,22 +243,22 @@ impl<DB: Database> Hooks<DB> for ScriptTracer<'_> {
                 frame.input.clone()
             };
         }
-        self.call(context, Callback::Step);
+        self.invoke_callback(context, TracerCallback::Step);
         if let Some(failure) = failure.filter(|failure| failure.is_fault) {
             self.view.borrow_mut().step.error = Some(failure.error.clone());
-            self.call(context, Callback::Fault);
+            self.invoke_callback(context, TracerCallback::Fault);
         }
-        self.view.borrow_mut().step.release();
+        self.view.borrow_mut().step.clear_captured();
     }
 }
 
 /// Returns the properties of `ctx`, the first argument of `result`.
-fn transaction_context(
-    job: &Job,
+fn result_context_properties(
+    job: &ScriptTraceJob,
     executed: &ResultAndState,
     outcome: Option<(Address, Option<String>)>,
-) -> Vec<(&'static str, Output)> {
-    let Job { tx, block, .. } = job;
+) -> Vec<(&'static str, JsReturnValue)> {
+    let ScriptTraceJob { tx, block, .. } = job;
     let result = &executed.result;
     // Without an outcome, the transaction ran out of gas before its first frame.
     let (to, error) = outcome.unwrap_or_else(|| {
@@ -263,23 +272,26 @@ fn transaction_context(
     let gas_price =
         tx.effective_gas_price(block.basefee.into()).saturating_sub(block.basefee.into());
     let mut properties = vec![
-        ("type", Output::Text(if tx.kind.is_create() { "CREATE" } else { "CALL" }.to_owned())),
-        ("from", Output::bytes(tx.caller)),
-        ("to", Output::bytes(to)),
-        ("input", Output::bytes(&tx.data)),
-        ("gas", Output::Number(tx.gas_limit)),
-        ("gasUsed", Output::Number(result.tx_gas_used())),
-        ("gasPrice", Output::Number(gas_price.try_into().unwrap_or(u64::MAX))),
-        ("intrinsicGas", Output::Number(0)),
-        ("value", Output::BigInt(tx.value)),
-        ("block", Output::Number(block.number.saturating_to())),
-        ("coinbase", Output::bytes(block.beneficiary)),
-        ("output", Output::bytes(result.output().cloned().unwrap_or_default())),
-        ("time", Output::Text(block.timestamp.to_string())),
+        (
+            "type",
+            JsReturnValue::Text(if tx.kind.is_create() { "CREATE" } else { "CALL" }.to_owned()),
+        ),
+        ("from", JsReturnValue::bytes(tx.caller)),
+        ("to", JsReturnValue::bytes(to)),
+        ("input", JsReturnValue::bytes(&tx.data)),
+        ("gas", JsReturnValue::Number(tx.gas_limit)),
+        ("gasUsed", JsReturnValue::Number(result.tx_gas_used())),
+        ("gasPrice", JsReturnValue::Number(gas_price.try_into().unwrap_or(u64::MAX))),
+        ("intrinsicGas", JsReturnValue::Number(0)),
+        ("value", JsReturnValue::BigInt(tx.value)),
+        ("block", JsReturnValue::Number(block.number.saturating_to())),
+        ("coinbase", JsReturnValue::bytes(block.beneficiary)),
+        ("output", JsReturnValue::bytes(result.output().cloned().unwrap_or_default())),
+        ("time", JsReturnValue::Text(block.timestamp.to_string())),
     ];
-    properties.extend(job.block_hash.map(|hash| ("blockHash", Output::bytes(hash))));
+    properties.extend(job.block_hash.map(|hash| ("blockHash", JsReturnValue::bytes(hash))));
     properties.extend(job.tx_index.map(|index| ("txIndex", index.into())));
-    properties.extend(job.tx_hash.map(|hash| ("txHash", Output::bytes(hash))));
-    properties.extend(error.map(|error| ("error", Output::Text(error))));
+    properties.extend(job.tx_hash.map(|hash| ("txHash", JsReturnValue::bytes(hash))));
+    properties.extend(error.map(|error| ("error", JsReturnValue::Text(error))));
     properties
 }

@@ -1,13 +1,13 @@
 //! The data of an execution that a script can read.
 //!
-//! The functions that a script calls outlive any borrow of the EVM, so they share an owned [`View`]
-//! with the tracer.
+//! The functions that a script calls outlive any borrow of the EVM, so they share an owned
+//! [`ScriptExecutionView`] with the tracer.
 
-use super::node_connection::Node;
+use super::node_connection::NodeConnection;
 use crate::methods::trace::{
-    hooks::{Frame, FrameResult},
-    instruction::Instruction,
-    live_state::{LiveState, copy_padded},
+    hooks::{CallFrameResult, CallFrameStart},
+    instruction::TracedInstruction,
+    live_state::{InFlightTxState, copy_memory_padded},
 };
 use alloy_primitives::{Address, Bytes, U256, map::AddressSet};
 use revm::{
@@ -20,23 +20,23 @@ use revm::{
 use std::ops::Range;
 
 /// The data behind the arguments of a script's callbacks.
-pub(super) struct View {
+pub(super) struct ScriptExecutionView {
     /// The argument of `step` and `fault`.
-    pub(super) step: Step,
+    pub(super) step: EvmStepSnapshot,
     /// The argument of `enter`.
-    pub(super) frame: Frame,
+    pub(super) frame: CallFrameStart,
     /// The argument of `exit`.
-    pub(super) frame_result: FrameResult,
+    pub(super) frame_result: CallFrameResult,
     /// The accounts that the transaction has loaded. It is set only during a callback.
     pub(super) accounts: Option<EvmState>,
     /// The state before the transaction.
-    pub(super) database: CacheDB<Node>,
+    pub(super) database: CacheDB<NodeConnection>,
     pub(super) precompiles: AddressSet,
 }
 
 /// One instruction, with the stack, memory and state as they were before it ran.
 #[derive(Default)]
-pub(super) struct Step {
+pub(super) struct EvmStepSnapshot {
     pub(super) pc: usize,
     pub(super) op: u8,
     pub(super) gas: u64,
@@ -45,7 +45,7 @@ pub(super) struct Step {
     pub(super) depth: usize,
     pub(super) error: Option<String>,
     pub(super) stack: Vec<U256>,
-    pub(super) memory: Memory,
+    pub(super) memory: EvmMemorySnapshot,
     pub(super) caller: Address,
     pub(super) address: Address,
     pub(super) value: U256,
@@ -59,19 +59,19 @@ pub(super) struct Step {
 /// The EVM memory as it was before an instruction. It is read afterwards, from the interpreter's
 /// buffer and a copy of the overwritten bytes.
 #[derive(Default)]
-pub(super) struct Memory {
+pub(super) struct EvmMemorySnapshot {
     buffer: Option<SharedMemory>,
     len: usize,
     overwritten_offset: usize,
     overwritten: Vec<u8>,
 }
 
-impl View {
-    pub(super) fn new(node: Node) -> Self {
+impl ScriptExecutionView {
+    pub(super) fn new(node: NodeConnection) -> Self {
         Self {
-            step: Step::default(),
-            frame: Frame::default(),
-            frame_result: FrameResult::default(),
+            step: EvmStepSnapshot::default(),
+            frame: CallFrameStart::default(),
+            frame_result: CallFrameResult::default(),
             accounts: None,
             database: CacheDB::new(node),
             precompiles: AddressSet::default(),
@@ -79,9 +79,9 @@ impl View {
     }
 }
 
-impl Step {
+impl EvmStepSnapshot {
     /// Records the position of the next instruction.
-    pub(super) fn locate(&mut self, interpreter: &Interpreter) {
+    pub(super) fn record_position(&mut self, interpreter: &Interpreter) {
         self.pc = interpreter.bytecode.pc();
         self.op = interpreter.bytecode.opcode();
         self.gas = interpreter.gas.remaining();
@@ -94,17 +94,17 @@ impl Step {
     pub(super) fn capture<DB: Database>(
         &mut self,
         interpreter: &Interpreter,
-        instruction: &Instruction,
-        mut state: LiveState<'_, DB>,
+        instruction: &TracedInstruction,
+        mut state: InFlightTxState<'_, DB>,
     ) {
         self.stack.clone_from(interpreter.stack.data());
-        self.memory.capture(&interpreter.memory, self.written_range());
+        self.memory.capture(&interpreter.memory, self.written_memory_range());
         if self.op == opcode::SSTORE {
             let slot = instruction.operands[0];
             self.overwritten_slot =
                 state.storage(self.address, slot).ok().map(|value| ((self.address, slot), value));
         } else if self.op == opcode::SELFDESTRUCT {
-            for address in [self.address, instruction.address(0)] {
+            for address in [self.address, instruction.operand_address(0)] {
                 self.overwritten_accounts
                     .extend(state.account(address).ok().map(|info| (address, info)));
             }
@@ -112,7 +112,7 @@ impl Step {
     }
 
     /// Drops the captured values, which are valid only during the step's callback.
-    pub(super) fn release(&mut self) {
+    pub(super) fn clear_captured(&mut self) {
         self.stack.clear();
         self.overwritten_slot = None;
         self.overwritten_accounts.clear();
@@ -121,14 +121,14 @@ impl Step {
     }
 
     /// Returns the stack item at `depth` below the top.
-    pub(super) fn peek(&self, depth: usize) -> Option<U256> {
+    pub(super) fn peek_stack(&self, depth: usize) -> Option<U256> {
         self.stack.iter().rev().nth(depth).copied()
     }
 
     /// Returns the range of memory that the instruction writes. The output of a call is written
     /// only after the step has ended.
-    fn written_range(&self) -> Range<usize> {
-        let operand = |depth| self.peek(depth).unwrap_or_default().saturating_to::<usize>();
+    fn written_memory_range(&self) -> Range<usize> {
+        let operand = |depth| self.peek_stack(depth).unwrap_or_default().saturating_to::<usize>();
         let (offset, len) = match self.op {
             opcode::MSTORE => (operand(0), 32),
             opcode::MSTORE8 => (operand(0), 1),
@@ -142,7 +142,7 @@ impl Step {
     }
 }
 
-impl Memory {
+impl EvmMemorySnapshot {
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -150,8 +150,9 @@ impl Memory {
     /// Returns the bytes of `range`, padded with zeros, or `None` if it ends too far beyond the
     /// memory.
     pub(super) fn read(&self, range: Range<usize>) -> Option<Vec<u8>> {
-        let Some(buffer) = &self.buffer else { return copy_padded(&[], range) };
-        let mut bytes = copy_padded(buffer.context_memory().get(..self.len)?, range.clone())?;
+        let Some(buffer) = &self.buffer else { return copy_memory_padded(&[], range) };
+        let mut bytes =
+            copy_memory_padded(buffer.context_memory().get(..self.len)?, range.clone())?;
         let offset = self.overwritten_offset;
         for index in range.start.max(offset)..range.end.min(offset + self.overwritten.len()) {
             bytes[index - range.start] = self.overwritten[index - offset];

@@ -1,11 +1,14 @@
 //! Property test of a leader and its executors. The network delays, reorders, duplicates and loses
 //! messages, while the chain advances and the leadership changes.
 
-use super::{super::*, CLUSTER, OPEN_US_MAX, job_id, pool_work, role_event, work};
+use super::{super::*, CLUSTER, JOB_OPEN_US_MAX, job_id, pool_work, role_event, work};
 use crate::{
-    job_id::JobId,
+    job_id::ExecutionJobId,
     jobs::JobEvent,
-    units::{ExecutorPosition, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusalReply},
+    units::{
+        ExecutorSyncState, RefusedWorkUnit, WorkUnit, WorkUnitDecision, WorkUnitGuard,
+        WorkUnitResult,
+    },
 };
 use alloy_primitives::Bytes;
 use proptest::prelude::*;
@@ -14,72 +17,72 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const OTHERS: [NodeId; 3] = [2, 3, 4];
 
 #[derive(Clone, Debug)]
-enum Step {
+enum SchedulerTestStep {
     /// The leader builds the next block; all members except `laggards` have applied the previous
     /// one.
     Build { laggards: Vec<NodeId> },
     /// The leader reports a finished share of the current job, or of an earlier one.
-    OwnRun { late: u64, took_us: u64 },
+    FinishLocalShare { jobs_ago: u64, elapsed_us: u64 },
     /// The leader notices that it has applied the previous block.
     Applied,
     /// This number of microseconds passes.
-    Pass(u64),
+    AdvanceTime(u64),
     /// A message in flight arrives; it may stay in flight too.
-    Deliver { which: prop::sample::Index, repeated: bool },
+    Deliver { message_index: prop::sample::Index, is_duplicated: bool },
     /// A message in flight is lost, and the sender may be notified.
-    Lose { which: prop::sample::Index, told: bool },
+    Lose { message_index: prop::sample::Index, is_reported: bool },
     /// The leader is deposed, and elected in a later term.
     Election,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = SchedulerTestStep> {
     let laggards = prop::collection::vec(prop::sample::select(OTHERS.to_vec()), 0..2);
     let message_index = || any::<prop::sample::Index>();
     prop_oneof![
-        2 => laggards.prop_map(|laggards| Step::Build { laggards }),
-        2 => (0..2u64, 0..2_000_000u64).prop_map(|(jobs_ago, elapsed_us)| Step::OwnRun { late: jobs_ago, took_us: elapsed_us }),
-        2 => Just(Step::Applied),
-        4 => (0..80_000u64).prop_map(Step::Pass),
+        2 => laggards.prop_map(|laggards| SchedulerTestStep::Build { laggards }),
+        2 => (0..2u64, 0..2_000_000u64).prop_map(|(jobs_ago, elapsed_us)| SchedulerTestStep::FinishLocalShare { jobs_ago, elapsed_us }),
+        2 => Just(SchedulerTestStep::Applied),
+        4 => (0..80_000u64).prop_map(SchedulerTestStep::AdvanceTime),
         8 => (message_index(), prop::bool::weighted(0.2))
-            .prop_map(|(message_index, is_duplicated)| Step::Deliver { which: message_index, repeated: is_duplicated }),
-        2 => (message_index(), any::<bool>()).prop_map(|(message_index, is_reported)| Step::Lose { which: message_index, told: is_reported }),
-        1 => Just(Step::Election),
+            .prop_map(|(message_index, is_duplicated)| SchedulerTestStep::Deliver { message_index, is_duplicated }),
+        2 => (message_index(), any::<bool>()).prop_map(|(message_index, is_reported)| SchedulerTestStep::Lose { message_index, is_reported }),
+        1 => Just(SchedulerTestStep::Election),
     ]
 }
 
 #[derive(Clone, Debug)]
-enum Message {
-    Order { to: NodeId, unit: Unit },
-    Reply(JobEvent),
+enum InFlightMessage {
+    Request { to: NodeId, unit: WorkUnit },
+    Response(JobEvent),
 }
 
-struct Executor {
-    guard: UnitGuard,
+struct SimulatedExecutor {
+    guard: WorkUnitGuard,
     height: u64,
 }
 
-struct World {
-    now: Micros,
+struct SchedulerSimulation {
+    now: MonotonicMicros,
     term: u64,
     height: u64,
     tracker: JobTracker,
-    executors: BTreeMap<NodeId, Executor>,
-    network: Vec<Message>,
-    wake: Option<Micros>,
+    executors: BTreeMap<NodeId, SimulatedExecutor>,
+    network: Vec<InFlightMessage>,
+    timer_at: Option<MonotonicMicros>,
     /// The open job and its completed shares.
-    open: Option<SharedJob>,
-    units: Vec<Unit>,
+    open: Option<ObservedJob>,
+    units: Vec<WorkUnit>,
 }
 
-struct SharedJob {
-    job: JobId,
+struct ObservedJob {
+    job: ExecutionJobId,
     count: usize,
-    kept: BTreeSet<usize>,
-    own: BTreeSet<usize>,
+    remote_indices: BTreeSet<usize>,
+    local_indices: BTreeSet<usize>,
     /// The leader's shares that it has not yet reported as finished.
-    at_work: VecDeque<u32>,
+    running_shares: VecDeque<u32>,
     /// The time since which the leader has had no running share.
-    idle_since: Option<Micros>,
+    idle_since: Option<MonotonicMicros>,
 }
 
 fn hash_at(height: u64) -> B256 {
@@ -88,133 +91,134 @@ fn hash_at(height: u64) -> B256 {
 }
 
 /// Returns the deterministic result of running a work unit on any member.
-fn digest(unit: &Unit) -> Bytes {
+fn expected_result(unit: &WorkUnit) -> Bytes {
     let id_sum: u64 = pool_work(unit).transactions.iter().map(|id| id.0).sum();
     [unit.id.fence.parent.as_slice(), &id_sum.to_be_bytes()].concat().into()
 }
 
-impl World {
+impl SchedulerSimulation {
     fn new() -> Self {
-        let mut tracker = JobTracker::new(1, CLUSTER, 1, Distribution::Auto);
-        tracker.step(Micros(0), role_event(1, &OTHERS));
+        let mut tracker = JobTracker::new(1, CLUSTER, 1, DistributionPolicy::Auto);
+        tracker.step(MonotonicMicros(0), role_event(1, &OTHERS));
         // The calls are so heavy that each member has several shares of a block.
         let gas_used = (0..600).map(|index| (index, 1_500_000)).collect();
-        let feedback = BlockFeedback { gas_used, ..BlockFeedback::default() };
-        tracker.learn(&work(1, 1, 600).transactions, &feedback);
-        let executor = |node| (node, Executor { guard: UnitGuard::default(), height: 0 });
+        let feedback = ExecutionFeedback { gas_used, ..ExecutionFeedback::default() };
+        tracker.learn_from_block(&work(1, 1, 600).transactions, &feedback);
+        let executor =
+            |node| (node, SimulatedExecutor { guard: WorkUnitGuard::default(), height: 0 });
         Self {
-            now: Micros(0),
+            now: MonotonicMicros(0),
             term: 1,
             height: 0,
             tracker,
             executors: OTHERS.into_iter().map(executor).collect(),
             network: Vec::new(),
-            wake: None,
+            timer_at: None,
             open: None,
             units: Vec::new(),
         }
     }
 
-    fn event(&mut self, event: JobEvent) {
+    fn handle_event(&mut self, event: JobEvent) {
         let commands = self.tracker.step(self.now, event);
         for command in commands {
-            self.carry_out(command);
+            self.apply_command(command);
         }
     }
 
-    fn carry_out(&mut self, command: JobCommand) {
+    fn apply_command(&mut self, command: JobCommand) {
         match command {
-            JobCommand::RunAlone { .. } => assert!(self.open.is_none(), "two at once"),
-            JobCommand::Send { to, unit } => {
+            JobCommand::ExecuteLocally { .. } => assert!(self.open.is_none(), "two at once"),
+            JobCommand::SendWorkUnit { to, unit } => {
                 assert_eq!(unit.id.fence.term, self.term, "a unit of another term");
                 assert_eq!(unit.id.fence.parent, hash_at(self.height), "a unit on another parent");
                 self.units.push(unit.clone());
-                self.network.push(Message::Order { to, unit });
+                self.network.push(InFlightMessage::Request { to, unit });
             }
-            JobCommand::RunOwn { job, share, part: indices } => {
-                let open = self.open.get_or_insert_with(|| SharedJob {
+            JobCommand::RunLocalShare { job, share, indices } => {
+                let open = self.open.get_or_insert_with(|| ObservedJob {
                     job,
                     count: 600,
-                    kept: BTreeSet::new(),
-                    own: BTreeSet::new(),
-                    at_work: VecDeque::new(),
+                    remote_indices: BTreeSet::new(),
+                    local_indices: BTreeSet::new(),
+                    running_shares: VecDeque::new(),
                     idle_since: None,
                 });
                 assert_eq!(open.job, job, "two jobs at once");
-                assert!(open.at_work.is_empty(), "the leader has one thread");
-                open.at_work.push_back(share);
+                assert!(open.running_shares.is_empty(), "the leader has one thread");
+                open.running_shares.push_back(share);
                 open.idle_since = None;
                 for index in indices {
-                    assert!(!open.kept.contains(&index), "run for nothing");
-                    assert!(open.own.insert(index), "run twice");
+                    assert!(!open.remote_indices.contains(&index), "run for nothing");
+                    assert!(open.local_indices.insert(index), "run twice");
                 }
             }
-            JobCommand::Keep { job, share, part: indices, result: outcomes } => {
+            JobCommand::StoreResult { job, share, indices, result: outcomes } => {
                 let open = self.open.as_mut().expect("kept while nothing is open");
                 assert_eq!(open.job, job, "kept for another job");
-                let is_same_share = |unit: &&Unit| (unit.id.job, unit.id.share) == (job, share);
+                let is_same_share = |unit: &&WorkUnit| (unit.id.job, unit.id.share) == (job, share);
                 let unit = self.units.iter().find(is_same_share).expect("outcomes of a unit");
-                assert_eq!(outcomes, digest(unit), "outcomes of another unit");
+                assert_eq!(outcomes, expected_result(unit), "outcomes of another unit");
                 assert_eq!(
                     (unit.id.fence.term, unit.id.fence.height),
                     (self.term, self.height + 1)
                 );
-                assert_eq!(unit.work.transaction_count(), indices.len());
+                assert_eq!(unit.task.transaction_count(), indices.len());
                 for index in indices {
-                    assert!(index < open.count && !open.own.contains(&index));
-                    assert!(open.kept.insert(index), "kept twice");
+                    assert!(index < open.count && !open.local_indices.contains(&index));
+                    assert!(open.remote_indices.insert(index), "kept twice");
                 }
             }
-            JobCommand::Discard { .. } | JobCommand::Alarm(_) => {
+            JobCommand::DiscardResult { .. } | JobCommand::ReportMismatch(_) => {
                 panic!("nobody lies here")
             }
-            JobCommand::Wake { at } => self.wake = Some(at),
-            JobCommand::Close { job } => {
+            JobCommand::SetTimer { at } => self.timer_at = Some(at),
+            JobCommand::CloseJob { job } => {
                 let open = self.open.take().expect("closed what is open");
                 assert_eq!(open.job, job);
-                let idle_us = open.idle_since.map_or(0, |since| self.now.since(since));
-                assert!(idle_us <= OPEN_US_MAX, "a stall");
-                self.wake = None;
+                let idle_us = open.idle_since.map_or(0, |since| self.now.micros_since(since));
+                assert!(idle_us <= JOB_OPEN_US_MAX, "a stall");
+                self.timer_at = None;
             }
         }
     }
 
-    fn pass(&mut self, micros: u64) {
-        let end = self.now.after(micros);
-        while let Some(at) = self.wake.filter(|at| *at <= end) {
+    fn advance_time(&mut self, micros: u64) {
+        let end = self.now.add_micros(micros);
+        while let Some(at) = self.timer_at.filter(|at| *at <= end) {
             self.now = self.now.max(at);
-            self.wake = None;
-            self.event(JobEvent::Timer);
+            self.timer_at = None;
+            self.handle_event(JobEvent::Timer);
         }
         self.now = end;
     }
 
     /// Reports the leader's next share as finished, for the job `jobs_ago` before the current one.
-    fn own_run(&mut self, jobs_ago: u64, elapsed_us: u64) {
+    fn finish_local_share(&mut self, jobs_ago: u64, elapsed_us: u64) {
         let Some(open) = &mut self.open else { return };
         let Some(job) = open.job.0.checked_sub(jobs_ago) else { return };
-        let share = if jobs_ago > 0 { Some(0) } else { open.at_work.pop_front() };
-        if open.at_work.is_empty() {
+        let share = if jobs_ago > 0 { Some(0) } else { open.running_shares.pop_front() };
+        if open.running_shares.is_empty() {
             open.idle_since.get_or_insert(self.now);
         }
         if let Some(share) = share {
-            self.event(JobEvent::OwnDone { job: job_id(job), share, took_us: elapsed_us });
+            self.handle_event(JobEvent::LocalShareDone { job: job_id(job), share, elapsed_us });
         }
     }
 
     /// Finishes the leader's own shares, then waits for missing results until the job's deadline.
-    fn end(&mut self) {
-        while self.open.as_ref().is_some_and(|open| !open.at_work.is_empty()) {
-            self.pass(1_000);
-            self.own_run(0, 1_000);
+    fn finish_job(&mut self) {
+        while self.open.as_ref().is_some_and(|open| !open.running_shares.is_empty()) {
+            self.advance_time(1_000);
+            self.finish_local_share(0, 1_000);
         }
-        self.pass(OPEN_US_MAX);
+        self.advance_time(JOB_OPEN_US_MAX);
         assert!(self.open.is_none(), "open for ever");
     }
 
     fn build(&mut self, laggards: &[NodeId]) {
         // One block at a time: this job ends first.
-        self.end();
+        self.finish_job();
         self.height += 1;
         for (node, executor) in &mut self.executors {
             if !laggards.contains(node) {
@@ -222,59 +226,61 @@ impl World {
             }
         }
         let work = work(self.term, self.height + 1, 600);
-        for command in self.tracker.begin(self.now, work) {
-            self.carry_out(command);
+        for command in self.tracker.start_block(self.now, work) {
+            self.apply_command(command);
         }
     }
 
-    fn deliver(&mut self, message: Message) {
+    fn deliver(&mut self, message: InFlightMessage) {
         match message {
-            Message::Reply(event) => self.event(event),
-            Message::Order { to, unit } => {
+            InFlightMessage::Response(event) => self.handle_event(event),
+            InFlightMessage::Request { to, unit } => {
                 let response = self.execute(to, &unit);
-                self.network.push(Message::Reply(response));
+                self.network.push(InFlightMessage::Response(response));
             }
         }
     }
 
-    fn execute(&mut self, node: NodeId, unit: &Unit) -> JobEvent {
+    fn execute(&mut self, node: NodeId, unit: &WorkUnit) -> JobEvent {
         let executor = self.executors.get_mut(&node).expect("a member");
-        let position = ExecutorPosition {
+        let position = ExecutorSyncState {
             cluster: CLUSTER,
             term: 0,
             leader: None,
             height: executor.height,
-            head: hash_at(executor.height),
-            applied: 100,
+            head_hash: hash_at(executor.height),
+            applied_index: 100,
         };
         let refuse = |refusal| {
-            JobEvent::Refused(UnitRefusalReply { echo: unit.id, executor: node, refusal })
+            JobEvent::WorkUnitRefused(RefusedWorkUnit { echo: unit.id, executor: node, refusal })
         };
         match executor.guard.check(unit, &position) {
-            UnitDecision::Refuse(refusal) => refuse(refusal),
-            UnitDecision::Wait => refuse(position.lag_refusal()),
-            UnitDecision::Run => {
+            WorkUnitDecision::Refuse(refusal) => refuse(refusal),
+            WorkUnitDecision::Wait => refuse(position.lag_refusal()),
+            WorkUnitDecision::Run => {
                 assert_eq!(unit.id.fence.height, executor.height + 1);
                 assert_eq!(unit.id.fence.parent, hash_at(executor.height), "ran on another state");
-                JobEvent::Answered(UnitAnswer {
-                    echo: unit.id,
+                JobEvent::ResultReceived(WorkUnitResult {
+                    unit_id: unit.id,
                     executor: node,
                     run_us: 1_000,
-                    result: digest(unit),
+                    result: expected_result(unit),
                 })
             }
         }
     }
 
-    fn run(&mut self, step: Step) {
+    fn run(&mut self, step: SchedulerTestStep) {
         match step {
-            Step::Build { laggards } => self.build(&laggards),
-            Step::OwnRun { late: jobs_ago, took_us: elapsed_us } => {
-                self.own_run(jobs_ago, elapsed_us)
+            SchedulerTestStep::Build { laggards } => self.build(&laggards),
+            SchedulerTestStep::FinishLocalShare { jobs_ago, elapsed_us } => {
+                self.finish_local_share(jobs_ago, elapsed_us)
             }
-            Step::Applied => self.event(JobEvent::Applied { height: self.height }),
-            Step::Pass(micros) => self.pass(micros),
-            Step::Deliver { which: message_index, repeated: is_duplicated }
+            SchedulerTestStep::Applied => {
+                self.handle_event(JobEvent::BlockApplied { height: self.height })
+            }
+            SchedulerTestStep::AdvanceTime(micros) => self.advance_time(micros),
+            SchedulerTestStep::Deliver { message_index, is_duplicated }
                 if !self.network.is_empty() =>
             {
                 let at = message_index.index(self.network.len());
@@ -282,19 +288,19 @@ impl World {
                     if is_duplicated { self.network[at].clone() } else { self.network.remove(at) };
                 self.deliver(message);
             }
-            Step::Lose { which: message_index, told: is_reported } if !self.network.is_empty() => {
+            SchedulerTestStep::Lose { message_index, is_reported } if !self.network.is_empty() => {
                 let message = self.network.remove(message_index.index(self.network.len()));
-                if is_reported && let Message::Order { to, unit } = message {
-                    self.event(JobEvent::Lost { to, unit: unit.id });
+                if is_reported && let InFlightMessage::Request { to, unit } = message {
+                    self.handle_event(JobEvent::WorkUnitLost { to, unit: unit.id });
                 }
             }
-            Step::Deliver { .. } | Step::Lose { .. } => {}
-            Step::Election => {
-                let others = OTHERS.to_vec();
-                self.event(JobEvent::Role { leading: None, others });
+            SchedulerTestStep::Deliver { .. } | SchedulerTestStep::Lose { .. } => {}
+            SchedulerTestStep::Election => {
+                let peers = OTHERS.to_vec();
+                self.handle_event(JobEvent::RoleChanged { leader_term: None, peers });
                 assert!(self.open.is_none(), "a deposed leader waits");
                 self.term += 2;
-                self.event(role_event(self.term, &OTHERS));
+                self.handle_event(role_event(self.term, &OTHERS));
             }
         }
     }
@@ -305,10 +311,10 @@ proptest! {
 
     #[test]
     fn distributed_execution_scheduler_never_accepts_stale_results_or_stalls(steps in prop::collection::vec(step(), 1..120)) {
-        let mut world = World::new();
+        let mut world = SchedulerSimulation::new();
         for step in steps {
             world.run(step);
         }
-        world.end();
+        world.finish_job();
     }
 }

@@ -6,18 +6,22 @@
 //! is replaced last, so a save that fails leaves the previous backup unchanged.
 
 use super::{
-    BackupSource, Copier, Meter, Saved, Sink, check_rules,
-    manifest::{BlockFile, Listed, Manifest, open_parts, part_file_name},
-    part_sequence::Backup,
-    read_genesis,
-    verify::verify_files,
+    BackupPartCopier, BackupPartSink, BackupProgressMeter, BackupSource, SavedBackup,
+    ensure_same_chain_rules,
+    manifest::{
+        BackupBlockFile, BackupManifest, ManifestFileEntry, open_part_file, part_file_name,
+    },
+    part_sequence::BackupPartSequence,
+    read_source_genesis,
+    verify::verify_backup_files,
 };
 use crate::{
     BlockRecord, PendingFile, StorageError,
-    datadir::DirLock,
+    datadir::DataDirLock,
     store::transfer::{
-        BlockId, Part, Plan, Position, Progress, Source, Summary, TransferError,
-        part_file::PartWriter,
+        BlockNumberAndHash, SourceChainSummary, StateMachinePosition, StateTransferError,
+        StateTransferPart, StateTransferPlan, StateTransferProgress, StateTransferSource,
+        part_file::BackupFileWriter,
     },
 };
 use blockraft_primitives::{ClusterGenesis, limits::ENGINE_REORG_BLOCK_COUNT_MAX};
@@ -29,41 +33,41 @@ use std::path::{Path, PathBuf};
 /// # Errors
 /// [`TransferError::Unavailable`] when the source's chain does not continue the backup. After any
 /// error the backup is unchanged.
-pub fn save_to_folder(
+pub fn save_backup_to_folder(
     source: &mut dyn BackupSource,
     folder: &Path,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<Saved, TransferError> {
-    let _lock = DirLock::take(folder).map_err(|error| match error {
-        StorageError::Locked { .. } => TransferError::Unavailable(
+    progress: &mut dyn FnMut(StateTransferProgress),
+) -> Result<SavedBackup, StateTransferError> {
+    let _lock = DataDirLock::acquire(folder).map_err(|error| match error {
+        StorageError::DataDirLocked { .. } => StateTransferError::Unavailable(
             "another process is using this folder: try again when it has finished".to_owned(),
         ),
         error => error.into(),
     })?;
-    let position = source.position()?;
-    let summary = source.summary()?;
+    let position = source.fetch_position()?;
+    let summary = source.fetch_summary()?;
     let head = position.head;
-    let genesis = read_genesis(source, summary.genesis)?;
-    let old = Manifest::read(folder)?;
+    let genesis = read_source_genesis(source, summary.genesis)?;
+    let old = BackupManifest::read(folder)?;
     let mut blocks = Vec::new();
     if let Some(old) = &old {
-        old.check_genesis(folder, &genesis)?;
-        blocks = old.kept_blocks(folder, source, &summary)?;
-        old.check_position(folder, &position)?;
+        old.ensure_same_genesis(folder, &genesis)?;
+        blocks = old.reusable_block_files(folder, source, &summary)?;
+        old.ensure_source_not_behind(folder, &position)?;
     }
     let old_first = old.as_ref().map_or(summary.first_block, |old| old.plan.first_block);
     let first_block = old_first.min(summary.first_block);
     let mut next = blocks.last().map_or(old_first, |file| file.last.0 + 1);
     let reused_state = match &old {
-        Some(old) if old.has_usable_base(source, &summary, &blocks)? => Some(old),
+        Some(old) if old.is_base_state_reusable(source, &summary, &blocks)? => Some(old),
         _ => None,
     };
 
     let state_passes = if reused_state.is_some() { 2 } else { 3 };
     let block_count = (head.0 + 1).saturating_sub(next) + (head.0 + 1).saturating_sub(first_block);
-    let mut meter = Meter::new(state_passes * summary.keys, block_count, progress);
-    let mut copier = Copier { source, meter: &mut meter };
-    let mut added = AddedFiles { folder, files: Vec::new() };
+    let mut meter = BackupProgressMeter::new(state_passes * summary.keys, block_count, progress);
+    let mut copier = BackupPartCopier { source, meter: &mut meter };
+    let mut added = PendingBackupFiles { folder, files: Vec::new() };
     let genesis_file = match old.as_ref().and_then(|old| old.genesis.clone()) {
         Some(existing) => existing,
         None => {
@@ -72,22 +76,22 @@ pub fn save_to_folder(
         }
     };
     let (plan, state) = match reused_state {
-        Some(old) => (Plan { first_block, ..old.plan }, old.state.clone()),
+        Some(old) => (StateTransferPlan { first_block, ..old.plan }, old.state.clone()),
         None => {
             let without_diffs = blocks.iter().map(|file| file.base.min(file.last.0));
             let base =
-                copier.source.block_id(without_diffs.fold(summary.oldest_state, u64::max))?;
-            let plan = Plan { first_block, ..Plan::new(&summary, base) };
+                copier.source.fetch_block_id(without_diffs.fold(summary.oldest_state, u64::max))?;
+            let plan = StateTransferPlan { first_block, ..StateTransferPlan::new(&summary, base) };
             let name = part_file_name("state", base);
-            (plan, added.write(name, None, |sink| copier.state(plan, sink))?)
+            (plan, added.write(name, None, |sink| copier.copy_state(plan, sink))?)
         }
     };
     let mut add_blocks = |first: u64, end: u64| {
-        let last = if end == head.0 { head } else { copier.source.block_id(end)? };
+        let last = if end == head.0 { head } else { copier.source.fetch_block_id(end)? };
         let name = part_file_name(&format!("blocks-{first:012}"), last);
         let base = plan.base.0;
-        let file = added.write(name, None, |sink| copier.blocks(first, base, last, sink))?;
-        Ok::<_, TransferError>(BlockFile { file, first, last, base })
+        let file = added.write(name, None, |sink| copier.copy_blocks(first, base, last, sink))?;
+        Ok::<_, StateTransferError>(BackupBlockFile { file, first, last, base })
     };
     // The backup was begun at a member that had pruned these blocks.
     if first_block < old_first {
@@ -102,45 +106,50 @@ pub fn save_to_folder(
     }
     let index = position.applied.position.map_or(0, |position| position.index);
     let name = part_file_name(&format!("position-{index}"), head);
-    let part = Part::Position(position);
-    let position = added.write(name, None, |sink| copier.end(summary.genesis, &part, sink))?;
+    let part = StateTransferPart::Position(position);
+    let position = added.write(name, None, |sink| {
+        copier.copy_base_values_and_position(summary.genesis, &part, sink)
+    })?;
 
-    let manifest = Manifest { plan, genesis: Some(genesis_file), state, blocks, position };
-    verify_files(
-        Backup::from_files(manifest.list(|name| added.path_of(name))?)?,
+    let manifest = BackupManifest { plan, genesis: Some(genesis_file), state, blocks, position };
+    verify_backup_files(
+        BackupPartSequence::from_files(
+            manifest.checked_file_list(|name| added.current_path(name))?,
+        )?,
         None,
         &mut meter,
     )?;
     let bytes = added.publish()?;
-    manifest.replace(folder)?;
-    Ok(Saved::new(&genesis, &plan, head.0, bytes))
+    manifest.write_and_remove_unlisted(folder)?;
+    Ok(SavedBackup::new(&genesis, &plan, head.0, bytes))
 }
 
 /// The files that one save has written, under temporary names.
-struct AddedFiles<'a> {
+struct PendingBackupFiles<'a> {
     folder: &'a Path,
-    files: Vec<(Listed, PendingFile)>,
+    files: Vec<(ManifestFileEntry, PendingFile)>,
 }
 
-impl AddedFiles<'_> {
+impl PendingBackupFiles<'_> {
     fn write(
         &mut self,
         name: String,
         genesis: Option<&ClusterGenesis>,
-        fill: impl FnOnce(&mut Sink<'_>) -> Result<(), TransferError>,
-    ) -> Result<Listed, TransferError> {
+        fill: impl FnOnce(&mut BackupPartSink<'_>) -> Result<(), StateTransferError>,
+    ) -> Result<ManifestFileEntry, StateTransferError> {
         let path = self.folder.join(&name);
         let mut file = PendingFile::create(&path)?;
-        let mut writer = PartWriter::begin(&mut file, &path, genesis)?;
-        fill(&mut |part| writer.write(part))?;
+        let mut writer = BackupFileWriter::begin(&mut file, &path, genesis)?;
+        fill(&mut |part| writer.write_part(part))?;
         let digest = writer.finish()?;
-        let entry = Listed { name, bytes: digest.bytes, checksum: Some(digest.checksum) };
+        let entry =
+            ManifestFileEntry { name, bytes: digest.size_bytes, checksum: Some(digest.checksum) };
         self.files.push((entry.clone(), file));
         Ok(entry)
     }
 
     /// Returns the path at which a file of the new backup can be read now.
-    fn path_of(&self, name: &str) -> PathBuf {
+    fn current_path(&self, name: &str) -> PathBuf {
         match self.files.iter().find(|(entry, _)| entry.name == name) {
             Some((_, file)) => file.temporary_path().to_owned(),
             None => self.folder.join(name),
@@ -153,26 +162,36 @@ impl AddedFiles<'_> {
     }
 }
 
-impl Manifest {
+impl BackupManifest {
     /// Fails unless all files are there, and the backup has the block 0 and the rules of `genesis`.
-    fn check_genesis(&self, folder: &Path, genesis: &ClusterGenesis) -> Result<(), TransferError> {
+    fn ensure_same_genesis(
+        &self,
+        folder: &Path,
+        genesis: &ClusterGenesis,
+    ) -> Result<(), StateTransferError> {
         let got = self.plan.genesis;
         let expected = genesis.hash();
         if got != expected {
-            return Err(StorageError::AnotherSnapshotGenesis { got, expected }.into());
+            return Err(StorageError::SnapshotGenesisMismatch { got, expected }.into());
         }
-        let stored = self.list(|name| folder.join(name))?.open(0)?.genesis()?;
-        Ok(stored.map_or(Ok(()), |stored| check_rules(&stored, genesis))?)
+        let stored = self.checked_file_list(|name| folder.join(name))?.open(0)?.read_genesis()?;
+        Ok(stored.map_or(Ok(()), |stored| ensure_same_chain_rules(&stored, genesis))?)
     }
 
     /// Fails if the source has applied less of the log than the backup has. The pool and the
     /// settings change without a new block.
-    fn check_position(&self, folder: &Path, source: &Position) -> Result<(), TransferError> {
-        let index = |position: &Position| position.applied.position.map_or(0, |entry| entry.index);
+    fn ensure_source_not_behind(
+        &self,
+        folder: &Path,
+        source: &StateMachinePosition,
+    ) -> Result<(), StateTransferError> {
+        let index = |position: &StateMachinePosition| {
+            position.applied.position.map_or(0, |entry| entry.index)
+        };
         let got = index(source);
         let saved = index(&self.read_position(folder)?);
         if got < saved {
-            return Err(TransferError::Unavailable(format!(
+            return Err(StateTransferError::Unavailable(format!(
                 "the node does not continue this backup: it has applied the Raft log only up to entry {got}, but the \
                  backup already includes entry {saved}. Try another member, or save into a new folder"
             )));
@@ -183,16 +202,16 @@ impl Manifest {
     /// Returns the block files that the source's chain continues. A backup must survive an
     /// accidental reset of the chain, so blocks are dropped only for a reorg that a consensus
     /// client may have made.
-    fn kept_blocks(
+    fn reusable_block_files(
         &self,
         folder: &Path,
         source: &mut dyn BackupSource,
-        summary: &Summary,
-    ) -> Result<Vec<BlockFile>, TransferError> {
+        summary: &SourceChainSummary,
+    ) -> Result<Vec<BackupBlockFile>, StateTransferError> {
         let genesis = self.plan.first_block.saturating_sub(1);
         let head = self.blocks.last().map_or(genesis, |file| file.last.0);
         let refused = || {
-            TransferError::Unavailable(format!(
+            StateTransferError::Unavailable(format!(
                 "the node's chain does not continue block {head} of this backup: it is behind, has dropped that block, or has \
                  gone back. Try another member, or save into a new folder"
             ))
@@ -202,13 +221,13 @@ impl Manifest {
         }
         let mut blocks = self.blocks.clone();
         while let Some(file) = blocks.last()
-            && source.block_hash(file.last.0)? != Some(file.last.1)
+            && source.fetch_block_hash(file.last.0)? != Some(file.last.1)
         {
             if !source.has_consensus_client() || file.first < summary.first_block {
                 return Err(refused());
             }
-            if let Some((number, hash)) = self.last_settled_block(folder, file, head)?
-                && source.block_hash(number)? != Some(hash)
+            if let Some((number, hash)) = self.last_irreversible_block(folder, file, head)?
+                && source.fetch_block_hash(number)? != Some(hash)
             {
                 return Err(refused());
             }
@@ -219,16 +238,16 @@ impl Manifest {
 
     /// Returns the last block of a file that no reorg can replace: it is finalized, or too
     /// far below `head`.
-    fn last_settled_block(
+    fn last_irreversible_block(
         &self,
         folder: &Path,
-        file: &BlockFile,
+        file: &BackupBlockFile,
         head: u64,
-    ) -> Result<Option<BlockId>, StorageError> {
+    ) -> Result<Option<BlockNumberAndHash>, StorageError> {
         let finalized = self.read_position(folder)?.finality.1;
         let mut settled = None;
-        let mut parts = open_parts(&folder.join(&file.file.name))?;
-        while let Some(Part::Blocks(range)) = parts.next()? {
+        let mut parts = open_part_file(&folder.join(&file.file.name))?;
+        while let Some(StateTransferPart::Blocks(range)) = parts.read_part()? {
             for record in BlockRecord::decode_all(&range.records)? {
                 if record.hash() == finalized
                     || record.number() + ENGINE_REORG_BLOCK_COUNT_MAX <= head
@@ -241,19 +260,19 @@ impl Manifest {
     }
 
     /// Returns whether the backup's base state can be reused, given the `blocks` that are reused.
-    fn has_usable_base(
+    fn is_base_state_reusable(
         &self,
-        source: &mut dyn Source,
-        summary: &Summary,
-        blocks: &[BlockFile],
-    ) -> Result<bool, TransferError> {
+        source: &mut dyn StateTransferSource,
+        summary: &SourceChainSummary,
+        blocks: &[BackupBlockFile],
+    ) -> Result<bool, StateTransferError> {
         let base = self.plan.base;
         let last = blocks.last().map_or(0, |file| file.last.0);
-        if base.0 > last && source.block_hash(base.0)? != Some(base.1) {
+        if base.0 > last && source.fetch_block_hash(base.0)? != Some(base.1) {
             return Ok(false);
         }
         let is_covered_by_new_base =
-            |file: &&BlockFile| file.first > base.0 && file.last.0 <= summary.oldest_state;
+            |file: &&BackupBlockFile| file.first > base.0 && file.last.0 <= summary.oldest_state;
         let covered_bytes: u64 =
             blocks.iter().filter(is_covered_by_new_base).map(|blocks| blocks.file.bytes).sum();
         Ok(summary.oldest_state <= last.max(base.0) && covered_bytes <= 2 * self.state.bytes)

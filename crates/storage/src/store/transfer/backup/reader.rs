@@ -1,18 +1,19 @@
 //! Reads a backup from a file, a folder or a stream, and builds a generation from it.
 
 use super::{
-    Meter, Verified,
-    manifest::{self, FileList},
-    part_sequence::Backup,
-    verify::{verify_files, verify_stream},
+    BackupProgressMeter, VerifiedBackup,
+    manifest::{self, BackupFileList},
+    part_sequence::BackupPartSequence,
+    verify::{verify_backup_files, verify_backup_stream},
 };
 use crate::{
     PendingFile, StorageError, Store,
-    error::damaged,
+    error::damaged_backup_error,
     migrate::snapshot,
     store::transfer::{
-        Part, Plan, Progress, Staged, TransferError,
-        part_file::{Format, Input, PartReader},
+        StagedGeneration, StateTransferError, StateTransferPart, StateTransferPlan,
+        StateTransferProgress,
+        part_file::{BackupFileReader, BackupInputStream, OpenedBackupFile},
     },
 };
 use blockraft_primitives::ClusterGenesis;
@@ -25,26 +26,28 @@ use std::{
 /// An opened backup of this or an earlier release.
 pub struct BackupReader {
     path: PathBuf,
-    content: Content,
+    content: BackupContent,
 }
 
 /// The content of an opened backup, by format.
-enum Content {
-    Parts(Box<Backup>),
+enum BackupContent {
+    Parts(Box<BackupPartSequence>),
     /// A snapshot file of an earlier release.
-    Snapshot(Input),
+    LegacySnapshot(BackupInputStream),
 }
 
 impl BackupReader {
     /// Opens a backup file or folder.
     pub fn open(path: &Path) -> Result<Self, StorageError> {
         if path.is_dir() {
-            let content = Content::Parts(Box::new(Backup::from_files(manifest::files(path)?)?));
+            let content = BackupContent::Parts(Box::new(BackupPartSequence::from_files(
+                manifest::list_backup_files(path)?,
+            )?));
             return Ok(Self { path: path.to_owned(), content });
         }
         // A named pipe cannot be opened a second time.
-        let files = path.is_file().then(|| FileList::single(path));
-        Self::new(PartReader::open(path)?, path, files)
+        let files = path.is_file().then(|| BackupFileList::single(path));
+        Self::new(BackupFileReader::open(path)?, path, files)
     }
 
     /// Opens a backup from a stream. `name` identifies it in errors.
@@ -52,13 +55,19 @@ impl BackupReader {
         input: impl Read + Send + 'static,
         name: &Path,
     ) -> Result<Self, StorageError> {
-        Self::new(PartReader::from_input(Box::new(input), name)?, name, None)
+        Self::new(BackupFileReader::from_input(Box::new(input), name)?, name, None)
     }
 
-    fn new(format: Format, path: &Path, files: Option<FileList>) -> Result<Self, StorageError> {
+    fn new(
+        format: OpenedBackupFile,
+        path: &Path,
+        files: Option<BackupFileList>,
+    ) -> Result<Self, StorageError> {
         let content = match format {
-            Format::Parts(file) => Content::Parts(Box::new(Backup::begin(file, files, true)?)),
-            Format::Snapshot(input) => Content::Snapshot(input),
+            OpenedBackupFile::Parts(file) => BackupContent::Parts(Box::new(
+                BackupPartSequence::from_first_file(file, files, true)?,
+            )),
+            OpenedBackupFile::LegacySnapshot(input) => BackupContent::LegacySnapshot(input),
         };
         Ok(Self { path: path.to_owned(), content })
     }
@@ -66,8 +75,8 @@ impl BackupReader {
     /// The genesis of the chain; `None` in a backup of an earlier release.
     pub fn genesis(&self) -> Option<&ClusterGenesis> {
         match &self.content {
-            Content::Parts(backup) => backup.genesis.as_ref(),
-            Content::Snapshot(_) => None,
+            BackupContent::Parts(backup) => backup.genesis.as_ref(),
+            BackupContent::LegacySnapshot(_) => None,
         }
     }
 
@@ -79,20 +88,21 @@ impl BackupReader {
     pub fn verify(
         self,
         genesis: Option<&ClusterGenesis>,
-        progress: &mut dyn FnMut(Progress),
-    ) -> Result<Verified, StorageError> {
+        progress: &mut dyn FnMut(StateTransferProgress),
+    ) -> Result<VerifiedBackup, StorageError> {
         let backup = match self.content {
-            Content::Parts(backup) => *backup,
-            Content::Snapshot(input) => {
-                let meta = snapshot::verify(input, &self.path)?;
-                return Verified::of_snapshot(&meta, genesis);
+            BackupContent::Parts(backup) => *backup,
+            BackupContent::LegacySnapshot(input) => {
+                let meta = snapshot::verify_legacy_snapshot(input, &self.path)?;
+                return VerifiedBackup::from_legacy_snapshot(&meta, genesis);
             }
         };
-        let Plan { keys, head, first_block, .. } = backup.plan;
-        let mut meter = Meter::new(2 * keys, (head + 1).saturating_sub(first_block), progress);
+        let StateTransferPlan { keys, head, first_block, .. } = backup.plan;
+        let mut meter =
+            BackupProgressMeter::new(2 * keys, (head + 1).saturating_sub(first_block), progress);
         match backup.files {
-            Some(_) => verify_files(backup, genesis, &mut meter),
-            None => verify_stream(backup, genesis, &mut meter),
+            Some(_) => verify_backup_files(backup, genesis, &mut meter),
+            None => verify_backup_stream(backup, genesis, &mut meter),
         }
     }
 }
@@ -103,12 +113,12 @@ impl fmt::Debug for BackupReader {
     }
 }
 
-impl Backup {
+impl BackupPartSequence {
     /// Opens a backup file or folder. Returns `None` for a snapshot file of an earlier release.
     pub(crate) fn open(path: &Path) -> Result<Option<Self>, StorageError> {
         Ok(match BackupReader::open(path)?.content {
-            Content::Parts(backup) => Some(*backup),
-            Content::Snapshot(_) => None,
+            BackupContent::Parts(backup) => Some(*backup),
+            BackupContent::LegacySnapshot(_) => None,
         })
     }
 }
@@ -118,55 +128,62 @@ impl Store {
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] when the backup is damaged,
-    /// [`StorageError::AnotherSnapshotGenesis`] when it is of another chain.
-    pub fn stage_from(
+    /// [`StorageError::SnapshotGenesisMismatch`] when it is of another chain.
+    pub fn stage_backup(
         &self,
         backup: BackupReader,
-        progress: &mut dyn FnMut(Progress),
-    ) -> Result<Staged, StorageError> {
+        progress: &mut dyn FnMut(StateTransferProgress),
+    ) -> Result<StagedGeneration, StorageError> {
         match backup.content {
-            Content::Parts(parts) => self.stage_parts(*parts, progress),
-            Content::Snapshot(_) if backup.path.is_file() => self.stage_snapshot(&backup.path),
-            Content::Snapshot(mut input) => {
+            BackupContent::Parts(parts) => self.stage_parts(*parts, progress),
+            BackupContent::LegacySnapshot(_) if backup.path.is_file() => {
+                self.stage_legacy_snapshot(&backup.path)
+            }
+            BackupContent::LegacySnapshot(mut input) => {
                 // The reader of this format needs the length of the file.
                 let mut copy = PendingFile::create(&self.dir().root().join("input.snapshot"))?;
                 io::copy(&mut input, &mut copy)
                     .map_err(|error| StorageError::io(copy.temporary_path(), error))?;
-                self.stage_snapshot(copy.temporary_path())
+                self.stage_legacy_snapshot(copy.temporary_path())
             }
         }
     }
 
-    fn stage_snapshot(&self, file: &Path) -> Result<Staged, StorageError> {
+    fn stage_legacy_snapshot(&self, file: &Path) -> Result<StagedGeneration, StorageError> {
         let old = self.database();
         let generation = self.next_generation();
         self.discard_download()?;
         generation.create()?;
         let expected = (old.genesis.hash(), old.genesis.options.shards);
-        snapshot::restore(file, &generation, expected, old.options)?;
-        self.stage(generation)
+        snapshot::restore_legacy_snapshot(file, &generation, expected, old.options)?;
+        self.stage_generation(generation)
     }
 
     fn stage_parts(
         &self,
-        mut backup: Backup,
-        progress: &mut dyn FnMut(Progress),
-    ) -> Result<Staged, StorageError> {
-        let mut download = self.begin_download(backup.plan)?;
+        mut backup: BackupPartSequence,
+        progress: &mut dyn FnMut(StateTransferProgress),
+    ) -> Result<StagedGeneration, StorageError> {
+        let mut download = self.start_download(backup.plan)?;
         let position = loop {
-            match backup.next()? {
-                None => return Err(damaged(backup.file.path(), "the file is truncated")),
-                Some(Part::Position(position)) => break position,
-                Some(part) => download.write(part).map_err(|error| match error {
-                    TransferError::Storage(error) => backup.blame(error),
-                    error => damaged(backup.file.path(), error),
+            match backup.read_part()? {
+                None => {
+                    return Err(damaged_backup_error(backup.file.path(), "the file is truncated"));
+                }
+                Some(StateTransferPart::Position(position)) => break position,
+                Some(part) => download.write_part(part).map_err(|error| match error {
+                    StateTransferError::Storage(error) => backup.attribute_to_current_file(error),
+                    error => damaged_backup_error(backup.file.path(), error),
                 })?,
             }
             progress(download.progress());
         };
-        if backup.next()?.is_some() {
-            return Err(damaged(backup.file.path(), "the file has unexpected trailing data"));
+        if backup.read_part()?.is_some() {
+            return Err(damaged_backup_error(
+                backup.file.path(),
+                "the file has unexpected trailing data",
+            ));
         }
-        download.finish(&position).map_err(|error| backup.blame(error))
+        download.finish(&position).map_err(|error| backup.attribute_to_current_file(error))
     }
 }

@@ -3,42 +3,42 @@
 
 use crate::StorageError;
 use alloy_primitives::{B256, U256};
-use blockraft_keccak::hash_all;
+use blockraft_keccak::keccak256_batch;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, StateDiff};
-use blockraft_trie::{RootStream, SubtrieRoot, TrieError};
+use blockraft_trie::{StreamingRootBuilder, SubtrieRoot, TrieError};
 use std::{collections::BTreeMap, ops::Range};
 
 /// The number of partitions of the state.
-const PARTITIONS: usize = 256;
+const PARTITION_COUNT: usize = 256;
 /// The memory that a changed account takes, as a number of slots.
-const ACCOUNT_WEIGHT: usize = 2;
+const ACCOUNT_MEMORY_WEIGHT: usize = 2;
 
 /// The merged diffs of consecutive blocks, for a range of partitions.
 #[derive(Debug)]
-pub(super) struct Changes {
+pub(super) struct MergedStateChanges {
     /// The partitions whose changes are held. The range shrinks from its end while the changes
-    /// exceed `keys_max`.
+    /// exceed `key_count_max`.
     partitions: Range<usize>,
-    accounts: BTreeMap<B256, AccountChanges>,
-    keys: usize,
-    keys_max: usize,
+    accounts: BTreeMap<B256, MergedAccountChanges>,
+    key_count: usize,
+    key_count_max: usize,
 }
 
 /// The merged changes to one account and its storage.
 #[derive(Debug, Default)]
-struct AccountChanges {
+struct MergedAccountChanges {
     /// The account's new value: `None` if only slots changed; `Some(None)` if the account was
     /// deleted.
     account: Option<Option<Account>>,
     /// Whether the account's storage from the base state was wiped.
-    is_wiped: bool,
+    is_storage_wiped: bool,
     /// The new values, by hashed slot. A later entry overrides an earlier one.
     slots: Vec<(B256, U256)>,
     /// The length of `slots` after the last compaction.
     compacted_len: usize,
 }
 
-impl AccountChanges {
+impl MergedAccountChanges {
     /// Sorts the slots in descending order, and keeps the last value of each.
     fn compact(&mut self) {
         self.slots.sort_by(|(a, _), (b, _)| b.cmp(a));
@@ -58,31 +58,36 @@ impl AccountChanges {
     }
 }
 
-impl Changes {
-    /// Collects changes from partition `first` on, for as many partitions as fit into `keys_max`,
-    /// and at least one.
-    pub(super) fn new(first: usize, keys_max: usize) -> Self {
-        Self { partitions: first..PARTITIONS, accounts: BTreeMap::new(), keys: 0, keys_max }
+impl MergedStateChanges {
+    /// Collects changes from partition `first` on, for as many partitions as fit into
+    /// `key_count_max`, and at least one.
+    pub(super) fn new(first: usize, key_count_max: usize) -> Self {
+        Self {
+            partitions: first..PARTITION_COUNT,
+            accounts: BTreeMap::new(),
+            key_count: 0,
+            key_count_max,
+        }
     }
 
     /// Returns an empty collection for the partitions after these; `None` if there are none.
-    pub(super) fn following(&self) -> Option<Self> {
+    pub(super) fn for_next_partitions(&self) -> Option<Self> {
         let end = self.partitions.end;
-        (end < PARTITIONS).then(|| Self::new(end, self.keys_max))
+        (end < PARTITION_COUNT).then(|| Self::new(end, self.key_count_max))
     }
 
     /// Adds the diff of the next block.
-    pub(super) fn add(&mut self, diff: &StateDiff) {
+    pub(super) fn add_diff(&mut self, diff: &StateDiff) {
         let (accounts, slots) = hash_keys(diff, &self.partitions);
         let mut slots = slots.into_iter();
         for (hashed, change) in accounts {
             let entry = self.accounts.entry(hashed).or_insert_with(|| {
-                self.keys += ACCOUNT_WEIGHT;
-                AccountChanges::default()
+                self.key_count += ACCOUNT_MEMORY_WEIGHT;
+                MergedAccountChanges::default()
             });
-            self.keys -= entry.slots.len();
+            self.key_count -= entry.slots.len();
             if change.storage_wiped || change.change == AccountChange::Deleted {
-                entry.is_wiped = true;
+                entry.is_storage_wiped = true;
                 entry.slots = Vec::new();
                 entry.compacted_len = 0;
             }
@@ -96,74 +101,76 @@ impl Changes {
             if entry.slots.len() > 2 * entry.compacted_len {
                 entry.compact();
             }
-            self.keys += entry.slots.len();
+            self.key_count += entry.slots.len();
         }
-        while self.keys > self.keys_max && self.partitions.len() > 1 {
+        while self.key_count > self.key_count_max && self.partitions.len() > 1 {
             self.partitions.end -= 1;
             let start = B256::right_padding_from(&[self.partitions.end as u8]);
             let dropped = self.accounts.split_off(&start);
-            self.keys -=
-                dropped.values().map(|entry| ACCOUNT_WEIGHT + entry.slots.len()).sum::<usize>();
+            self.key_count -= dropped
+                .values()
+                .map(|entry| ACCOUNT_MEMORY_WEIGHT + entry.slots.len())
+                .sum::<usize>();
         }
     }
 }
 
 /// Computes the subtrie roots of a range of partitions, from a base state that arrives in key order
-/// with [`Changes`] applied on top.
+/// with [`MergedStateChanges`] applied on top.
 #[derive(Debug)]
-pub(super) struct StateHasher {
-    changes: Changes,
+pub(super) struct StreamingStateHasher {
+    changes: MergedStateChanges,
     /// The roots of the finished partitions.
     roots: Vec<SubtrieRoot>,
     /// Computes the root of the current partition.
-    stream: RootStream,
+    stream: StreamingRootBuilder,
     /// The account whose slots are arriving, with its remaining changes.
-    open: Option<(B256, AccountChanges)>,
+    current_account: Option<(B256, MergedAccountChanges)>,
 }
 
-impl StateHasher {
-    pub(super) fn new(changes: Changes) -> Self {
-        let stream = RootStream::new(changes.partitions.start as u8);
-        Self { changes, roots: Vec::new(), stream, open: None }
+impl StreamingStateHasher {
+    pub(super) fn new(changes: MergedStateChanges) -> Self {
+        let stream = StreamingRootBuilder::new(changes.partitions.start as u8);
+        Self { changes, roots: Vec::new(), stream, current_account: None }
     }
 
     /// Adds the next range of the state. It may continue the last account of the previous range.
-    pub(super) fn add(&mut self, range: &StateDiff) -> Result<(), StorageError> {
+    pub(super) fn add_range(&mut self, range: &StateDiff) -> Result<(), StorageError> {
         let (accounts, slots) = hash_keys(range, &self.changes.partitions);
         let mut slots = &slots[..];
         for (hashed, stored) in accounts {
             let keys;
             (keys, slots) = slots.split_at(stored.storage.len());
-            self.add_stored(hashed, stored, keys).map_err(out_of_order)?;
+            self.add_base_account(hashed, stored, keys).map_err(out_of_order_error)?;
         }
         Ok(())
     }
 
     /// Returns the roots of the partitions.
     pub(super) fn finish(mut self) -> Result<Vec<SubtrieRoot>, StorageError> {
-        self.close_before(None).map_err(out_of_order)?;
+        self.finish_accounts_before(None).map_err(out_of_order_error)?;
         self.finish_partitions(self.changes.partitions.end);
         Ok(self.roots)
     }
 
     /// Merges slots of the state, whose hashes are `keys`, with the changes of their account.
-    fn add_stored(
+    fn add_base_account(
         &mut self,
         hashed: B256,
         stored: &AccountDiff,
         keys: &[B256],
     ) -> Result<(), TrieError> {
-        let mut changes = match self.open.take_if(|(open, _)| *open == hashed) {
+        let mut changes = match self.current_account.take_if(|(open, _)| *open == hashed) {
             Some((_, changes)) => changes,
             None => {
-                self.close_before(Some(hashed))?;
+                self.finish_accounts_before(Some(hashed))?;
                 self.begin_account(hashed)
             }
         };
         if let AccountChange::Set(account) = stored.change {
             changes.account.get_or_insert(Some(account));
         }
-        if !changes.is_wiped && changes.account.flatten().is_some() {
+        if !changes.is_storage_wiped && changes.account.flatten().is_some() {
             for (key, slot) in keys.iter().zip(&stored.storage) {
                 while let Some((lower_key, value)) = changes.pop_slot(|changed| changed < key) {
                     self.add_slot(lower_key, value)?;
@@ -172,12 +179,12 @@ impl StateHasher {
                 self.add_slot(*key, changed.map_or(slot.value, |(_, value)| value))?;
             }
         }
-        self.open = Some((hashed, changes));
+        self.current_account = Some((hashed, changes));
         Ok(())
     }
 
     /// Moves on to an account's partition, and returns the account's changes.
-    fn begin_account(&mut self, hashed: B256) -> AccountChanges {
+    fn begin_account(&mut self, hashed: B256) -> MergedAccountChanges {
         self.finish_partitions(hashed[0].into());
         let mut changes = self.changes.accounts.remove(&hashed).unwrap_or_default();
         changes.compact();
@@ -185,8 +192,8 @@ impl StateHasher {
     }
 
     /// Completes the open account, and adds the accounts below `next` that only the changes have.
-    fn close_before(&mut self, next: Option<B256>) -> Result<(), TrieError> {
-        while let Some((hashed, mut changes)) = self.open.take().or_else(|| {
+    fn finish_accounts_before(&mut self, next: Option<B256>) -> Result<(), TrieError> {
+        while let Some((hashed, mut changes)) = self.current_account.take().or_else(|| {
             let first = *self.changes.accounts.first_key_value()?.0;
             next.is_none_or(|next| first < next).then(|| (first, self.begin_account(first)))
         }) {
@@ -206,7 +213,7 @@ impl StateHasher {
     /// Finishes the partitions below `end`.
     fn finish_partitions(&mut self, end: usize) {
         for partition in self.changes.partitions.start + self.roots.len()..end {
-            let next = RootStream::new((partition as u8).wrapping_add(1));
+            let next = StreamingRootBuilder::new((partition as u8).wrapping_add(1));
             self.roots.push(std::mem::replace(&mut self.stream, next).finish());
         }
     }
@@ -218,17 +225,18 @@ fn hash_keys<'a>(
     diff: &'a StateDiff,
     partitions: &Range<usize>,
 ) -> (Vec<(B256, &'a AccountDiff)>, Vec<B256>) {
-    let hashes = hash_all(&diff.accounts, |account, out| out.extend(account.address.as_slice()));
+    let hashes =
+        keccak256_batch(&diff.accounts, |account, out| out.extend(account.address.as_slice()));
     let mut accounts: Vec<_> = hashes.into_iter().zip(&diff.accounts).collect();
     accounts.retain(|(hashed, _)| partitions.contains(&hashed[0].into()));
     let slots: Vec<_> = accounts.iter().flat_map(|(_, account)| &account.storage).collect();
-    let slots = hash_all(&slots, |slot_change, out| {
+    let slots = keccak256_batch(&slots, |slot_change, out| {
         out.extend_from_slice(&slot_change.slot.to_be_bytes::<32>())
     });
     (accounts, slots)
 }
 
-fn out_of_order(error: TrieError) -> StorageError {
+fn out_of_order_error(error: TrieError) -> StorageError {
     StorageError::corrupt("the state", error.to_string())
 }
 
@@ -237,7 +245,7 @@ mod tests {
     use super::*;
     use alloy_primitives::{Address, keccak256};
     use blockraft_primitives::{MemoryState, SlotChange};
-    use blockraft_trie::assemble_root;
+    use blockraft_trie::assemble_state_root;
     use rand::{Rng, SeedableRng, rngs::SmallRng};
 
     fn random_diff(rng: &mut SmallRng) -> StateDiff {
@@ -282,16 +290,16 @@ mod tests {
     }
 
     fn root(state: &MemoryState, diffs: &[StateDiff], keys_max: usize) -> B256 {
-        let mut next = Some(Changes::new(0, keys_max));
+        let mut next = Some(MergedStateChanges::new(0, keys_max));
         let mut roots = Vec::new();
         while let Some(mut changes) = next {
-            diffs.iter().for_each(|diff| changes.add(diff));
-            next = changes.following();
-            let mut hasher = StateHasher::new(changes);
-            ranges(state).iter().for_each(|range| hasher.add(range).unwrap());
+            diffs.iter().for_each(|diff| changes.add_diff(diff));
+            next = changes.for_next_partitions();
+            let mut hasher = StreamingStateHasher::new(changes);
+            ranges(state).iter().for_each(|range| hasher.add_range(range).unwrap());
             roots.extend(hasher.finish().unwrap());
         }
-        assemble_root(&roots).unwrap()
+        assemble_state_root(&roots).unwrap()
     }
 
     #[test]
