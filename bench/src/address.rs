@@ -2,9 +2,9 @@
 //! all members) adds, and how long requests and subscriptions stall when the serving member fails.
 
 use crate::{
-    cluster::{LocalCluster, LocalClusterConfig},
-    http::HttpEndpoint,
-    launcher::NodeLauncher,
+    http_client::HttpEndpoint,
+    local_cluster::{LocalCluster, LocalClusterConfig},
+    node_launcher::NodeLauncher,
     output::BenchOutputFormat,
     process::{blockraft_binary, create_scratch_dir, ensure_port_free},
     rpc::JsonRpcClient,

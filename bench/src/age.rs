@@ -1,15 +1,15 @@
 //! `blockraft-bench age`: measures how performance changes when a chain has ten times as much
 //! history, or ten times as much state.
 
-mod fill;
-mod node;
+mod chain_filler;
+mod measured_node;
 mod report;
 
 use crate::{
-    accounts::{self, DEV_ACCOUNT_COUNT},
-    cluster::RAFT_PORT_OFFSET,
+    funded_accounts::{self, DEV_ACCOUNT_COUNT},
     generate::{self, recipient_address},
     genesis::CHAIN_ID,
+    local_cluster::RAFT_PORT_OFFSET,
     output::BenchOutputFormat,
     process::{blockraft_binary, create_scratch_dir, ensure_port_free},
     stats::median,
@@ -18,12 +18,12 @@ use crate::{
 use alloy_primitives::{B256, U64, U256};
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_primitives::ClusterGenesis;
-use clap::Args;
-use fill::{
+use chain_filler::{
     ChainFiller, RARE_LOG_CONTRACT, SLOT_WRITER_CONTRACT, SLOT_WRITER_GAS_LIMIT, SLOTS_PER_CALL,
     stored_chain_and_state_bytes,
 };
-use node::{MeasuredNode, MeasuredNodeConfig, TransactionLoadCost};
+use clap::Args;
+use measured_node::{MeasuredNode, MeasuredNodeConfig, TransactionLoadCost};
 use rayon::prelude::*;
 use report::{AgeMeasurementLimit, AgeReport};
 use serde_json::{Value, json};
@@ -132,10 +132,10 @@ pub(crate) async fn run(args: &AgeArgs, format: BenchOutputFormat) -> anyhow::Re
         "data directories and logs are kept in {} until the run ends",
         dir.display()
     ));
-    let text = fill::genesis_text()?;
+    let text = chain_filler::genesis_text()?;
     fs::write(dir.join("genesis.json"), &text)?;
     let genesis = ClusterGenesis::from_json(&text)?;
-    let signers = accounts::workload_senders(DEV_ACCOUNT_COUNT);
+    let signers = funded_accounts::workload_senders(DEV_ACCOUNT_COUNT);
     let bench = AgeBenchmark { args, format, binary, dir, genesis, signers };
 
     let [young, old] = bench.measure_chain_age().await?;
@@ -480,7 +480,7 @@ impl AgeBenchmark<'_> {
     /// Signs calls of [`SLOT_WRITER_CONTRACT`] that write new slots above `slots`. They write as
     /// many slots as a load has transfers.
     fn sign_slot_writer_calls(&self, slots: u64) -> Vec<SignedTx> {
-        let signer = accounts::stress_accounts(1).remove(0);
+        let signer = funded_accounts::stress_accounts(1).remove(0);
         let call = |nonce: u64| {
             let first = B256::from(U256::from(slots + (nonce + 1) * SLOTS_PER_CALL));
             generate::sign_contract_call(

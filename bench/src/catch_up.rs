@@ -2,10 +2,10 @@
 //! after missing blocks that were compacted out of the Raft log.
 
 use crate::{
-    accounts::dev_accounts,
-    cluster::{LocalCluster, LocalClusterConfig},
+    funded_accounts::dev_accounts,
     generate::{recipient_address, sign_value_transfer},
     genesis::CHAIN_ID,
+    local_cluster::{LocalCluster, LocalClusterConfig},
     output::BenchOutputFormat,
     process::{ChildProcess, blockraft_binary, create_scratch_dir},
     rpc::JsonRpcClient,

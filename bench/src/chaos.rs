@@ -4,46 +4,46 @@
 //! compared with the responses that clients received, and every member with the others. Finally it
 //! runs the scenarios that Raft's guarantees do not cover (`data_loss_scenarios.rs`).
 
-mod backups;
-mod clocks;
-mod comparison;
-mod directories;
-mod disks;
-mod features;
-mod flushes;
-mod history;
-mod injector;
-mod mistakes;
-mod nonces;
-mod plan;
-mod proxies;
+mod backup_checker;
+mod cluster_features;
+mod data_directories;
+mod data_loss_scenarios;
+mod disk_faults;
+mod fake_clocks;
+mod fault_injector;
+mod fault_plan;
+mod flush_delays;
+mod member_comparison;
+mod network_proxies;
+mod nonce_check;
+mod read_history;
 mod report;
-mod upstream;
+mod upstream_node;
 
 use crate::{
-    accounts::stress_accounts,
-    cluster::{EnvVariables, LocalCluster, LocalClusterConfig, RAFT_PORT_OFFSET},
+    funded_accounts::stress_accounts,
     generate,
     genesis::CHAIN_ID,
-    http::HttpEndpoint,
+    http_client::HttpEndpoint,
+    local_cluster::{EnvVariables, LocalCluster, LocalClusterConfig, RAFT_PORT_OFFSET},
     output::BenchOutputFormat,
     process::{blockraft_binary, create_scratch_dir},
     rpc::JsonRpcClient,
-    scenario::{CLUSTER_SETTLE_TIMEOUT, ScenarioRunner, load::ScenarioLoad},
+    scenario::{CLUSTER_SETTLE_TIMEOUT, ScenarioRunner, background_load::ScenarioLoad},
 };
 use alloy_primitives::{B256, Bytes, U64};
 use anyhow::{Context, ensure};
-use backups::{BackupChecker, BackupReport};
+use backup_checker::{BackupChecker, BackupReport};
 use clap::Args;
-use clocks::FakeWallClocks;
-use comparison::MemberComparisonReport;
-use disks::MemberFileSystems;
-use features::{ChaosClusterFeatures, LOGGER_CONTRACT, MemberRetention};
-use flushes::FlushDelayInjector;
-use history::LatestBlockReaders;
-use injector::FaultInjector;
-use plan::FaultPlan;
-use proxies::NetworkFaultProxies;
+use cluster_features::{ChaosClusterFeatures, LOGGER_CONTRACT, MemberRetention};
+use disk_faults::MemberFileSystems;
+use fake_clocks::FakeWallClocks;
+use fault_injector::FaultInjector;
+use fault_plan::FaultPlan;
+use flush_delays::FlushDelayInjector;
+use member_comparison::MemberComparisonReport;
+use network_proxies::NetworkFaultProxies;
+use read_history::LatestBlockReaders;
 use report::{
     CHAIN_ABANDONED_LOG_TEXT, ChaosReport, FinalClusterReport, InjectedFaultReport, PANIC_LOG_TEXT,
 };
@@ -53,7 +53,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::task::JoinSet;
-use upstream::UpstreamDevNode;
+use upstream_node::UpstreamDevNode;
 
 /// Distance from the members' Raft ports to the ports of their proxies.
 const PROXY_PORT_OFFSET: u16 = 100;
@@ -172,8 +172,8 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let (faults, last_fault) =
         run_fault_plan(&mut injector, plan, duration, args.faults, &readers, scenario.format)
             .await?;
-    let majority_ready =
-        last_fault.elapsed() + mistakes::wait_until_cluster_settles(&mut injector).await?;
+    let majority_ready = last_fault.elapsed()
+        + data_loss_scenarios::wait_until_cluster_settles(&mut injector).await?;
     if let Some(upstream) = upstream {
         scenario
             .format
@@ -199,7 +199,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let load = load.stop_and_collect_receipts(&endpoints[..1]).await?;
     let reads = history.compare_with_final_chain(&endpoints[0]).await?;
     let height = wait_for_common_height(&mut injector.cluster).await?;
-    let nonces = nonces::check_nonce_sequences(&endpoints, height).await?;
+    let nonces = nonce_check::check_nonce_sequences(&endpoints, height).await?;
 
     let mut comparison = MemberComparisonReport::default();
     let is_restored = injector.backups.save_and_restore(features.archive_replica_id()).await?;
@@ -216,7 +216,8 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
 
     let callers = endpoints.iter().filter(|_| args.instant_blocks);
     let callers: JoinSet<()> = callers.cloned().map(emit_logs_forever).collect();
-    let mistakes = mistakes::run(&mut injector, seed, args.mistakes, scenario.format).await?;
+    let mistakes =
+        data_loss_scenarios::run(&mut injector, seed, args.mistakes, scenario.format).await?;
     drop(callers);
     let cluster = &mut injector.cluster;
     if args.mistakes > 0 {

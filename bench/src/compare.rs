@@ -2,10 +2,10 @@
 //! reports the ratios. Hardhat's node is included if it is given.
 
 use crate::{
-    accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
     floors::{self, MinimumStageCosts},
+    funded_accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
     genesis::CHAIN_ID,
-    launcher::NodeLauncher,
+    node_launcher::NodeLauncher,
     output::BenchOutputFormat,
     process::{blockraft_binary, create_scratch_dir},
     send::{SendOptions, report::SendReport, send_workload},

@@ -6,11 +6,11 @@
 //! its absolute values. Single-threaded work is measured in CPU time of that thread. Multi-threaded
 //! work is measured in wall time, which requires one idle core per thread.
 
-mod amsterdam;
-mod mainnet;
+mod block_access_lists;
+mod block_workloads;
+mod mainnet_blocks;
 mod report;
-mod rows;
-mod workload;
+mod synthetic_blocks;
 
 use crate::output::BenchOutputFormat;
 #[cfg(target_os = "linux")]
@@ -72,8 +72,8 @@ fn disable_transparent_huge_pages() -> anyhow::Result<()> {
 pub(crate) fn measure_synthetic_blocks(repeats: usize) -> anyhow::Result<EngineReport> {
     disable_transparent_huge_pages()?;
     let mut report = EngineReport::default();
-    rows::measure_read_write_tracking(repeats, &mut report)?;
-    rows::measure_two_threads(repeats, &mut report)?;
+    synthetic_blocks::measure_read_write_tracking(repeats, &mut report)?;
+    synthetic_blocks::measure_two_threads(repeats, &mut report)?;
     Ok(report)
 }
 
@@ -84,13 +84,13 @@ pub(crate) fn run(args: &EngineArgs, format: BenchOutputFormat) -> anyhow::Resul
     let repeats = args.repeats as usize;
     let is_selected = |group| args.only.is_empty() || args.only.contains(&group);
     let groups: [(EngineMeasurementGroup, GroupMeasurementFn); 7] = [
-        (EngineMeasurementGroup::Traced, rows::measure_read_write_tracking),
-        (EngineMeasurementGroup::Threads, rows::measure_two_threads),
-        (EngineMeasurementGroup::Hot, rows::measure_hot_contract),
-        (EngineMeasurementGroup::Seeds, rows::measure_outcome_commit),
-        (EngineMeasurementGroup::Mix, rows::measure_mixed_block),
-        (EngineMeasurementGroup::Amsterdam, amsterdam::measure),
-        (EngineMeasurementGroup::Ecrecover, rows::measure_ecrecover_calls),
+        (EngineMeasurementGroup::Traced, synthetic_blocks::measure_read_write_tracking),
+        (EngineMeasurementGroup::Threads, synthetic_blocks::measure_two_threads),
+        (EngineMeasurementGroup::Hot, synthetic_blocks::measure_hot_contract),
+        (EngineMeasurementGroup::Seeds, synthetic_blocks::measure_outcome_commit),
+        (EngineMeasurementGroup::Mix, synthetic_blocks::measure_mixed_block),
+        (EngineMeasurementGroup::Amsterdam, block_access_lists::measure),
+        (EngineMeasurementGroup::Ecrecover, synthetic_blocks::measure_ecrecover_calls),
     ];
     for (group, measure) in groups {
         if is_selected(group) {
@@ -100,7 +100,7 @@ pub(crate) fn run(args: &EngineArgs, format: BenchOutputFormat) -> anyhow::Resul
     }
     if is_selected(EngineMeasurementGroup::Mainnet) {
         format.print_progress("measuring: Mainnet");
-        mainnet::measure(args, &mut report)?;
+        mainnet_blocks::measure(args, &mut report)?;
     }
     format.print_result(&report);
     Ok(report.meets_required_bounds())

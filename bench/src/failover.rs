@@ -4,10 +4,10 @@
 mod report;
 
 use crate::{
-    cluster::{LocalCluster, LocalClusterConfig},
+    local_cluster::{LocalCluster, LocalClusterConfig},
     output::BenchOutputFormat,
     process::{blockraft_binary, create_scratch_dir},
-    scenario::{ScenarioRunner, load::ScenarioLoad},
+    scenario::{ScenarioRunner, background_load::ScenarioLoad},
     stats::SampleSpread,
 };
 use anyhow::Context;

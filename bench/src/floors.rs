@@ -2,7 +2,7 @@
 //! a lower bound on a node's CPU cost.
 
 use crate::{
-    cpu::PROCESS_CPU_CLOCK,
+    cpu_time::PROCESS_CPU_CLOCK,
     output::BenchOutputFormat,
     state::clock_seconds,
     workload::{SignedTx, SignedWorkload},

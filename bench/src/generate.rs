@@ -1,12 +1,12 @@
 //! `blockraft-bench gen`: generates a signed workload from a seed. The same arguments give the same
 //! bytes.
 
-pub(crate) mod conflicts;
-pub(crate) mod contracts;
-pub(crate) mod traffic;
+pub(crate) mod conflict_patterns;
+pub(crate) mod realistic_traffic;
+pub(crate) mod wallet_and_voting;
 
 use crate::{
-    accounts::{self, DEV_ACCOUNT_COUNT},
+    funded_accounts::{self, DEV_ACCOUNT_COUNT},
     genesis::CHAIN_ID,
     output::BenchOutputFormat,
     workload::{SignedTx, SignedWorkload, WorkloadPhase},
@@ -19,11 +19,11 @@ use alloy_signer_local::PrivateKeySigner;
 use alloy_sol_types::{SolCall, sol};
 use anyhow::ensure;
 use clap::{Args, ValueEnum};
-use conflicts::{ConflictPattern, ConflictStatistics, holder_count};
-use contracts::{ConflictWorkloadContract, ContractVariant, HASHES_PER_CALL_MAX};
+use conflict_patterns::{ConflictPattern, ConflictStatistics, holder_count};
 use rayon::prelude::*;
 use serde::Serialize;
 use std::{fmt, path::PathBuf};
+use wallet_and_voting::{ConflictWorkloadContract, ContractVariant, HASHES_PER_CALL_MAX};
 
 sol! {
     function mint(address to, uint256 value);
@@ -63,7 +63,8 @@ const PRIORITY_FEE_PER_GAS: u128 = 1_000_000_000;
 /// Default percentage of transaction pairs that conflict.
 pub(crate) const DEFAULT_CONFLICT_PERCENT: u8 = 3;
 /// Total number of accounts that `stress-10k.json` funds.
-pub(crate) const FUNDED_ACCOUNT_COUNT: usize = DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT;
+pub(crate) const FUNDED_ACCOUNT_COUNT: usize =
+    DEV_ACCOUNT_COUNT + funded_accounts::STRESS_ACCOUNT_COUNT;
 
 /// The kind of transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -244,7 +245,7 @@ pub(crate) fn generate_workload(args: &GenerateArgs) -> anyhow::Result<SignedWor
     let (senders, calls) = match args.workload.conflict_contract() {
         Some(contract) => conflict_workload_calls(args, contract)?,
         None => {
-            let senders = accounts::workload_senders(args.accounts);
+            let senders = funded_accounts::workload_senders(args.accounts);
             let calls = match args.workload {
                 WorkloadKind::Transfer => transfer_calls(args),
                 WorkloadKind::Erc20 => token_calls(args, &senders),
@@ -370,7 +371,7 @@ fn conflict_workload_calls(
     contract: ConflictWorkloadContract,
 ) -> anyhow::Result<(Vec<PrivateKeySigner>, Vec<UnsignedCall>)> {
     let transfers = args.conflict_pattern().generate_transfers()?;
-    let senders = accounts::workload_senders(holder_count(&transfers).max(1));
+    let senders = funded_accounts::workload_senders(holder_count(&transfers).max(1));
     let holders: Vec<_> = senders.iter().map(PrivateKeySigner::address).collect();
     let variant = ContractVariant { contract, hashes_per_call: args.conflicts.weight.unwrap_or(0) };
     let address = holders[0].create(args.nonce);
@@ -545,7 +546,7 @@ mod tests {
         };
         let workload = generate_workload(args).unwrap();
         let mut db = CacheDB::new(EmptyDB::default());
-        for signer in accounts::workload_senders(4) {
+        for signer in funded_accounts::workload_senders(4) {
             db.insert_account_info(
                 signer.address(),
                 AccountInfo { balance: U256::from(u128::MAX), ..Default::default() },

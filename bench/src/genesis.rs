@@ -1,7 +1,7 @@
 //! `blockraft-bench genesis`: writes the files of `genesis/`, whose committed versions must equal
 //! this command's output.
 
-use crate::{accounts, output::BenchOutputFormat, predeploys::predeploys};
+use crate::{funded_accounts, output::BenchOutputFormat, predeploys::predeploys};
 use alloy_genesis::GenesisAccount;
 use alloy_primitives::{Address, U256};
 use alloy_signer_local::PrivateKeySigner;
@@ -54,8 +54,8 @@ pub(crate) fn run(args: &GenesisArgs, format: BenchOutputFormat) -> anyhow::Resu
 
 /// Returns the name and the text of each genesis file.
 pub(crate) fn genesis_files() -> [(&'static str, String); 3] {
-    let dev = accounts::dev_accounts(accounts::DEV_ACCOUNT_COUNT);
-    let stress = accounts::stress_accounts(accounts::STRESS_ACCOUNT_COUNT);
+    let dev = funded_accounts::dev_accounts(funded_accounts::DEV_ACCOUNT_COUNT);
+    let stress = funded_accounts::stress_accounts(funded_accounts::STRESS_ACCOUNT_COUNT);
     let all_accounts: Vec<_> = dev.iter().chain(&stress).cloned().collect();
     [
         ("dev.json", genesis_text(DEV_BLOCK_GAS_LIMIT, 0, &dev)),
@@ -182,8 +182,8 @@ mod tests {
     fn stress_genesis_funds_all_workload_senders() {
         let [_, _, (_, text)] = genesis_files();
         let genesis = ClusterGenesis::from_json(&text).unwrap().to_genesis();
-        let senders = accounts::workload_senders(
-            accounts::DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT,
+        let senders = funded_accounts::workload_senders(
+            funded_accounts::DEV_ACCOUNT_COUNT + funded_accounts::STRESS_ACCOUNT_COUNT,
         );
         assert!(
             senders

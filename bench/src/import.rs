@@ -5,7 +5,7 @@
 //! import, it does no decoding, sender recovery, trie update or disk I/O. The two run alternately,
 //! and the results are medians of wall time.
 
-mod chain;
+mod chain_file;
 
 use crate::{
     output::BenchOutputFormat, process::blockraft_binary, stats::median, table::TableLayout,
@@ -13,7 +13,7 @@ use crate::{
 use anyhow::{Context, ensure};
 use blockraft_execution::execute_block;
 use blockraft_primitives::MemoryState;
-use chain::ChainFile;
+use chain_file::ChainFile;
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -118,7 +118,7 @@ pub(crate) fn run(args: &ImportArgs, format: BenchOutputFormat) -> anyhow::Resul
         let chain = ChainFile::read(genesis, blocks)?;
         rows.push(measure(args, &binary, dir.path(), &chain, format)?);
     }
-    for kind in chain::GENERATED_WORKLOAD_KINDS {
+    for kind in chain_file::GENERATED_WORKLOAD_KINDS {
         format.print_progress(format_args!("signing and building: {kind:?}"));
         let chain = ChainFile::generate(kind, args.blocks, args.mgas * 1_000_000, dir.path())?;
         rows.push(measure(args, &binary, dir.path(), &chain, format)?);

@@ -2,15 +2,15 @@
 //! page, a dashboard or a failure drill has activity to show.
 
 use crate::{
-    accounts::{DEV_ACCOUNT_COUNT, workload_senders},
+    funded_accounts::{DEV_ACCOUNT_COUNT, workload_senders},
     generate::sign_value_transfer,
-    http::HttpEndpoint,
+    http_client::HttpEndpoint,
     output::BenchOutputFormat,
     send::{
-        lane::{SubmissionOutcome, TransactionLoad},
+        block_watcher::FailoverClient,
+        connection_worker::{SubmissionOutcome, TransactionLoad},
         report::LatencyPercentiles,
         submit_load,
-        watch::FailoverClient,
     },
     workload::SignedTx,
 };

@@ -5,25 +5,25 @@
     reason = "a load generator reads clocks and starts processes"
 )]
 
-mod accounts;
 mod address;
 mod age;
-mod agreement;
-mod bounds;
 mod catch_up;
+mod chain_agreement;
 mod chaos;
-mod cluster;
 mod compare;
-mod cpu;
+mod cpu_time;
 mod engine;
 mod failover;
 mod floors;
+mod funded_accounts;
 mod generate;
 mod genesis;
-mod http;
+mod http_client;
 mod import;
-mod launcher;
 mod load;
+mod local_cluster;
+mod measurement_bounds;
+mod node_launcher;
 mod output;
 mod paper;
 mod predeploys;

@@ -6,27 +6,27 @@
 //! and `serial_reference` verifies it. `summary_table`, `figure`, `svg_plot` and `results_page`
 //! hold and write the results. A *point* is one x value of a plot, measured in several repetitions.
 
-mod comparison;
-mod crashes;
+mod cluster_members;
+mod crash_experiment;
+mod duration_estimates;
+mod experiment_session;
+mod external_cluster;
 mod figure;
-mod hosts;
-mod merkle;
-mod nodes;
-mod page;
-mod plot;
-mod point_costs;
+mod merkle_experiment;
+mod parameter_sweeps;
 mod progress;
-mod reference;
-mod session;
-mod sweeps;
-mod system;
+mod results_page;
+mod serial_reference;
+mod summary_table;
+mod svg_plot;
+mod system_under_test;
 
 use crate::{
     generate::{
         DEFAULT_CONFLICT_PERCENT, HASHES_PER_HEAVY_CALL,
-        contracts::{ConflictWorkloadContract, ContractVariant, HASHES_PER_CALL_MAX},
+        wallet_and_voting::{ConflictWorkloadContract, ContractVariant, HASHES_PER_CALL_MAX},
     },
-    http::HttpEndpoint,
+    http_client::HttpEndpoint,
     output::BenchOutputFormat,
     process::{blockraft_binary, program_version},
     report::describe_machine,
@@ -35,13 +35,13 @@ use crate::{
 use alloy_primitives::Address;
 use anyhow::{Context, anyhow, ensure};
 use clap::{Args, ValueEnum, value_parser};
+use duration_estimates::estimate_point_seconds;
+use experiment_session::{BlockShape, ExperimentContext};
+use external_cluster::ExternalCluster;
 use figure::{FigureName, PaperFigure};
-use hosts::ExternalCluster;
-use page::{PaperDocTemplate, PaperResults};
-use point_costs::estimate_point_seconds;
 use progress::ExperimentProgress;
+use results_page::{PaperDocTemplate, PaperResults};
 use serde::Serialize;
-use session::{BlockShape, ExperimentContext};
 use std::{collections::BTreeSet, fmt, fs, path::PathBuf, time::Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -90,7 +90,7 @@ pub(crate) struct PaperArgs {
     docs: Option<PathBuf>,
     /// All voters of a running development cluster, as `host:port`, in place of the local cluster.
     /// The run adds accounts and blocks to its chain, and pauses its mining until the end.
-    #[arg(long, value_delimiter = ',', value_parser = hosts::parse_host, conflicts_with_all = ["quota", "members"])]
+    #[arg(long, value_delimiter = ',', value_parser = external_cluster::parse_host, conflicts_with_all = ["quota", "members"])]
     hosts: Vec<HttpEndpoint>,
     /// Transactions of a block; 4,000 with `--full`. When absent: 800, or as many as the blocks of
     /// `--hosts` hold. Under quotas, blocks of light calls then grow until they last twenty quota
@@ -262,15 +262,25 @@ async fn measure_figures(context: &mut ExperimentContext<'_>) -> anyhow::Result<
         ));
         match name {
             FigureName::Conflicts | FigureName::Stages => {
-                figures.extend(sweeps::sweep_conflict_levels(context).await?)
+                figures.extend(parameter_sweeps::sweep_conflict_levels(context).await?)
             }
-            FigureName::BlockSize => figures.push(sweeps::sweep_block_sizes(context).await?),
-            FigureName::Threads => figures.push(sweeps::sweep_thread_counts(context).await?),
-            FigureName::Members => figures.push(sweeps::sweep_cluster_sizes(context).await?),
-            FigureName::Crashes => figures.push(crashes::measure_crashes(context).await?),
+            FigureName::BlockSize => {
+                figures.push(parameter_sweeps::sweep_block_sizes(context).await?)
+            }
+            FigureName::Threads => {
+                figures.push(parameter_sweeps::sweep_thread_counts(context).await?)
+            }
+            FigureName::Members => {
+                figures.push(parameter_sweeps::sweep_cluster_sizes(context).await?)
+            }
+            FigureName::Crashes => figures.push(crash_experiment::measure_crashes(context).await?),
             FigureName::Merkle => figures.push(
-                merkle::measure_merkle_roots(context.plan, context.progress, context.format)
-                    .await?,
+                merkle_experiment::measure_merkle_roots(
+                    context.plan,
+                    context.progress,
+                    context.format,
+                )
+                .await?,
             ),
         }
     }

@@ -4,9 +4,9 @@
 //! rotate through the blocks, so caches are as warm as their limits allow.
 
 pub(crate) mod isolation;
-mod node;
+mod measured_node;
 mod report;
-mod rows;
+mod rpc_cases;
 
 use crate::{
     generate::{GenerateArgs, WorkloadKind, generate_workload},
@@ -17,10 +17,10 @@ use crate::{
 };
 use anyhow::Context;
 use clap::{Args, value_parser};
+use measured_node::ReadBenchNode;
 use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
-use node::ReadBenchNode;
 use report::ReadCostReport;
-use rows::{ADDRESS_WITHOUT_LOGS, RANGE_QUERY_BLOCKS, RARE_LOG_EMITTER};
+use rpc_cases::{ADDRESS_WITHOUT_LOGS, RANGE_QUERY_BLOCKS, RARE_LOG_EMITTER};
 use serde_json::json;
 use std::path::PathBuf;
 
@@ -129,8 +129,9 @@ async fn measure_reads(
     let blocks = node.mine_batches(batches.by_ref().take(blocks_to_read(size))).await?;
     let name = node.name;
     let is_slow = node.name == ANVIL_COLUMN_NAME && size > ANVIL_BLOCK_TX_COUNT_MAX;
-    let state_cases = rows::state_read_cases(&mut node.client, node.dev_account, &blocks).await?;
-    let block_cases = rows::block_read_cases(node.dev_account, &blocks);
+    let state_cases =
+        rpc_cases::state_read_cases(&mut node.client, node.dev_account, &blocks).await?;
+    let block_cases = rpc_cases::block_read_cases(node.dev_account, &blocks);
     node.wait_until_persisted().await?;
     for row in state_cases.iter().chain(&block_cases) {
         if !(is_slow && row.method == "eth_getBlockReceipts") {

@@ -2,7 +2,7 @@
 //! one signature at a time. Both are measured in the same run.
 
 use crate::{
-    bounds::{NO_BOUNDS, lower_bounds},
+    measurement_bounds::{NO_BOUNDS, lower_bounds},
     output::BenchOutputFormat,
     state::{BoundCheckReport, min_thread_cpu_seconds},
 };

@@ -1,7 +1,7 @@
 //! `blockraft-bench report`: compares BlockRaFT with anvil, Hardhat's node and a plain loop over
 //! revm, and writes an HTML page with plots and their raw data.
 
-pub(crate) mod page;
+pub(crate) mod html_page;
 
 use crate::{
     compare::{self, AnvilComparisonReport, ComparedProgramArgs},
@@ -77,7 +77,7 @@ pub(crate) async fn run(args: &ReportArgs, format: BenchOutputFormat) -> anyhow:
         engine,
     };
     fs::write(&data, serde_json::to_string_pretty(&measured)?)?;
-    fs::write(&page, page::render_html_page(&measured))?;
+    fs::write(&page, html_page::render_html_page(&measured))?;
     format.print_result(&ReportFiles { page, data });
     Ok(measured.nodes.has_no_lost_transactions())
 }

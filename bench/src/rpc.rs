@@ -1,7 +1,7 @@
 //! A JSON-RPC client for the requests that are not part of a load, such as status, heights and
 //! receipts.
 
-use crate::http::{HttpConnection, HttpEndpoint};
+use crate::http_client::{HttpConnection, HttpEndpoint};
 use anyhow::{Context, anyhow, ensure};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json, value::RawValue};

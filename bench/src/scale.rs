@@ -5,8 +5,8 @@ mod report;
 mod workloads;
 
 use crate::{
-    generate::traffic::GeneratedTraffic,
-    http::HttpEndpoint,
+    generate::realistic_traffic::GeneratedTraffic,
+    http_client::HttpEndpoint,
     output::BenchOutputFormat,
     scenario::{
         CLUSTER_SETTLE_TIMEOUT, QuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,

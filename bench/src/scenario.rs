@@ -1,15 +1,15 @@
 //! Shared code of the benchmarks that run on a cluster (`scale`, `straggler`, `failover`, `chaos`):
 //! start nodes, load and disturb them, check that all hold the same chain, report.
 
+pub(crate) mod background_load;
 pub(crate) mod cgroup;
-pub(crate) mod load;
 pub(crate) mod metrics;
-mod replay;
+mod serial_reexecution;
 
 use crate::{
-    agreement,
-    cluster::{LocalCluster, LocalClusterConfig},
+    chain_agreement,
     genesis::genesis_without_blobs,
+    local_cluster::{LocalCluster, LocalClusterConfig},
     output::BenchOutputFormat,
     process::blockraft_binary,
 };
@@ -250,9 +250,14 @@ impl ScenarioCluster {
         let Self { mut cluster, cgroups, dir } = self;
         cluster.terminate()?;
         drop(cluster);
-        replay::reexecute_stored_chain(&dir.join(format!("node{node}"))).with_context(|| {
-            format!("serial re-execution of the chain of node {node} in {} failed", dir.display())
-        })?;
+        serial_reexecution::reexecute_stored_chain(&dir.join(format!("node{node}"))).with_context(
+            || {
+                format!(
+                    "serial re-execution of the chain of node {node} in {} failed",
+                    dir.display()
+                )
+            },
+        )?;
         match quotas {
             Some(quotas) => cgroups.iter().try_for_each(|group| quotas.cgroups.remove(group)),
             None => Ok(()),
@@ -269,5 +274,5 @@ pub(crate) async fn verify_chain_agreement(
     for id in cluster.running_member_ids() {
         cluster.wait_for_member_height(id, head, CLUSTER_SETTLE_TIMEOUT).await?;
     }
-    agreement::ensure_same_chain(&cluster.endpoints(), head).await
+    chain_agreement::ensure_same_chain(&cluster.endpoints(), head).await
 }

@@ -1,20 +1,23 @@
 //! `blockraft-bench send`: sends a workload to one or more nodes and waits for all receipts.
 
-pub(crate) mod lane;
+pub(crate) mod block_watcher;
+pub(crate) mod connection_worker;
 pub(crate) mod report;
-pub(crate) mod watch;
 
 use crate::{
-    cpu::process_cpu_ms,
-    http::HttpEndpoint,
+    cpu_time::process_cpu_ms,
+    http_client::HttpEndpoint,
     output::BenchOutputFormat,
     stats::SampleSpread,
     workload::{SignedTx, SignedWorkload},
 };
 use alloy_primitives::U64;
 use anyhow::{Context, ensure};
+use block_watcher::{
+    CollectedReceipts, FailoverClient, ReceiptSummary, SeenBlock, inclusion_latencies, watch_blocks,
+};
 use clap::Args;
-use lane::{
+use connection_worker::{
     ConnectionWorker, SentTransaction, SubmissionLog, SubmissionOutcome, TransactionLoad,
     assign_to_connections,
 };
@@ -26,9 +29,6 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::{sync::watch as watch_channel, task::JoinSet};
-use watch::{
-    CollectedReceipts, FailoverClient, ReceiptSummary, SeenBlock, inclusion_latencies, watch_blocks,
-};
 
 /// Maximum number of error messages of refused transactions that a report includes.
 const QUOTED_REFUSALS_MAX: usize = 5;

@@ -1,14 +1,14 @@
 //! `blockraft-bench soak`: runs a cluster under a light load with subscribers, filters and readers,
 //! and tracks its resource usage over time.
 
-mod clients;
+mod background_clients;
 mod report;
 
 use crate::{
-    agreement,
-    cluster::{LocalCluster, LocalClusterConfig},
+    chain_agreement,
     generate::{GenerateArgs, HASHES_PER_HEAVY_CALL, WorkloadKind, generate_workload},
-    http::HttpEndpoint,
+    http_client::HttpEndpoint,
+    local_cluster::{LocalCluster, LocalClusterConfig},
     output::BenchOutputFormat,
     process::{blockraft_binary, create_scratch_dir},
     scenario::metrics,
@@ -127,11 +127,14 @@ async fn run_soak_test(
 
     let mut clients = JoinSet::new();
     for endpoint in &endpoints {
-        (0..args.subscribers)
-            .for_each(|_| drop(clients.spawn(clients::run_subscriber(endpoint.clone()))));
+        (0..args.subscribers).for_each(|_| {
+            drop(clients.spawn(background_clients::run_subscriber(endpoint.clone())))
+        });
+        (0..args.pollers).for_each(|_| {
+            drop(clients.spawn(background_clients::run_filter_poller(endpoint.clone())))
+        });
         (0..args.pollers)
-            .for_each(|_| drop(clients.spawn(clients::run_filter_poller(endpoint.clone()))));
-        (0..args.pollers).for_each(|_| drop(clients.spawn(clients::run_reader(endpoint.clone()))));
+            .for_each(|_| drop(clients.spawn(background_clients::run_reader(endpoint.clone()))));
     }
     let options = SendOptions {
         connections: 8 * endpoints.len(),
@@ -165,7 +168,7 @@ async fn verify_chain_agreement(
     for id in cluster.running_member_ids() {
         cluster.wait_for_member_height(id, head, CLUSTER_SETTLE_TIMEOUT).await?;
     }
-    agreement::ensure_same_chain(endpoints, head).await
+    chain_agreement::ensure_same_chain(endpoints, head).await
 }
 
 /// Samples the members' resource usage at regular intervals for `duration`.

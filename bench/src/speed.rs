@@ -1,11 +1,11 @@
 //! `blockraft-bench speed`: the serial time of a transaction, and costs relative to an earlier
 //! release and to anvil.
 
-mod cold;
-mod loads;
-mod nodes;
+mod cold_cache;
+mod compared_programs;
 mod report;
-mod requests;
+mod single_requests;
+mod workload_measurements;
 
 use crate::{
     generate::WorkloadKind,
@@ -17,7 +17,7 @@ use crate::{
 };
 use anyhow::Context;
 use clap::{Args, ValueEnum, value_parser};
-use nodes::{ComparedProgram, ProgramRole};
+use compared_programs::{ComparedProgram, ProgramRole};
 use report::{MeasurementOutcome, SpeedReport, SpeedSample, SpeedSummary};
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
@@ -141,7 +141,7 @@ struct SpeedBenchmark<'a> {
     /// Signed workloads, by kind, number of transactions and number of senders.
     workloads: Vec<((WorkloadKind, u64, usize), SignedWorkload)>,
     /// The prefilled chain, which the first cold-cache measurement creates.
-    filled_chain: Option<cold::ColdCacheChain>,
+    filled_chain: Option<cold_cache::ColdCacheChain>,
 }
 
 /// Runs the command. Returns false if a row failed; the figures themselves never fail it.
@@ -168,9 +168,9 @@ pub(crate) async fn run(args: &SpeedArgs, format: BenchOutputFormat) -> anyhow::
 /// last hardfork is Shanghai, so that no node loads the KZG setup.
 fn speed_genesis() -> Value {
     let mut genesis = genesis_without_blobs(include_str!("../../genesis/stress-10k.json"));
-    for address in (0..cold::COUNTER_CONTRACT_COUNT).map(cold::counter_address) {
+    for address in (0..cold_cache::COUNTER_CONTRACT_COUNT).map(cold_cache::counter_address) {
         genesis["alloc"][address.to_string()] =
-            json!({"balance": "0x0", "code": cold::COUNTER_CONTRACT_CODE});
+            json!({"balance": "0x0", "code": cold_cache::COUNTER_CONTRACT_CODE});
     }
     genesis
 }
@@ -205,7 +205,7 @@ impl SpeedBenchmark<'_> {
             row,
             SpeedMeasurement::Backup | SpeedMeasurement::Scrub | SpeedMeasurement::ColdSlots
         ) {
-            if !cold::can_evict_page_cache(&self.scenario.dir)? {
+            if !cold_cache::can_evict_page_cache(&self.scenario.dir)? {
                 return Ok(MeasurementOutcome::Skipped(
                     "needs Linux, and TMPDIR on a disk".to_owned(),
                 ));

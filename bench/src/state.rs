@@ -4,13 +4,15 @@
 //! them; comparisons of one core with two are in wall time, the best of several, and need two quiet
 //! cores.
 
-mod blocks;
-mod chain;
+mod block_storage;
 mod history;
-mod storage;
+mod persistence;
+mod synthetic_chain;
 mod trie;
 
-use crate::{bounds::RequiredAndTargetBounds, output::BenchOutputFormat, table::TableLayout};
+use crate::{
+    measurement_bounds::RequiredAndTargetBounds, output::BenchOutputFormat, table::TableLayout,
+};
 use clap::{Args, ValueEnum};
 use nix::time::{ClockId, clock_gettime};
 use serde::Serialize;
@@ -114,10 +116,10 @@ pub(crate) fn run(args: &StateArgs, format: BenchOutputFormat) -> anyhow::Result
         trie::measure_trie(args.accounts as usize, &mut report)?;
     }
     if wanted(StateBenchSection::Persistence) {
-        storage::measure_persistence(&args.dir, args.accounts as usize, &mut report)?;
+        persistence::measure_persistence(&args.dir, args.accounts as usize, &mut report)?;
     }
     if wanted(StateBenchSection::Blocks) {
-        blocks::measure_block_storage(&args.dir, &mut report)?;
+        block_storage::measure_block_storage(&args.dir, &mut report)?;
     }
     if wanted(StateBenchSection::History) {
         history::measure_history_reads(&args.dir, u64::from(args.blocks), &mut report)?;

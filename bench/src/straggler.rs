@@ -4,7 +4,7 @@ mod report;
 
 use crate::{
     generate::{GenerateArgs, WorkloadKind, generate_workload},
-    http::HttpEndpoint,
+    http_client::HttpEndpoint,
     output::BenchOutputFormat,
     scenario::{
         CLUSTER_SETTLE_TIMEOUT, QuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,

@@ -1,11 +1,12 @@
 //! The report of a chaos run.
 
 use super::{
-    backups::BackupReport, comparison::MemberComparisonReport, features::ChaosClusterFeatures,
-    history::ReadConsistencyReport, nonces::NonceGapReport, plan::FaultPlanStep,
+    backup_checker::BackupReport, cluster_features::ChaosClusterFeatures,
+    fault_plan::FaultPlanStep, member_comparison::MemberComparisonReport,
+    nonce_check::NonceGapReport, read_history::ReadConsistencyReport,
 };
 use crate::{
-    scenario::{CLUSTER_SETTLE_TIMEOUT, ScenarioReport, load::ScenarioLoadReport},
+    scenario::{CLUSTER_SETTLE_TIMEOUT, ScenarioReport, background_load::ScenarioLoadReport},
     table::TableLayout,
 };
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;

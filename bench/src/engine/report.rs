@@ -1,6 +1,6 @@
 //! The report table: ratios with their spread and required bounds.
 
-use crate::{bounds::RequiredAndTargetBounds, stats::SampleSpread, table::TableLayout};
+use crate::{measurement_bounds::RequiredAndTargetBounds, stats::SampleSpread, table::TableLayout};
 use serde::Serialize;
 use std::fmt;
 
@@ -77,7 +77,7 @@ impl fmt::Display for EngineReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bounds::{NO_BOUNDS, upper_bounds};
+    use crate::measurement_bounds::{NO_BOUNDS, upper_bounds};
 
     #[test]
     fn engine_benchmark_passes_only_if_all_required_targets_are_met() {

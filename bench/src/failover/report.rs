@@ -1,6 +1,6 @@
 //! The report of a failover run.
 
-use crate::scenario::{ScenarioReport, load::ScenarioLoadReport};
+use crate::scenario::{ScenarioReport, background_load::ScenarioLoadReport};
 use serde::Serialize;
 use std::fmt;
 

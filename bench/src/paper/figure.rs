@@ -1,7 +1,7 @@
 //! The data model of the results, as written to `data.json` and the CSV files. A figure has panels,
 //! and a panel has series of points.
 
-use super::comparison::SerialComparison;
+use super::summary_table::SerialComparison;
 use crate::stats::SampleSpread;
 use clap::ValueEnum;
 use serde::Serialize;

@@ -3,10 +3,14 @@
 //! The leader of a devnet with the default Raft timeouts gets a share of a core. Many clients then
 //! repeat each row of `blockraft-bench reads`, half of them in batches.
 
-use super::{blocks_to_read, generate_token_transfers, node::ReadBenchNode, rows, rows::ReadCase};
+use super::{
+    blocks_to_read, generate_token_transfers,
+    measured_node::ReadBenchNode,
+    rpc_cases::{self, ReadCase},
+};
 use crate::{
-    cluster::MemberRaftStatus,
-    http::{HttpConnection, HttpEndpoint},
+    http_client::{HttpConnection, HttpEndpoint},
+    local_cluster::MemberRaftStatus,
     output::BenchOutputFormat,
     process::{blockraft_binary, create_scratch_dir},
     scenario::{ScenarioReport, ScenarioRunner, cgroup::CgroupTree},
@@ -104,11 +108,13 @@ async fn measure_isolation(
     leader.deploy_contracts(&workload.setup).await?;
     let mut batches = workload.measured.chunks(size - 1).take(count);
     let sealed =
-        leader.mine_batches(batches.by_ref().take(count - rows::RANGE_QUERY_BLOCKS)).await?;
+        leader.mine_batches(batches.by_ref().take(count - rpc_cases::RANGE_QUERY_BLOCKS)).await?;
     leader.move_blocks_to_segment().await?;
     let recent = leader.mine_batches(batches).await?;
-    let mut reads = rows::block_read_cases(leader.dev_account, &sealed);
-    reads.extend(rows::state_read_cases(&mut leader.client, leader.dev_account, &recent).await?);
+    let mut reads = rpc_cases::block_read_cases(leader.dev_account, &sealed);
+    reads.extend(
+        rpc_cases::state_read_cases(&mut leader.client, leader.dev_account, &recent).await?,
+    );
 
     if let Some(groups) = groups {
         let group = groups.create_child("leader")?;
@@ -162,7 +168,7 @@ async fn overload_with_read(
     let mut latencies = [Vec::new(), Vec::new()];
     let probes = [
         ("eth_getBalance", json!([node.dev_account, "latest"])),
-        ("eth_getLogs", json!([{"fromBlock": "0x0", "address": rows::ADDRESS_WITHOUT_LOGS}])),
+        ("eth_getLogs", json!([{"fromBlock": "0x0", "address": rpc_cases::ADDRESS_WITHOUT_LOGS}])),
     ];
     while Instant::now() < deadline {
         sleep(PROBE_INTERVAL).await;

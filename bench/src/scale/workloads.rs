@@ -3,7 +3,7 @@
 use crate::{
     generate::{
         FUNDED_ACCOUNT_COUNT, GenerateArgs, WorkloadKind, generate_workload,
-        traffic::{GeneratedTraffic, TrafficKind},
+        realistic_traffic::{GeneratedTraffic, TrafficKind},
     },
     output::BenchOutputFormat,
 };

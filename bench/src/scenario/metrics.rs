@@ -1,6 +1,6 @@
 //! Fetches a node's `/metrics` page, and reads values from it.
 
-use crate::http::HttpEndpoint;
+use crate::http_client::HttpEndpoint;
 use anyhow::Context;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{

@@ -1,12 +1,11 @@
 //! Measures historical reads: balances at earlier blocks, and log queries through the index.
 
 use super::{
-    BoundCheckReport,
-    chain::{SyntheticChainStore, numbered_address, numbered_topic},
-    clock_seconds,
+    BoundCheckReport, clock_seconds,
+    synthetic_chain::{SyntheticChainStore, numbered_address, numbered_topic},
 };
 use crate::{
-    bounds::{NO_BOUNDS, lower_bounds, upper_bounds},
+    measurement_bounds::{NO_BOUNDS, lower_bounds, upper_bounds},
     stats::{SampleSpread, median},
 };
 use alloy_primitives::{Bytes, Log, LogData, U256};

@@ -2,7 +2,7 @@
 //! memory usage.
 
 use super::{BoundCheckReport, clock_seconds, min_elapsed_seconds, min_thread_cpu_seconds};
-use crate::bounds::{NO_BOUNDS, lower_bounds, upper_bounds};
+use crate::measurement_bounds::{NO_BOUNDS, lower_bounds, upper_bounds};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_rlp::Encodable;
 use alloy_trie::{EMPTY_ROOT_HASH, HashBuilder, Nibbles, TrieAccount};

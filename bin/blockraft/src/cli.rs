@@ -3,27 +3,27 @@
 
 mod allowlists;
 mod anvil;
-mod blocks;
+mod block_files;
 mod cluster;
 pub(crate) mod config_file;
 mod db;
 mod development;
-#[cfg(test)]
-mod documented;
+mod env_vars;
 mod follow;
 mod fork;
 mod genesis;
 mod help;
+#[cfg(test)]
+mod manual_examples;
 mod node;
 mod orchestration;
 mod settings;
 mod take_over;
 mod terminal;
 pub(crate) mod transactions;
-mod variables;
 
 pub(crate) use anvil::{AnvilArgs, TransactionOrder};
-pub(crate) use blocks::{
+pub(crate) use block_files::{
     ConformanceTestArgs, ExportChainArgs, ImportChainArgs, ReplayArgs, ReplayPreStateSource,
 };
 pub(crate) use cluster::{
@@ -149,7 +149,7 @@ pub(crate) fn parse_command_line(mut arguments: Vec<OsString>) -> Result<ArgMatc
     if is_alias && arguments.get(1).is_none_or(|first| first != "host-scripts") {
         arguments.splice(..1, ["blockraft", "anvil"].map(OsString::from));
     }
-    variables::ignore_unrelated_env_vars(help::with_help_layout(Cli::command()))
+    env_vars::ignore_unrelated_env_vars(help::with_help_layout(Cli::command()))
         .try_get_matches_from(arguments)
 }
 

@@ -1,11 +1,11 @@
 //! The commands that start a development chain.
 
-pub(crate) mod activity;
+pub(crate) mod activity_printer;
 pub(crate) mod anvil;
-pub(crate) mod banner;
+mod datadir;
 pub(crate) mod dev;
 pub(crate) mod devnet;
-mod directory;
 pub(crate) mod fork;
 mod hardforks;
-mod reopen;
+mod open_chain;
+pub(crate) mod startup_banner;

@@ -17,7 +17,7 @@ mod version;
 use clap::{ArgMatches, FromArgMatches};
 use cli::{Cli, CliCommand};
 use std::{path::PathBuf, process::ExitCode};
-use system::ownership::DatadirOwnerGuard;
+use system::datadir_owner::DatadirOwnerGuard;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -26,7 +26,7 @@ fn main() -> ExitCode {
     let matches =
         cli::parse_command_line(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    commands::default_rpc::fall_back_to_cluster_address(&mut cli.command, &matches);
+    commands::rpc_fallback::fall_back_to_cluster_address(&mut cli.command, &matches);
     let _owner =
         datadir_argument(&matches).and_then(|datadir| DatadirOwnerGuard::for_datadir(datadir));
     if let CliCommand::Dev(_) | CliCommand::Anvil(_) | CliCommand::Devnet(_) | CliCommand::Node(_) =

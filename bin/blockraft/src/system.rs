@@ -1,18 +1,18 @@
 //! The process and its machine: output, signals, ports, memory and files.
 
-pub(crate) mod client;
 pub(crate) mod compression;
 pub(crate) mod datadir;
-pub(crate) mod files;
-pub(crate) mod https;
-pub(crate) mod interrupt;
+pub(crate) mod datadir_owner;
+pub(crate) mod huge_pages;
 pub(crate) mod logging;
-pub(crate) mod memory;
+pub(crate) mod open_file_limit;
 pub(crate) mod output;
 pub(crate) mod output_file;
-pub(crate) mod ownership;
 pub(crate) mod ports;
-pub(crate) mod processors;
 pub(crate) mod progress;
+pub(crate) mod rpc_client;
+pub(crate) mod signal_cleanup;
 pub(crate) mod signals;
 pub(crate) mod text_file;
+pub(crate) mod thread_count;
+pub(crate) mod tls_certificate;

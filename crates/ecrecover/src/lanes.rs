@@ -5,15 +5,15 @@
     reason = "calls of functions compiled for AVX2, behind a run-time check, and loads and stores of whole registers"
 )]
 
-mod base;
 mod batch;
 #[cfg(test)]
-mod bounds;
-#[cfg(test)]
-mod extremes;
+mod extreme_limb_tests;
 mod field;
-mod points;
-mod table;
+mod generator_table;
+mod jacobian_points;
+#[cfg(test)]
+mod overflow_proof;
+mod point_table;
 
 use crate::{
     anchor::AccumulatorAnchor,
@@ -32,7 +32,7 @@ impl SimdRecoverer {
         let has_avx2 = std::arch::is_x86_feature_detected!("avx2");
         has_avx2.then(|| {
             Self(batch::PrecomputedPoints {
-                generator_multiples: base::generator_multiples(),
+                generator_multiples: generator_table::generator_multiples(),
                 anchor,
             })
         })
@@ -64,7 +64,7 @@ fn store_register(words: &mut [i32; 8], register: __m256i) {
 
 #[cfg(test)]
 mod tests {
-    use super::extremes;
+    use super::extreme_limb_tests;
 
     #[test]
     fn curve_formulas_are_correct_for_extreme_limb_values() {
@@ -75,8 +75,8 @@ mod tests {
         // SAFETY: the processor has AVX2, as just detected, which is the functions' only
         // requirement.
         unsafe {
-            extremes::check_products();
-            extremes::check_roots_and_inverses();
+            extreme_limb_tests::check_products();
+            extreme_limb_tests::check_roots_and_inverses();
         }
     }
 }

@@ -22,14 +22,14 @@ mod lanes;
 #[cfg(not(all(target_arch = "x86_64", not(portable))))]
 #[path = "portable.rs"]
 mod lanes;
-mod modular;
+mod montgomery;
 #[cfg(all(target_arch = "x86_64", not(portable)))]
-mod prime;
+mod prime_field;
 mod recoverer;
 mod recovery_task;
 mod scalar;
 mod self_test;
-mod signed;
+mod signed_hash;
 
 pub use recoverer::SignatureRecoverer;
-pub use signed::SignedHash;
+pub use signed_hash::SignedHash;

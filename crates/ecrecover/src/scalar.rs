@@ -1,7 +1,7 @@
 //! Scalars modulo the group order: the GLV decomposition into two half-length scalars, and their
 //! recoding into digits.
 
-use crate::modular::MontgomeryModulus;
+use crate::montgomery::MontgomeryModulus;
 use alloy_primitives::{U256, U512, uint};
 
 /// The order n of the secp256k1 group.

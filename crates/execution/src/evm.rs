@@ -1,32 +1,32 @@
 //! The revm integration: environments, system calls, custom instructions and database adapters.
 
-pub(crate) mod access_list;
-pub(crate) mod balances;
+pub(crate) mod bal_builder;
+pub(crate) mod balance_reads;
+pub(crate) mod baseline;
+pub(crate) mod batched_ecrecover;
 pub(crate) mod block_instructions;
-pub(crate) mod codes;
+pub(crate) mod call_prologue;
+pub(crate) mod code_cache;
 pub(crate) mod coinbase;
-pub(crate) mod collision;
 pub(crate) mod constantinople;
-mod crypto;
+pub(crate) mod create_collision;
 pub(crate) mod database;
 pub(crate) mod env;
 pub(crate) mod error;
-pub(crate) mod executor;
 pub(crate) mod handler;
 pub(crate) mod input;
 pub(crate) mod instructions;
-pub(crate) mod plain;
+pub(crate) mod pending_state;
+pub(crate) mod pre_post_execution;
+mod precompile_crypto;
 pub(crate) mod prefetch;
-pub(crate) mod prologue;
-pub(crate) mod refusal;
-mod sender;
-pub(crate) mod signatures;
-pub(crate) mod source;
-pub(crate) mod system;
+pub(crate) mod recording_database;
+mod sender_requirement;
 pub(crate) mod system_calls;
 #[cfg(test)]
 pub(crate) mod testing;
-pub(crate) mod transfer;
-pub(crate) mod tx_database;
+pub(crate) mod tx_executor;
+pub(crate) mod tx_rejection;
+pub(crate) mod value_transfer;
 pub(crate) mod watchdog;
-mod writes;
+mod write_set;

@@ -34,26 +34,26 @@ mod state;
 
 pub use alloy_evm::block::{BlockExecutionError, BlockValidationError};
 pub use block::{
+    bal::{BalBlock, execute_block_with_bal},
     build::{BuiltBlock, build_block},
     execute::{
         ParallelBlockResult, benefits_from_parallel_execution, build_block_parallel,
         execute_block_parallel,
     },
-    listed::{BalBlock, execute_block_with_bal},
-    ring_buffers::{RingBufferSkippingState, slots_overwritten_by_system_calls},
     serial::ExecutedBlock,
-    transaction::execute_transaction_on_worker,
+    single_transaction::execute_transaction_on_worker,
+    system_ring_buffers::{RingBufferSkippingState, slots_overwritten_by_system_calls},
 };
 pub use evm::{
-    access_list::BlockAccessListBuilder,
+    bal_builder::BlockAccessListBuilder,
+    baseline::{RevmBaselineOutput, RevmBaselineState},
     block_instructions::with_block_execution_opcodes,
-    codes::CodeCache,
+    code_cache::CodeCache,
     database::{DatabaseError, StateDatabase},
     env::{BlockAttributes, evm_env, next_block_header},
     error::{ExecutionError, HeaderMismatch},
     input::{BlockBuildInput, BlockExecutionInput, ExecutionOptions},
-    plain::{RevmBaselineOutput, RevmBaselineState},
-    system::{
+    pre_post_execution::{
         PostExecutionRules, apply_post_execution_changes, apply_pre_execution_changes,
         request_contract_addresses,
     },

@@ -1,7 +1,7 @@
 //! Optimistic parallel execution in the style of Block-STM: workers execute transactions
 //! speculatively, and one thread at a time validates and commits them in block order.
 //!
-//! Each worker has a [state of its own](crate::state::block_state) over the parent state, so that
+//! Each worker has a [state of its own](crate::state::cached_state) over the parent state, so that
 //! workers share no locks and no memory. Transactions that will probably conflict are
 //! [assigned](assign) to the same worker. A worker that has finished a batch [commits](commit) the
 //! available outcomes, unless another one is committing. Independent stale transactions become
@@ -12,38 +12,38 @@
 //! **Invariant**: receipts, gas, logs and state diff are those of
 //! [`execute_block`](crate::execute_block), whatever the number of workers and their speed.
 
-pub(crate) mod assign;
-pub(crate) mod commit;
-mod lookahead;
-pub(crate) mod progress;
-pub(crate) mod receipts;
+pub(crate) mod commit_progress;
+pub(crate) mod committer;
+pub(crate) mod receipt_hashing;
+mod stale_lookahead;
 mod sync;
+pub(crate) mod tx_assignment;
 pub(crate) mod worker;
 
 use crate::{
     evm::{
-        codes::CodeCache,
+        code_cache::CodeCache,
         database::{DatabaseError, ParentBlock},
-        executor::{TxExecutor, TxExecutorMode},
         input::estimate_account_count,
+        tx_executor::{TxExecutor, TxExecutorMode},
         watchdog::TxTimeoutWatchdog,
     },
     rwset::TxWriteSet,
-    state::{block_state::CachedBlockState, commit_state::CommittedBlockState},
+    state::{cached_state::CachedBlockState, commit_state::CommittedBlockState},
 };
 use alloy_consensus::Transaction as _;
 use alloy_evm::EvmEnv;
 use alloy_primitives::map::AddressMap;
-use assign::{TxWorkerAssigner, take_long_transactions};
 use blockraft_primitives::{StateReader, Transaction};
-use commit::{MissingOutcomePolicy, TxOutcomeCommitter};
-use lookahead::WorkerTxTask;
-use receipts::ReceiptChunk;
+use committer::{MissingOutcomePolicy, TxOutcomeCommitter};
+use receipt_hashing::ReceiptChunk;
+use stale_lookahead::WorkerTxTask;
 use std::{cell::RefCell, collections::VecDeque, mem::take};
 use sync::{
     Mutex, MutexGuard,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
+use tx_assignment::{TxWorkerAssigner, take_long_transactions};
 use worker::{IndexedTxOutcomes, SpeculativeWorker};
 
 /// Minimum number of transactions per worker that justifies setting up the worker's state.

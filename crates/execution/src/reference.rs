@@ -3,8 +3,8 @@
 
 use crate::{
     block::{
-        runner::{SerialBlockRunner, SerialRunnerOptions},
         serial::{self, ExecutedBlock},
+        serial_runner::{SerialBlockRunner, SerialRunnerOptions},
     },
     evm::{env::evm_env, error::ExecutionError, input::BlockExecutionInput},
 };

@@ -3,7 +3,7 @@
 //!
 //! The type parameter `T` is a point on the member's monotonic clock.
 
-use crate::clocks::{ClockSkewVerdict, evaluate_clock_skew, is_clock_confirmed};
+use crate::clock_skew::{ClockSkewVerdict, evaluate_clock_skew, is_clock_confirmed};
 use blockraft_primitives::NodeId;
 use std::{collections::BTreeMap, ops::Sub, time::Duration};
 

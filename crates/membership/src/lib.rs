@@ -26,47 +26,47 @@
 //! **Terms**: a *point* is a member's head at a log index. It is *exact* if no step of the next
 //! entry has been applied.
 
+mod bootstrap;
 mod chain_report;
+mod client_activity;
 mod clock_probes;
-mod clocks;
+mod clock_skew;
 mod comparison;
-mod dispute;
-mod founding;
-mod inquiry;
-mod introduction;
-mod journal;
+mod database_retirement;
+mod disputed_blocks;
+mod divergence_inquiry;
+mod head_history;
 mod leadership_digest;
-mod membership;
+mod member_replacement;
+mod membership_view;
+mod node_introduction;
 mod quarantine;
-mod replacement;
-mod sole_member;
-mod transfer;
-mod usage;
+mod split_brain;
 
+pub use bootstrap::{ClusterBootstrapPolicy, ClusterBootstrapStep, PeerIntroductionResults};
 pub use chain_report::PeerChainReport;
+pub use client_activity::ClientActivityCounters;
 pub use clock_probes::{LocalClockCheck, PeerClockSample, PeerClockSamples};
-pub use clocks::ClockSkewVerdict;
+pub use clock_skew::ClockSkewVerdict;
 pub use comparison::{
     ChainDivergenceDetector, ChainProbeContext, LocalChainStatus, PeerStateRelation,
 };
-pub use dispute::find_disputed_blocks;
-pub use founding::{ClusterBootstrapPolicy, ClusterBootstrapStep, PeerIntroductionResults};
-pub use inquiry::ChainDivergenceInquiry;
-pub use introduction::{ClientUsageStatus, NodeIntroduction};
-pub use journal::{AppliedHeadHistory, HeadAtLogIndex};
+pub use database_retirement::{
+    AppliedLogSummary, DatabaseRetirementCause, HeadContinuity, LogContinuity,
+    StateTransferComparison,
+};
+pub use disputed_blocks::find_disputed_blocks;
+pub use divergence_inquiry::ChainDivergenceInquiry;
+pub use head_history::{AppliedHeadHistory, HeadAtLogIndex};
 pub use leadership_digest::LeadershipHistoryDigest;
-pub use membership::{MemberAddresses, MembershipView, RaftMemberStatus};
+pub use member_replacement::{
+    AutomaticMembershipChange, RejoinDecision, decide_rejoin, has_learner_caught_up,
+    is_member_unresponsive, next_membership_change,
+};
+pub use membership_view::{MemberAddresses, MembershipView, RaftMemberStatus};
+pub use node_introduction::{ClientUsageStatus, NodeIntroduction};
 pub use quarantine::{
     LeaderMessageHandling, LeaderOfTerm, MemberQuarantineState, RaftEntryId, RaftLogComparison,
     RaftLogIdReader,
 };
-pub use replacement::{
-    AutomaticMembershipChange, RejoinDecision, decide_rejoin, has_learner_caught_up,
-    is_member_unresponsive, next_membership_change,
-};
-pub use sole_member::{SplitBrainResolver, SplitBrainSearchOutcome};
-pub use transfer::{
-    AppliedLogSummary, DatabaseRetirementCause, HeadContinuity, LogContinuity,
-    StateTransferComparison,
-};
-pub use usage::ClientActivityCounters;
+pub use split_brain::{SplitBrainResolver, SplitBrainSearchOutcome};

@@ -1,6 +1,6 @@
 //! Services for operators: the command socket, backups and reports.
 
 pub mod backup;
+pub(crate) mod cluster_report;
 pub mod operator;
-pub(crate) mod reporter;
 mod socket;

@@ -5,16 +5,16 @@
 //! which may be some blocks ahead on a leader. [`BlockBuilder`] executes the blocks that the leader
 //! plans.
 
-pub(crate) mod application;
-pub(crate) mod donor;
-pub(crate) mod gap;
-pub(crate) mod own_entries;
 pub(crate) mod persister;
+pub(crate) mod proposed_entries;
+pub(crate) mod raft_application;
 pub(crate) mod read_only;
+pub(crate) mod skipped_entries;
+pub(crate) mod state_transfer_donor;
 pub(crate) mod trie;
 
 use crate::{
-    chain::own_entries::ProposedEntryCache,
+    chain::proposed_entries::ProposedEntryCache,
     error::NodeError,
     observe::{shared_work::SharedWorkTotals, timeline::TimelineRecorder},
     peers::deadline::PendingWrites,
@@ -27,21 +27,21 @@ use blockraft_primitives::{
 };
 use blockraft_replica::{LocalBlockOptions, NextBlockOptions, SubmittedPayloadStore};
 use blockraft_scheduler::PartitionId;
-use blockraft_storage::{StorageError, Store, transfer::StagedGeneration};
+use blockraft_storage::{StorageError, Store, state_transfer::StagedGeneration};
 use blockraft_txpool::{PrecheckedBatch, TransactionPool};
 use blockraft_upstream::ForkBackend;
 use parking_lot::{Mutex, RwLock};
+use state_divergence::StateDivergenceReporter;
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
+use txpool_threads::TxPoolUpdateThreads;
 
-pub(crate) use build::{BlockBuilder, BlockBuilderOptions, ParentStateAvailability};
-pub(crate) use contracts::missing_system_contracts;
+pub(crate) use block_builder::{BlockBuilder, BlockBuilderOptions, ParentStateAvailability};
+pub(crate) use block_replay::BlockReplayError;
 pub(crate) use mode::ChainMode;
-pub(crate) use replay::BlockReplayError;
+pub(crate) use system_contracts::missing_system_contracts;
 pub(crate) use trie::HeadStateTrie;
 
-use divergence::StateDivergenceReporter;
-use pool_threads::TxPoolUpdateThreads;
 use read_ahead::StateReadAhead;
 
 /// This member's replicated state machine: the store, the state trie and the transaction pool, to
@@ -91,8 +91,8 @@ pub(crate) fn open_chain(
     options: BlockBuilderOptions,
     trie_memory_bytes: usize,
 ) -> Result<(Arc<ReplicatedChain>, Arc<BlockBuilder>), NodeError> {
-    contracts::warn_of_missing_system_contracts(&store)?;
-    let workers = Arc::new(build::start_block_thread_pool(options.threads)?);
+    system_contracts::warn_of_missing_system_contracts(&store)?;
+    let workers = Arc::new(block_builder::start_block_thread_pool(options.threads)?);
     let trie = HeadStateTrie::open(store.clone(), workers.clone(), trie_memory_bytes)?;
     let chain = Arc::new(ReplicatedChain {
         pool: Arc::default(),
@@ -241,25 +241,25 @@ impl std::fmt::Debug for ReplicatedChain {
     }
 }
 
+mod account_prefetch;
 mod apply;
-mod build;
-mod capacity;
-mod contracts;
-mod divergence;
-mod fork;
-mod journal;
-mod listed;
+mod bal_execution;
+mod block_builder;
+mod block_capacity;
+mod block_replay;
+mod engine_payloads;
+mod fault_injection;
+mod fork_backend;
+mod head_journal;
 mod mode;
-mod payload;
-mod pool_threads;
-mod prefetch;
 mod read_ahead;
-mod replay;
-mod settings;
+mod replica_view;
+mod settings_logging;
 mod staged_block;
+mod state_divergence;
+mod system_contracts;
 #[cfg(test)]
 pub(crate) mod tests;
-mod units;
-mod view;
+mod txpool_threads;
 mod witness;
-mod wrong_root;
+mod work_units;

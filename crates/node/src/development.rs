@@ -1,14 +1,14 @@
 //! Test methods of a development chain, such as `evm_mine`. The leader logs their commands. The
 //! member that was called responds after it has applied them, so that its next read sees them.
 
-pub(crate) mod fork;
-mod history;
+pub(crate) mod fork_base;
 pub(crate) mod replay;
+mod unwind_limit;
 
 use crate::{
     chain::ReplicatedChain,
     clock::BlockTimestampClock,
-    compat::previous,
+    compat::previous_release,
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
         TypedPeerRequest, wire,
@@ -82,7 +82,8 @@ impl DevelopmentService {
         if let Some(base) = self.chain.fork_backend() {
             if matches!(command, DevelopmentCommand::Restart(_))
                 && let Err(error) =
-                    previous::check_fork_reset_supported(&self.chain.store, &self.peers).await
+                    previous_release::check_fork_reset_supported(&self.chain.store, &self.peers)
+                        .await
             {
                 return Err(DevelopmentError::ForkPreparationFailed(error.into()));
             }
@@ -124,7 +125,7 @@ impl DevelopmentService {
             return DevelopmentLeaderResponse::NotLeader;
         }
         let Some(command) =
-            history::with_unwind_limit(&self.chain.store, &self.peers, command).await
+            unwind_limit::with_unwind_limit(&self.chain.store, &self.peers, command).await
         else {
             return DevelopmentLeaderResponse::NotLeader;
         };

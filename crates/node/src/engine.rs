@@ -5,25 +5,19 @@
 //! the log. Valid ones are kept in memory, as diffs over the committed head, until a forkchoice
 //! update selects one. Other members execute a payload on demand.
 
-mod branch;
-mod build;
-mod find;
-mod followed;
-mod head;
-mod propose;
-mod recovery;
-mod terminal;
+mod branch_lookup;
+mod branch_state;
+mod followed_blocks;
+mod forkchoice;
+mod payload_builder;
+mod proposer;
+mod sender_recovery;
+mod terminal_block;
 mod validate;
 
-pub(crate) use followed::{FollowedBlock, FollowedBlockRejection};
+pub(crate) use followed_blocks::{FollowedBlock, FollowedBlockRejection};
 
-use self::{
-    branch::{PayloadBranchState, branch_tip_header},
-    build::{PayloadBuildJobs, derive_payload_id},
-    propose::{EngineEntryProposer, PayloadReplicationHandle},
-    terminal::TerminalPowBlockFinder,
-    validate::{PayloadValidationResult, PayloadValidationRules},
-};
+use self::validate::{PayloadValidationResult, PayloadValidationRules};
 use crate::{
     chain::{BlockBuilder, ReplicatedChain},
     error::NodeError,
@@ -43,7 +37,11 @@ use blockraft_primitives::{
 };
 use blockraft_raft::TaskSpawner;
 use blockraft_replica::{InvalidPayload, PayloadBranch, PayloadTree};
+use branch_state::{PayloadBranchState, branch_tip_header};
+use payload_builder::{PayloadBuildJobs, derive_payload_id};
+use proposer::{EngineEntryProposer, PayloadReplicationHandle};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use terminal_block::TerminalPowBlockFinder;
 use tokio::{sync::mpsc, task::JoinError, time::Instant};
 
 /// Maximum number of attempts when a concurrent head change invalidates a plan.
@@ -310,18 +308,21 @@ impl EngineApiTask {
         }
         let (parent, request) = match self.builds.get(id) {
             None => return Err(EngineError::UnknownPayload),
-            Some(build::PayloadBuildJob { built_payload: Some(built), .. }) => {
+            Some(payload_builder::PayloadBuildJob { built_payload: Some(built), .. }) => {
                 return Ok(built.clone());
             }
-            Some(build::PayloadBuildJob { parent, request, .. }) => (*parent, request.clone()),
+            Some(payload_builder::PayloadBuildJob { parent, request, .. }) => {
+                (*parent, request.clone())
+            }
         };
         let (candidate, built) = loop {
             let unwind_count = self.chain.store.unwind_count();
             let branch =
                 self.find_branch(parent, deadline).await?.ok_or(EngineError::UnknownPayload)?;
             let rules = PayloadValidationRules::new(&self.builder);
-            let building =
-                || build::build_payload_on_branch(&self.builder, &rules, &branch, &request);
+            let building = || {
+                payload_builder::build_payload_on_branch(&self.builder, &rules, &branch, &request)
+            };
             match tokio::task::block_in_place(building) {
                 // Another member's client has moved the head meanwhile, so the parent is now on a
                 // branch.

@@ -4,7 +4,7 @@ use alloy_primitives::B256;
 use blockraft_membership::ClientActivityCounters;
 use blockraft_primitives::{NodeId, StateReadError};
 use blockraft_replica::ReplicaError;
-use blockraft_storage::transfer::StateTransferError;
+use blockraft_storage::state_transfer::StateTransferError;
 use blockraft_trie::TrieError;
 use std::{net::SocketAddr, path::PathBuf};
 

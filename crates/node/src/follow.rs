@@ -9,26 +9,26 @@
 //! it still led afterwards, and had started no take-over. Any later take-over therefore finds the
 //! transaction in the upstream's pool or chain (`take_over.rs`).
 
-mod decode;
+mod block_decoding;
+mod block_fetch;
 mod error;
-mod fetch;
-mod forward;
-mod import;
-mod inherited;
-mod kept;
-mod local;
+mod forwarding_targets;
+mod importer;
+mod inherited_take_over;
+mod local_chain;
 mod messages;
 mod service;
-mod source;
-mod standstill;
+mod standstill_check;
 mod take_over;
-mod targets;
+mod take_over_settings;
 mod task;
+mod tx_forwarding;
+mod upstream_source;
 
-pub(crate) use inherited::resolve_inherited_take_over;
-pub use kept::settings_dropped_by_take_over;
-pub(crate) use kept::settings_retained_by_take_over;
+pub(crate) use inherited_take_over::resolve_inherited_take_over;
 pub use messages::TakeOverReport;
 pub(crate) use service::FollowService;
-pub(crate) use source::UpstreamSources;
+pub use take_over_settings::settings_dropped_by_take_over;
+pub(crate) use take_over_settings::settings_retained_by_take_over;
 pub(crate) use task::UpstreamFollowTask;
+pub(crate) use upstream_source::UpstreamSources;

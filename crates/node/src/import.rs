@@ -6,31 +6,31 @@
 //! [`InMemoryChainImporter`] keeps a tree of blocks in memory and follows the best branch;
 //! [`execute_single_transaction`] runs single transactions.
 
-mod alone;
-mod branches;
-mod durable;
-mod era;
+mod chain_file;
+mod chain_rules;
+mod era1;
 mod error;
 mod export;
-mod memory;
-mod prepare;
+mod memory_chain;
+mod multi_executor;
+mod pipeline;
+mod prepared_block;
 mod record_reader;
-mod rules;
-mod run;
-mod settings;
-mod shares;
-mod source;
+mod settings_record;
+mod side_branches;
+mod single_transaction;
 mod stage_times;
+mod stored_chain;
 mod verify;
 mod write_behind;
 
-pub use alone::execute_single_transaction;
-pub use durable::DataDirChainImporter;
+pub use chain_file::{ChainFileReader, count_chain_file_blocks};
 pub use error::{BlockImportError, ChainImportFailure, ImportFailureLocation};
 pub use export::{ChainExportError, ChainExportSummary, export_chain, resolve_export_range};
-pub use memory::InMemoryChainImporter;
+pub use memory_chain::InMemoryChainImporter;
+pub use multi_executor::ImportParallelism;
+pub use pipeline::{ChainImportProgress, ChainImportSummary, import_chain};
 pub use record_reader::{ChainFileBlock, ChainFileError};
-pub use run::{ChainImportProgress, ChainImportSummary, import_chain};
-pub use shares::ImportParallelism;
-pub use source::{ChainFileReader, count_chain_file_blocks};
+pub use single_transaction::execute_single_transaction;
 pub use stage_times::ImportStageTimes;
+pub use stored_chain::DataDirChainImporter;

@@ -15,6 +15,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod admin;
+mod blocking_task;
 mod blocks;
 mod chain;
 mod clock;
@@ -35,7 +36,6 @@ mod services;
 pub mod settings;
 mod sharing;
 mod state_sync;
-mod worker;
 
 pub use admin::{backup, operator};
 pub use blockraft_raft::{MemberAddresses, PeerTlsOptions, TransportSecurity};

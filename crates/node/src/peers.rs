@@ -6,12 +6,12 @@
 
 mod client;
 pub(crate) mod deadline;
-mod leader;
-mod protocol;
-pub(crate) mod pull;
+mod leader_requests;
+pub(crate) mod state_download;
+mod typed_requests;
 pub(crate) mod wire;
 
 pub(crate) use client::{PeerClient, PeerRequestError, send_peer_request};
-pub(crate) use leader::{LeaderRequest, LeaderRequestError, serve_read_barrier};
-pub(crate) use protocol::{AdmissionResultsFuture, serve_proposal};
+pub(crate) use leader_requests::{LeaderRequest, LeaderRequestError, serve_read_barrier};
+pub(crate) use typed_requests::{AdmissionResultsFuture, serve_proposal};
 pub(crate) use wire::{MalformedMessageError, PeerMessageKind, TypedPeerRequest};

@@ -1,8 +1,8 @@
 //! Starts and stops a member's services: everything below its RPC server.
 
-mod backend;
 mod peer_handler;
 mod raft;
+mod rpc_backend;
 mod storage;
 mod tasks;
 
@@ -141,7 +141,7 @@ impl NodeServices {
 
     /// Returns the handles through which the RPC server reads the chain and submits transactions.
     pub fn rpc_context(&self) -> RpcContext {
-        backend::build_rpc_context(&self.builder, &self.tasks, self.fork_opener.clone())
+        rpc_backend::build_rpc_context(&self.builder, &self.tasks, self.fork_opener.clone())
     }
 
     /// Returns the backend of the `perm_` methods.

@@ -1,17 +1,17 @@
 //! Settings of a running cluster. An operator sends a change to any member, and the leader appends
 //! it to the log. The first leader that reaches all members logs the settings of its genesis file.
 
+mod block_source_rules;
 mod cluster_settings;
 mod free_gas;
-mod modes;
 
 use crate::{
     chain::{ChainMode, ReplicatedChain, missing_system_contracts},
     clock,
-    compat::unsupported,
+    compat::unsupported_release,
     health::{
         capabilities::ReleaseCapabilities,
-        monitor::{HealthProbeError, PeerMonitor},
+        peer_monitor::{HealthProbeError, PeerMonitor},
         probe::HealthProbe,
     },
     membership::changes::CHANGE_COMMIT_TIMEOUT,
@@ -21,6 +21,7 @@ use crate::{
     },
 };
 use alloy_consensus::Header;
+use block_source_rules::BlockProducerKind;
 use blockraft_api::{AllowlistBackend, AllowlistChangeError, async_trait};
 use blockraft_primitives::{
     AllowlistChange, AllowlistError, Allowlists, BlockSourceChange, ClusterOptions, ClusterVersion,
@@ -33,7 +34,6 @@ use blockraft_upstream::UpstreamClient;
 use bytes::Bytes;
 use free_gas::has_free_transactions;
 use futures::{FutureExt, future::join_all};
-use modes::BlockProducerKind;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
@@ -592,7 +592,7 @@ pub(crate) enum SettingsWriteError {
     Unresponsive { number: u64, missing: String },
     #[error("{}", old_release_reason(*.number, .missing))]
     OldRelease { number: u64, missing: String },
-    #[error("{}", unsupported::unsupported_release_message(*.0))]
+    #[error("{}", unsupported_release::unsupported_release_message(*.0))]
     UnsupportedRelease(NodeId),
     #[error("they need a newer release of this program")]
     UnknownSettings(#[source] serde_json::Error),

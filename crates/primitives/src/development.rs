@@ -9,13 +9,13 @@
 //! correct.
 
 mod controls;
-mod edits;
+mod state_edits;
 
 pub use controls::{
     DevelopmentControlChange, DevelopmentControlError, DevelopmentControls, NextBlockOverrides,
     PendingMiningRequest,
 };
-pub use edits::{DevelopmentStateEdits, undo_empty_account_clearing};
+pub use state_edits::{DevelopmentStateEdits, undo_empty_account_clearing};
 
 use crate::{
     Account, AccountChange, AccountDiff, ChainRules, ClusterGenesis, LogEntryDecodeError,
@@ -25,8 +25,8 @@ use crate::{
 };
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
-use edits::StateEditsByBlock;
 use serde::{Deserialize, Serialize};
+use state_edits::StateEditsByBlock;
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     sync::Arc,

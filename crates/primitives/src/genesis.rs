@@ -4,11 +4,11 @@ mod allocation;
 mod allowlists;
 mod diagnostic;
 mod difference;
-mod dump;
-mod file;
-mod foreign;
-mod forks;
-pub(crate) mod values;
+mod implied_hardforks;
+pub(crate) mod lenient_json;
+mod other_client_keys;
+mod parser;
+mod state_dump;
 
 pub use allocation::GenesisAllocation;
 pub use diagnostic::{GenesisDiagnostic, GenesisDiagnosticSeverity};
@@ -28,7 +28,7 @@ use alloy_eips::{
 use alloy_genesis::Genesis;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use file::AllocParseMode;
+use parser::AllocParseMode;
 use serde::{Deserialize, Serialize};
 use std::{
     io::{self, Read, Write},
@@ -361,9 +361,9 @@ fn describe_activation_keys(fork: Hardfork) -> String {
 impl ClusterGenesis {
     /// Reads a user-supplied genesis file, tolerating common variations.
     pub fn from_file(mut bytes: impl Read) -> Result<Self, GenesisError> {
-        let (mut genesis, accounts, clique) = file::parse_user_genesis(&mut bytes)?;
-        let hardfork_notes = forks::add_implied_hardforks(&mut genesis);
-        foreign::translate_other_client_keys(&mut genesis.config, clique.as_ref());
+        let (mut genesis, accounts, clique) = parser::parse_user_genesis(&mut bytes)?;
+        let hardfork_notes = implied_hardforks::add_implied_hardforks(&mut genesis);
+        other_client_keys::translate_other_client_keys(&mut genesis.config, clique.as_ref());
         Ok(Self { hardfork_notes, ..Self::from_parts(genesis, accounts.state_root(), accounts)? })
     }
 
@@ -377,7 +377,7 @@ impl ClusterGenesis {
     /// Reads the genesis of a data directory.
     pub fn from_stored_json(mut text: impl Read) -> Result<Self, GenesisError> {
         let (genesis, accounts, has_poa_rules) =
-            file::parse_stored_genesis(&mut text, AllocParseMode::Read)?;
+            parser::parse_stored_genesis(&mut text, AllocParseMode::Read)?;
         Self::from_stored_parts(genesis, accounts.state_root(), accounts, has_poa_rules)
     }
 
@@ -388,7 +388,7 @@ impl ClusterGenesis {
         state_root: B256,
     ) -> Result<Self, GenesisError> {
         let (genesis, no_accounts, has_poa_rules) =
-            file::parse_stored_genesis(&mut text, AllocParseMode::Skip)?;
+            parser::parse_stored_genesis(&mut text, AllocParseMode::Skip)?;
         Self::from_stored_parts(genesis, state_root, no_accounts, has_poa_rules)
     }
 
@@ -427,8 +427,8 @@ impl ClusterGenesis {
         accounts: GenesisAllocation,
     ) -> Result<Self, GenesisError> {
         let spec = ChainSpec::new(&allowlists::config_without_allowlists(&genesis.config))?;
-        let has_poa_rules =
-            spec.poa_schedule().is_some() && !forks::ignores_poa_engine(&genesis.config);
+        let has_poa_rules = spec.poa_schedule().is_some()
+            && !implied_hardforks::ignores_poa_engine(&genesis.config);
         let options = match genesis.config.extra_fields.get("blockraft") {
             Some(value) => {
                 ClusterOptions { signers: false, ..serde_json::from_value(value.clone())? }
@@ -445,7 +445,7 @@ impl ClusterGenesis {
         let first_block = genesis.number.filter(|_| options.fork.is_none()).unwrap_or(0);
         let spec = spec.with_execution_settings(&options, &[]).with_first_block(first_block);
         let header = match &options.first_header {
-            Some(rlp) => dump::decode_first_header(rlp, state_root)?,
+            Some(rlp) => state_dump::decode_first_header(rlp, state_root)?,
             None => build_genesis_header(&genesis, state_root, &spec, &options),
         };
         let header = match &options.fork {
@@ -471,7 +471,7 @@ impl ClusterGenesis {
     /// the config may differ.
     pub fn as_read_by_current_release(&self) -> Result<Self, GenesisError> {
         let mut genesis = self.genesis.clone();
-        forks::add_implied_hardforks(&mut genesis);
+        implied_hardforks::add_implied_hardforks(&mut genesis);
         Self::from_parts(genesis, self.header.state_root, GenesisAllocation::default())
     }
 

@@ -13,33 +13,33 @@
 mod account;
 mod allowlist;
 mod block;
+mod block_source;
 mod block_timing;
+mod chain_rules;
 mod chain_spec;
-mod compact;
+mod cluster_version;
+mod compact_codec;
 mod development;
-mod diff;
-mod entry;
-mod fork;
+mod fixture_networks;
+mod forked_state;
 mod genesis;
 mod hardfork;
-mod id;
+mod identifiers;
 mod impersonation;
-mod leadership;
+mod leadership_table;
 pub mod limits;
-mod network;
+mod log_entry;
 mod partition_set;
 mod payload_entry;
+mod poa;
 mod pool_record;
-mod proof;
-mod rules;
 mod settings;
-mod signers;
-mod source;
-mod state;
-mod step;
-mod text;
+mod state_diff;
+mod state_machine_step;
+mod state_proof;
+mod state_reader;
+mod text_encoding;
 mod transaction;
-mod version;
 
 pub use account::Account;
 pub use allowlist::{Allowlist, AllowlistChange, AllowlistError, Allowlists};
@@ -47,8 +47,11 @@ pub use block::{
     CommittedBlock, Receipt, SealedBlock, Transaction, receipts_logs_bloom, receipts_root,
     transactions_root, without_blob_sidecar,
 };
+pub use block_source::{BlockSourceChange, RecordedBlockSource, TakeOverBlock};
 pub use block_timing::BlockTiming;
+pub use chain_rules::{AnvilOptions, ChainRules, ClientDialect, TxSelectionOrder};
 pub use chain_spec::{ChainSpec, is_supported_hardfork_key, schedulable_hardfork_keys};
+pub use cluster_version::ClusterVersion;
 pub use development::{
     AccountEdit, DevelopmentChainState, DevelopmentCommand, DevelopmentCommandOutcome,
     DevelopmentCommandResponse, DevelopmentControlChange, DevelopmentControlError,
@@ -56,16 +59,8 @@ pub use development::{
     NextBlockOverrides, PendingMiningRequest, SavedStateBlock, account_edits_to_diff,
     undo_empty_account_clearing,
 };
-pub use diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
-pub use entry::{
-    AdmissionBatch, BlockEntry, DroppedTransaction, InstantBlockEntry, LOG_ENTRY_VERSION_MAX,
-    LOG_ENTRY_VERSION_MIN, LogEntry, LogEntryDecodeError, TransactionDropReason, decode_state_diff,
-    decode_stored_receipt, decode_stored_receipts, decode_stored_transaction,
-    decode_stored_transactions, encode_state_diff, encode_stored_receipts,
-    encode_stored_transactions, is_admit_entry, is_development_entry, is_new_head_entry,
-    is_submitted_payload_entry,
-};
-pub use fork::{
+pub use fixture_networks::{UnknownNetworkError, fixture_network_config};
+pub use forked_state::{
     FORK_TOMBSTONE_ADDRESS, ForkBaseValue, ForkedBlock, ForkedState, to_fork_local_diff,
 };
 pub use genesis::{
@@ -73,35 +68,40 @@ pub use genesis::{
     GenesisDiagnosticSeverity, GenesisDifference, GenesisError,
 };
 pub use hardfork::{Hardfork, HardforkActivationKey, HardforkKind, HardforkUpgrade};
-pub use id::{
+pub use identifiers::{
     AdmissionId, AppliedPosition, LogPosition, MonotonicMillis, NodeId, generate_raft_id,
     node_number,
 };
 pub use impersonation::{impersonated_sender, impersonated_signature};
-pub use leadership::{LeadershipRecord, LeadershipTable};
-pub use network::{UnknownNetworkError, fixture_network_config};
+pub use leadership_table::{LeadershipRecord, LeadershipTable};
+pub use log_entry::{
+    AdmissionBatch, BlockEntry, DroppedTransaction, InstantBlockEntry, LOG_ENTRY_VERSION_MAX,
+    LOG_ENTRY_VERSION_MIN, LogEntry, LogEntryDecodeError, TransactionDropReason, decode_state_diff,
+    decode_stored_receipt, decode_stored_receipts, decode_stored_transaction,
+    decode_stored_transactions, encode_state_diff, encode_stored_receipts,
+    encode_stored_transactions, is_admit_entry, is_development_entry, is_new_head_entry,
+    is_submitted_payload_entry,
+};
 pub use partition_set::PartitionSet;
 pub use payload_entry::{
     FinalityHashes, ForkchoiceEntry, NewHeadEntry, PayloadBuildAttributes, PayloadBuildRequest,
     PayloadEntry, SubmittedPayload,
 };
+pub use poa::{
+    PoaBlockRules, PoaClientDeviation, PoaClientVariant, PoaEngine, PoaExtraDataError,
+    PoaGenesisTransition, PoaSchedule, RecordedPoaRules,
+};
 pub use pool_record::{PoolTransactionRecord, StoredPoolChange};
-pub use proof::{AccountProof, SlotProof};
-pub use rules::{AnvilOptions, ChainRules, ClientDialect, TxSelectionOrder};
 pub use settings::{
     BlobLimits, ReplicatedSettings, SettingsChange, SettingsEntry, SettingsEntryContent,
     SettingsError, SettingsRecord,
 };
-pub use signers::{
-    PoaBlockRules, PoaClientDeviation, PoaClientVariant, PoaEngine, PoaExtraDataError,
-    PoaGenesisTransition, PoaSchedule, RecordedPoaRules,
-};
-pub use source::{BlockSourceChange, RecordedBlockSource, TakeOverBlock};
-pub use state::{
+pub use state_diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
+pub use state_machine_step::StateMachineStep;
+pub use state_proof::{AccountProof, SlotProof};
+pub use state_reader::{
     BlockDiffLayer, LayeredState, MemoryState, StateDiffIndex, StateReadError, StateReader,
     read_missing_accounts,
 };
-pub use step::StateMachineStep;
-pub use text::{TextDecodeError, decode_text, decoding_text_reader, escape_for_terminal};
+pub use text_encoding::{TextDecodeError, decode_text, decoding_text_reader, escape_for_terminal};
 pub use transaction::{block_body_memory_bytes, log_memory_bytes, with_cached_tx_hash};
-pub use version::ClusterVersion;

@@ -3,7 +3,7 @@
 
 use crate::{
     LogEntryDecodeError, Receipt, StateDiff, Transaction,
-    entry::{RlpReceipt, RlpTransactionWithSender, decode_transaction},
+    log_entry::{RlpReceipt, RlpTransactionWithSender, decode_transaction},
 };
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;

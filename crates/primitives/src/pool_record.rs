@@ -2,7 +2,7 @@
 
 use crate::{
     AdmissionId, LogEntryDecodeError, Transaction,
-    entry::{RlpTransactionWithSender, decode_transaction},
+    log_entry::{RlpTransactionWithSender, decode_transaction},
 };
 use alloy_rlp::{Decodable, RlpDecodable, RlpEncodable};
 

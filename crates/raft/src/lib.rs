@@ -38,20 +38,20 @@
 //! log after a position.
 
 mod application;
+mod cluster_recovery;
 mod codec;
 mod config;
 mod error;
-mod identity;
 mod log;
-mod metric;
 mod network;
 mod node;
 mod quarantine;
+mod raft_id;
 mod runtime;
 mod state_machine;
 mod state_transfer;
 mod status;
-mod survivor;
+mod telemetry;
 mod transport;
 mod types;
 
@@ -59,23 +59,23 @@ pub use application::{
     ApplyResponse, CommittedEntry, CommittedPayload, RaftApplication, StateMachineError,
 };
 pub use blockraft_membership::{MemberAddresses, PeerStateRelation, RaftMemberStatus};
+pub use cluster_recovery::{
+    MemberLogSummary, all_members_in_log, applied_members, force_single_member_cluster,
+    read_committed_index, summarize_member_log,
+};
 pub use codec::{decode_application_payload, partial_application_payload};
 pub use config::RaftConfig;
 pub use error::{
     LeadershipTransferError, MembershipChangeError, ProposeError, RaftError, ReadBarrierError,
 };
-pub use identity::{log_has_lost_entries, needs_new_raft_id, skip_lost_log_entries};
 pub use log::{LogDevice, read_application_entries};
 pub use node::{PendingProposal, RaftNode};
+pub use raft_id::{log_has_lost_entries, needs_new_raft_id, skip_lost_log_entries};
 pub use state_transfer::{
     RaftStateTransferStatus,
     receiver::{PulledState, StateTransferHandle, pull_state_from},
 };
 pub use status::{LeaderChange, RaftRole, RaftStatus, WorkerStall};
-pub use survivor::{
-    MemberLogSummary, all_members_in_log, applied_members, force_single_member_cluster,
-    read_committed_index, summarize_member_log,
-};
 pub use transport::{
     CachingDnsResolver, HandshakeRejection, PEER_PROTOCOL_VERSION, PeerHandlerError,
     PeerRequestHandler, PeerTlsOptions, PeerTransport, PeerTransportConfig, PeerTransportError,

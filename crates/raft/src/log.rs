@@ -6,7 +6,7 @@
 
 mod cache;
 mod device;
-mod discarded;
+mod discarded_entries;
 mod disk_device;
 mod reader;
 mod store;
@@ -14,7 +14,7 @@ mod writer;
 
 pub(crate) use cache::LogCache;
 pub use device::LogDevice;
-pub use discarded::read_application_entries;
+pub use discarded_entries::read_application_entries;
 #[cfg(test)]
 pub(crate) use store::load_log_cache_with_terms;
 pub(crate) use store::{LogStore, load_log_cache, read_log_id};

@@ -2,21 +2,21 @@
 //! [`handler`] responds to them.
 
 mod client;
-mod commit;
-mod contact;
+mod commit_deferral;
 mod handler;
+mod health_probe;
+mod leader_contact;
 mod message;
-mod probe;
 mod wire;
 
 pub(crate) use client::RaftClientFactory;
-pub(crate) use commit::CommitAnnouncer;
-pub(crate) use contact::LeaderContact;
+pub(crate) use commit_deferral::CommitAnnouncer;
 pub(crate) use handler::{RaftRequestHandler, SnapshotRequestHandler};
+pub(crate) use health_probe::{HealthProbeResponse, HealthProber};
+pub(crate) use leader_contact::LeaderContact;
 pub(crate) use message::{
     LOG_COMPARISON_KIND, LOG_HOLD_KIND, SNAPSHOT_OFFER_KIND, STATE_PULL_KIND,
 };
-pub(crate) use probe::{HealthProbeResponse, HealthProber};
 
 #[cfg(test)]
 pub(crate) use message::{

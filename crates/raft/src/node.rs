@@ -1,14 +1,14 @@
 //! The crate's entry point: one member's Raft instance.
 
 mod failover;
-mod failure;
+mod fatal_error;
 mod health;
+mod leadership_transfer;
 mod membership;
 mod propose;
-mod transfer;
-mod watch;
+mod status_publisher;
 
-pub(crate) use failure::FatalErrorSlot;
+pub(crate) use fatal_error::FatalErrorSlot;
 pub use propose::PendingProposal;
 
 use crate::{
@@ -25,7 +25,7 @@ use crate::{
     state_machine::StateMachineAdapter,
     state_transfer::{
         StateTransferRegistry,
-        retention::{LogCompactionTask, LogRetentionHolds},
+        log_retention::{LogCompactionTask, LogRetentionHolds},
     },
     types::{TypeConfig, to_log_id},
 };
@@ -153,14 +153,14 @@ impl RaftNode {
         spawner.spawn_critical("log retention task", retention.run());
         let state_transfer =
             StateTransferHandle::new(transport.clone(), state_transfers.clone(), hold_lifetime);
-        let sources = watch::RaftStatusSources {
+        let sources = status_publisher::RaftStatusSources {
             leader_contact: Arc::clone(&leader_contact),
             prober: Arc::clone(&prober),
             state_transfers,
             quarantine: Arc::clone(&quarantine),
         };
         let election_min = Duration::from_millis(config.election_timeout_min_ms);
-        let status = watch::spawn_status_publisher(
+        let status = status_publisher::spawn_status_publisher(
             &raft,
             transport.clone(),
             sources,

@@ -1,9 +1,9 @@
 //! Applies the [quarantine rules](blockraft_membership::Quarantine) to openraft's log and messages.
 //! [`review_task`] persists the quarantine and polls the voters.
 
-mod review;
+mod review_task;
 
-pub(crate) use review::QuarantineReviewTask;
+pub(crate) use review_task::QuarantineReviewTask;
 
 use crate::{
     PeerHandlerError,

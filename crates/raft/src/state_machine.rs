@@ -8,10 +8,10 @@ use crate::{
     RaftError, StateMachineError, TaskSpawner,
     codec::{decode_postcard, encode_postcard, estimate_entry_bytes},
     config::{APPLY_BYTES_MAX, APPLY_ENTRY_COUNT_MAX},
-    metric,
     node::FatalErrorSlot,
     runtime::{self, Instant},
-    state_transfer::retention::LogRetentionHolds,
+    state_transfer::log_retention::LogRetentionHolds,
+    telemetry,
     types::{
         EntryPayload, LogId, RaftEntry, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
         to_log_id, to_log_position,
@@ -155,7 +155,7 @@ impl StateMachineWorker {
             .apply(entries)
             .map_err(|error| report_state_machine_failure(&self.fatal_error, error))?;
         assert_eq!(responses.len(), count, "the application answers every entry");
-        metric::record_applied_batch(started_at.elapsed(), count);
+        telemetry::record_applied_batch(started_at.elapsed(), count);
         Ok(responses)
     }
 }

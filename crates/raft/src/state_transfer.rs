@@ -7,9 +7,9 @@
 //! **Invariant:** a member responds to an offer with success only if it has applied the offered
 //! position. openraft counts that response towards quorums.
 
-pub(crate) mod offer;
+pub(crate) mod log_retention;
 pub(crate) mod receiver;
-pub(crate) mod retention;
+pub(crate) mod snapshot_offer;
 
 use blockraft_primitives::NodeId;
 use parking_lot::Mutex;

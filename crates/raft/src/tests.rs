@@ -2,16 +2,16 @@
 //! malformed network input.
 
 mod cluster;
+mod dns_resolution;
 mod harness;
-mod hostile;
-mod memory;
-mod names;
-mod retention;
+mod in_memory;
+mod log_compaction;
+mod log_writer;
+mod malformed_input;
+mod mutual_tls;
+mod openraft_suite;
 pub(crate) mod runtime;
-mod security;
 mod sim;
-mod suite;
 mod transport;
-mod writer;
 
-pub(crate) use memory::MemoryLog;
+pub(crate) use in_memory::MemoryLog;

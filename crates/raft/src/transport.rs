@@ -6,29 +6,29 @@
 //! [`server`] the accepting side. [`tls`] encrypts the connection, with the [`credentials`] of this
 //! member. [`dns_resolver`] looks up host names.
 
-mod authority;
+mod certificate_verifier;
 mod client;
 mod config;
 mod credentials;
+mod dns_resolver;
 mod error;
 mod frame;
+mod handshake;
 mod handshake_error;
-mod hello;
-mod link;
-mod outages;
-mod resolver;
-mod secure;
+mod outbound_link;
+mod peer_outages;
 mod server;
+mod tls;
 
 pub use client::PeerTransport;
 pub use config::PeerTransportConfig;
 pub use credentials::PeerTlsOptions;
+pub use dns_resolver::CachingDnsResolver;
 pub use error::PeerTransportError;
+pub use handshake::{PEER_PROTOCOL_VERSION, TrafficPlane};
 pub use handshake_error::HandshakeRejection;
-pub use hello::{PEER_PROTOCOL_VERSION, TrafficPlane};
-pub use resolver::CachingDnsResolver;
-pub use secure::TransportSecurity;
 pub use server::{PeerHandlerError, PeerRequestHandler};
+pub use tls::TransportSecurity;
 
 use crate::runtime;
 use futures::future::BoxFuture;

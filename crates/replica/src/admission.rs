@@ -1,9 +1,10 @@
 //! Checks transactions against the pool and the head's state.
 
 use crate::{
-    ChainView, PoolLockStage, current_admission_rules,
-    step::TxPoolUpdate,
-    view::{head_state, with_account_reader},
+    ChainView, PoolLockStage,
+    chain_view::{head_state, with_account_reader},
+    current_admission_rules,
+    entry_steps::TxPoolUpdate,
 };
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;

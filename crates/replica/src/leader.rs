@@ -29,17 +29,17 @@ use blockraft_primitives::{
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 use std::collections::{BTreeMap, VecDeque};
 
-mod instant;
-mod pipeline;
-mod schedule;
-mod submissions;
+mod block_pipeline;
+mod block_schedule;
+mod instant_blocks;
+mod submission_queue;
 #[cfg(test)]
 mod tests;
 
-use instant::InstantBlockBuild;
-use pipeline::InFlightBlockPipeline;
-use schedule::BlockProductionSchedule;
-use submissions::TxSubmissionQueue;
+use block_pipeline::InFlightBlockPipeline;
+use block_schedule::BlockProductionSchedule;
+use instant_blocks::InstantBlockBuild;
+use submission_queue::TxSubmissionQueue;
 
 /// The delay before a failed block build is retried, in milliseconds.
 const BLOCK_BUILD_RETRY_DELAY_MS: u64 = 100;

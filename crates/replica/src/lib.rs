@@ -35,32 +35,40 @@
 //! *instant block* shares one log entry with its transactions, which never enter the pool.
 
 mod admission;
-mod block;
-mod development;
+mod batch_forwarding;
+mod block_entry;
+mod chain_view;
+mod development_commands;
+mod engine_entries;
+mod entry_result;
+mod entry_steps;
+mod entry_transition;
 mod error;
 mod follow;
-mod forwarding;
-mod instant;
+mod instant_block_entry;
 mod leader;
-mod next_block;
-mod outcome;
-mod payload;
-mod payload_store;
-mod payloads;
+mod next_block_options;
+mod payload_tree;
 mod plan;
 mod producer;
-mod restore;
-mod settings;
-mod step;
-mod transition;
-mod unapplied;
-mod view;
-mod wrong_root;
+mod saved_state_restore;
+mod settings_entry;
+mod state_root_mismatch;
+mod submitted_payloads;
+mod unapplied_blocks;
 
 pub use admission::{
     are_transactions_known, is_transaction_known, precheck_transactions, restore_pool_from_records,
 };
-pub use development::{ChainTipSnapshot, unwind_refusal_reason};
+pub use batch_forwarding::{BatchForwardingState, TxSubmissionFailure};
+pub use chain_view::{ChainView, PoolLockStage};
+pub use development_commands::{ChainTipSnapshot, unwind_refusal_reason};
+pub use entry_result::{AppliedEntryResult, ChainEvent, EntryRejection, InvalidBlockReason};
+pub use entry_steps::{
+    AppendBlockStep, AppliedStepEffects, LogEntryStep, ReplaceChainStep, RestoreBlockStep,
+    StateUpdateStep, UnwindChainStep,
+};
+pub use entry_transition::LogEntryTransition;
 pub use error::ReplicaError;
 pub use follow::{
     BlockImportRequest, ConfiguredBlockIntervals, FALLBACK_FINALITY_DEPTH, FollowerChainView,
@@ -68,18 +76,15 @@ pub use follow::{
     UpstreamFollower, UpstreamSourceFault, UpstreamSyncCommand, UpstreamSyncOutcome,
     chain_stall_threshold_ms, last_final_height, next_finality_hashes,
 };
-pub use forwarding::{BatchForwardingState, TxSubmissionFailure};
 pub use leader::{
     AdmissionProposalId, BlockBuildId, ClockReading, LeaderCommand, LeaderStateMachine,
     ParentBlockRef, ProposalFailure, SubmissionId,
 };
-pub use next_block::{
+pub use next_block_options::{
     BlockProposer, LocalBlockOptions, NextBlockOptions, cluster_block_attributes,
     current_admission_rules, minimum_admission_fee,
 };
-pub use outcome::{AppliedEntryResult, ChainEvent, EntryRejection, InvalidBlockReason};
-pub use payload_store::SubmittedPayloadStore;
-pub use payloads::{
+pub use payload_tree::{
     ForkchoicePlan, ForkchoiceTarget, InvalidPayload, PayloadBranch, PayloadTree, ValidatedPayload,
     plan_forkchoice,
 };
@@ -90,10 +95,5 @@ pub use producer::{
     BatchAdmissionResponse, BlockProducer, BlockProducerAction, BlockProducerInput,
     ProposedEntryId, UnmergedAdmissionVerdicts,
 };
-pub use step::{
-    AppendBlockStep, AppliedStepEffects, LogEntryStep, ReplaceChainStep, RestoreBlockStep,
-    StateUpdateStep, UnwindChainStep,
-};
-pub use transition::LogEntryTransition;
-pub use unapplied::{UnappliedBlock, state_after_unapplied, unapplied_above_head};
-pub use view::{ChainView, PoolLockStage};
+pub use submitted_payloads::SubmittedPayloadStore;
+pub use unapplied_blocks::{UnappliedBlock, state_after_unapplied, unapplied_above_head};

@@ -4,12 +4,13 @@
 //! the state root and seals the block. It repeats this with a smaller [`TxSelectionLimit`] while
 //! [`BlockLimits::reduced_selection_limit`] returns one.
 
-mod batch;
+mod instant_block;
 
 use crate::{
     BlockProposer, ChainTipSnapshot, ChainView, LocalBlockOptions, NextBlockOptions, PoolLockStage,
-    ReplicaError, UnappliedBlock, cluster_block_attributes, unapplied_above_head,
-    view::{applied_index_or_zero, to_stored_diff},
+    ReplicaError, UnappliedBlock,
+    chain_view::{applied_index_or_zero, to_stored_diff},
+    cluster_block_attributes, unapplied_above_head,
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{B256, Bytes};

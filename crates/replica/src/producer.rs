@@ -5,7 +5,7 @@
 //! leader's commands into log entries, build requests and responses.
 
 mod inputs_and_actions;
-mod instant;
+mod instant_blocks;
 
 pub use inputs_and_actions::{
     BatchAdmissionResponse, BlockProducerAction, BlockProducerInput, ProposedEntryId,
@@ -16,7 +16,7 @@ use crate::{
     AdmissionProposalId, AppliedEntryResult, BlockBuildId, BlockBuildRequest, BlockProposal,
     BlockProposer, ChainTipSnapshot, ChainView, ClockReading, LeaderCommand, LeaderStateMachine,
     LocalBlockOptions, NextBlockOptions, ParentBlockRef, ProposalFailure, SubmissionId,
-    UnappliedBlock, next_block::next_base_fee, view::applied_index_or_zero,
+    UnappliedBlock, chain_view::applied_index_or_zero, next_block_options::next_base_fee,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
@@ -271,7 +271,7 @@ impl<C> BlockProducer<C> {
             return self.advance_leader(cx);
         };
         if self.leader.is_instant_build_overdue(build_id)
-            && !instant::resolve_admission_ids(cx.chain, &mut proposal)
+            && !instant_blocks::resolve_admission_ids(cx.chain, &mut proposal)
         {
             cx.actions.push(BlockProducerAction::DiscardBlock(proposal.block.header.hash()));
             self.leader.on_build_failed(build_id, cx.now);

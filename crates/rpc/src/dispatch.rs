@@ -9,38 +9,38 @@
 //! No layer matches on the name of a method: each reads the method's declaration.
 
 mod batches;
-mod follow;
-mod fork;
-mod ids;
-mod members;
+mod fork_routing;
+mod member_calls;
+mod method_routes;
+mod method_service;
 mod metrics;
 mod parse;
 mod pool_reads;
 mod read_permits;
-pub(crate) mod repeatable;
-mod routes;
-mod service;
+pub(crate) mod repeatable_requests;
+mod request_ids;
+mod upstream_fallback;
 
-pub use members::MemberCallHandler;
+pub use member_calls::MemberCallHandler;
 
 use self::metrics::MetricsLayer;
 use crate::{
-    context::{api::RpcApi, connections::ClientConnection, session::MessageContext},
+    context::{api::RpcApi, connections::ClientConnection, websocket_session::MessageContext},
     error::RpcError,
-    methods::module::MethodRegistry,
+    methods::registry::MethodRegistry,
 };
 use batches::BatchLayer;
-use fork::ForkRoutingLayer;
-use ids::into_response_text;
+use fork_routing::ForkRoutingLayer;
 use jsonrpsee::{
     MethodResponse,
     core::middleware::{Batch, BatchEntry, BatchEntryErr, Notification, RpcServiceT},
     types::{Id, Request},
 };
+use method_routes::MethodRoutes;
+use method_service::MethodService;
 use parse::ParsedRequest;
 use read_permits::ReadPermitLayer;
-use routes::MethodRoutes;
-use service::MethodService;
+use request_ids::into_response_text;
 use std::{sync::Arc, time::Duration};
 
 /// A call, a notification, or an invalid request.
@@ -74,7 +74,7 @@ impl RpcDispatcher {
         batch_timeout: Duration,
     ) -> Self {
         let api = module.api().clone();
-        let routes = Arc::new(routes::build_method_routes(&module, response_bytes_max));
+        let routes = Arc::new(method_routes::build_method_routes(&module, response_bytes_max));
         let service = MethodService::new(api.clone(), routes.clone(), response_bytes_max);
         let service =
             ForkRoutingLayer::new(service, api.clone(), routes.clone(), response_bytes_max);

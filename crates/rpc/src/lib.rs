@@ -25,7 +25,7 @@ mod pages;
 mod transport;
 
 pub use config::{AdminConfig, EngineConfig, MetricsSource, RpcConfig, RpcTimeouts, UnixClock};
-pub use context::{admin_key::AdminKey, guests::TestKey};
+pub use context::{admin_key::AdminKey, test_key::TestKey};
 pub use dispatch::MemberCallHandler;
 pub use methods::{
     DeclaredMethod,
@@ -36,7 +36,7 @@ pub use methods::{
     },
     declared_methods,
     development::{state_files::StateFileHandle, state_index::IndexedStateDump},
-    lists::ParamListLimit,
+    list_limits::ParamListLimit,
     trace::{SCRIPT_CPU_SECONDS_ENV_VAR, run_script_host},
 };
 pub use pages::drain::DrainPolicy;

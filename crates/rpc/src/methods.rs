@@ -1,9 +1,10 @@
 //! The JSON-RPC methods, by namespace. The modules here import each other without cycles.
 
-pub(crate) mod activity;
+pub(crate) mod activity_log;
 pub(crate) mod admin;
 pub(crate) mod anvil;
 pub(crate) mod bad_blocks;
+pub(crate) mod block_building;
 pub(crate) mod blockraft;
 mod console;
 pub(crate) mod declaration;
@@ -11,16 +12,15 @@ pub(crate) mod development;
 pub(crate) mod engine;
 pub(crate) mod eth;
 pub(crate) mod filters;
-pub(crate) mod lists;
-pub(crate) mod module;
+pub(crate) mod list_limits;
 pub(crate) mod net;
-pub(crate) mod ots;
+pub(crate) mod otterscan;
 pub(crate) mod params;
-pub(crate) mod perm;
+pub(crate) mod permissioning;
 pub(crate) mod pubsub;
-pub(crate) mod request;
-pub(crate) mod testing;
+pub(crate) mod registry;
 pub(crate) mod trace;
+pub(crate) mod transaction_args;
 pub(crate) mod txpool;
 pub(crate) mod wallet;
 pub(crate) mod witness;
@@ -29,7 +29,7 @@ use crate::RpcConfig;
 use crate::context::api::RpcApi;
 use declaration::MethodDeclaration;
 use filters::ClusterFilters;
-use module::{MethodRegistry, MethodTable};
+use registry::{MethodRegistry, MethodTable};
 use std::sync::{Arc, LazyLock};
 
 /// Every method that any kind of node serves.
@@ -37,11 +37,11 @@ pub(crate) static ALL_METHODS: LazyLock<MethodTable> = LazyLock::new(|| {
     let mut module = MethodRegistry::default();
     register_standard_methods(&mut module);
     wallet::register(&mut module);
-    testing::register(&mut module);
+    block_building::register(&mut module);
     development::register(&mut module);
     anvil::register_public_methods(&mut module);
     anvil::register_test_methods(&mut module);
-    perm::register_methods(&mut module);
+    permissioning::register_methods(&mut module);
     engine::register_methods(&mut module);
     module.methods
 });
@@ -88,7 +88,7 @@ pub(crate) fn register(
         wallet::register(&mut module);
     }
     if builds_test_blocks {
-        testing::register(&mut module);
+        block_building::register(&mut module);
     }
     if has_test_methods {
         development::register(&mut module);
@@ -108,19 +108,19 @@ fn register_standard_methods(module: &mut MethodRegistry) {
     eth::call::register(module);
     eth::call_many::register(module);
     eth::capabilities::register(module);
-    eth::chain::register(module);
+    eth::chain_info::register(module);
     eth::config::register(module);
-    eth::estimate::register(module);
+    eth::gas_estimation::register(module);
     eth::fees::register(module);
     eth::logs::register(module);
     eth::proof::register(module);
     eth::simulate::register(module);
     eth::state::register(module);
-    eth::submit::register(module);
+    eth::submission::register(module);
     eth::transactions::register(module);
     filters::register(module);
     net::register(module);
-    ots::register(module);
+    otterscan::register(module);
     pubsub::register(module);
     trace::register(module);
     txpool::register(module);

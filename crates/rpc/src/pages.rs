@@ -2,6 +2,6 @@
 
 pub(crate) mod beacon;
 pub(crate) mod drain;
-pub(crate) mod health;
-pub(crate) mod response;
+pub(crate) mod http_response;
+pub(crate) mod readiness;
 pub(crate) mod ui;

@@ -1,19 +1,19 @@
 //! The RPC server: one port for HTTP and WebSocket, and one for the Engine API.
 
-mod auth;
-mod body;
-mod filter;
-mod forwarded;
+mod allowed_hosts;
+mod client_stream;
+mod engine_auth;
+mod forwarded_requests;
 mod forwarder;
-mod frames;
 mod freshness;
-mod hosts;
+mod http_filter;
 mod jwt;
-mod placement;
 mod port;
-mod stream;
+mod request_body;
+mod runtime_selection;
 mod tls;
 mod websocket;
+mod websocket_frames;
 
 pub use forwarder::run_forwarder;
 pub use jwt::{JwtSecret, JwtSecretError};
@@ -22,8 +22,9 @@ pub use tls::{CertificateError, CertificateSource, TlsCertificate};
 use crate::{
     config::{RpcConfig, RpcTimeouts},
     context::{
-        admin_key::AdminKey, api::RpcApi, connections::PortConnections, guests::TestKeyAuth,
-        head_event::ResumableHeadRelay, retry::stamp::RequestDeadlines,
+        admin_key::AdminKey, api::RpcApi, connections::PortConnections,
+        head_event::ResumableHeadRelay, retry::request_stamp::RequestDeadlines,
+        test_key::TestKeyAuth,
     },
     dispatch::{MemberCallHandler, RpcDispatcher},
     methods::{
@@ -32,22 +33,22 @@ use crate::{
         development::state_files::StateFileHandle,
         engine,
         filters::ClusterFilters,
-        module::MethodRegistry,
+        registry::MethodRegistry,
     },
     pages::{
         drain::{DrainPolicy, DrainState},
         ui::WebUi,
     },
 };
-use auth::EngineJwtAuth;
+use allowed_hosts::is_allowed_origin;
 use blockraft_api::RpcContext;
 use blockraft_primitives::limits;
-use filter::{HEAD_BLOCK_HEADER, HttpFilter, RAFT_ROLE_HEADER, RAFT_TERM_HEADER};
+use engine_auth::EngineJwtAuth;
 use futures::future::{BoxFuture, OptionFuture};
-use hosts::is_allowed_origin;
 use http::{HeaderValue, Method};
-use placement::RuntimeSelector;
+use http_filter::{HEAD_BLOCK_HEADER, HttpFilter, RAFT_ROLE_HEADER, RAFT_TERM_HEADER};
 use port::{RpcPort, ShutdownTokens};
+use runtime_selection::RuntimeSelector;
 use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 use tls::ReloadingTlsAcceptor;
 use tokio::{net::TcpListener, sync::Notify, time::Instant};
@@ -106,7 +107,7 @@ impl RpcServer {
         let mut module = methods::register(api.clone(), &filters, &config);
         let recorders = anvil::install(&mut module);
         if let Some(admin) = &config.admin {
-            methods::perm::register(&mut module, &admin.allowlists);
+            methods::permissioning::register(&mut module, &admin.allowlists);
         }
         let cursor_relay = Arc::new(ResumableHeadRelay::from_history(api.backend.head_history()));
         let public = PortHandle::start(PortConfig {

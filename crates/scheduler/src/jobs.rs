@@ -27,32 +27,30 @@
 //! [`WORK_UNIT_PARENT_TIMEOUT_MS`](limits::WORK_UNIT_PARENT_TIMEOUT_MS) after this node has
 //! finished its own shares, provided that the timer fires on time.
 
-mod assignment;
-pub(crate) mod execution;
-mod open_job;
-mod speeds;
-mod workers;
+pub(crate) mod block_execution;
+mod job_state;
+mod share_assignment;
+mod speed_samples;
+mod worker_table;
 
-use self::{
-    execution::DistributedBlock,
-    open_job::{ExecutionJob, ResultComparison, WorkUnitAttempt},
-};
 use crate::{
     job_id::ExecutionJobId,
-    partition::PartitionMap,
+    partition_map::PartitionMap,
     plan::{
         AvailableWorker, DistributionPolicy, ExecutionPlanner, LocalExecutionReason,
         TxGroupSummary, has_legacy_outcomes,
     },
-    units::{
+    work_unit::{
         RefusedWorkUnit, WorkUnit, WorkUnitFence, WorkUnitId, WorkUnitRefusal, WorkUnitResult,
     },
 };
 use alloy_primitives::{B256, Bytes};
+use block_execution::DistributedBlock;
 use blockraft_primitives::{ClusterVersion, NodeId, limits};
-use speeds::{RunTimeSample, WorkerSpeedSamples};
+use job_state::{ExecutionJob, ResultComparison, WorkUnitAttempt};
+use speed_samples::{RunTimeSample, WorkerSpeedSamples};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use workers::{WorkerSpeedPolicy, WorkerTable};
+use worker_table::{WorkerSpeedPolicy, WorkerTable};
 
 /// Microseconds on a node's own monotonic clock, counted from its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]

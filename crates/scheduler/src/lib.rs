@@ -12,28 +12,28 @@
 
 mod job_id;
 mod jobs;
-mod message;
-mod partition;
+mod partition_map;
+mod peer_message;
 mod plan;
-mod recovery;
-mod units;
+mod sender_recovery;
+mod work_unit;
 
 pub use job_id::ExecutionJobId;
 pub use jobs::{
     ExecutionJobCounters, JobCommand, JobEvent, JobTracker, MismatchEvidence, MonotonicMicros,
-    execution::{BlockToExecute, JobBlockSource, PoolBlockParams},
+    block_execution::{BlockToExecute, JobBlockSource, PoolBlockParams},
 };
-pub use message::{
+pub use partition_map::{PARTITION_COUNT, PartitionId, PartitionMap};
+pub use peer_message::{
     PEER_MESSAGE_VERSION, PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse,
 };
-pub use partition::{PARTITION_COUNT, PartitionId, PartitionMap};
 pub use plan::{
     AvailableWorker, DistributionPlan, DistributionPolicy, ExecutionFeedback, ExecutionPlanner,
     ExecutionShare, ExecutionTime, LocalExecutionPlan, LocalExecutionReason, ObservedWrite,
     PlacementMode, PlannerOptions, TxGroupSummary,
 };
-pub use recovery::{SenderRecoveryBalancer, SenderRecoveryPolicy, sender_recovery_input};
-pub use units::{
+pub use sender_recovery::{SenderRecoveryBalancer, SenderRecoveryPolicy, sender_recovery_input};
+pub use work_unit::{
     ExecutorSyncState, PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, SubtrieHashTask,
     WorkUnit, WorkUnitDecision, WorkUnitFence, WorkUnitGuard, WorkUnitId, WorkUnitRefusal,
     WorkUnitResult, WorkUnitTask,

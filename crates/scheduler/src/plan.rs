@@ -10,21 +10,21 @@
 //! this node included; a group's *anchor* is the account whose partition determines the group's
 //! worker.
 
-mod anchors;
-mod costs;
-mod group;
-mod hints;
-mod lists;
-mod place;
-mod writes;
+mod call_hints;
+mod conflict_groups;
+mod cost_model;
+mod flat_lists;
+mod group_anchors;
+mod placement;
+mod write_prediction;
 
-use crate::partition::{PartitionId, PartitionMap};
+use crate::partition_map::{PartitionId, PartitionMap};
 use alloy_primitives::{Address, U256};
-use anchors::{GroupAnchorResolver, repeated_senders};
 use blockraft_primitives::{ClusterVersion, NodeId, Transaction};
-use costs::{PredictedTxCost, TxCostModel};
-use place::{GroupPlacer, TimedPlacement};
-use writes::WritePredictor;
+use cost_model::{PredictedTxCost, TxCostModel};
+use group_anchors::{GroupAnchorResolver, repeated_senders};
+use placement::{GroupPlacer, TimedPlacement};
+use write_prediction::WritePredictor;
 
 /// Minimum predicted work for distributing a block, in nanoseconds.
 const DISTRIBUTED_WORK_NS_MIN: u64 = 1_000_000;
@@ -321,7 +321,7 @@ impl ExecutionPlanner {
             return plan;
         }
         plan.record_writes = distribution == DistributionPolicy::Always
-            && transactions.iter().any(|tx| hints::callee(tx).is_some());
+            && transactions.iter().any(|tx| call_hints::callee(tx).is_some());
         let count = transactions.len() as u64;
         let work_ns = self.costs.heavy_work_ns(transactions);
         if work_ns < DISTRIBUTED_WORK_NS_MIN {
@@ -331,7 +331,7 @@ impl ExecutionPlanner {
         // costs are uncertain.
         let is_planned = threads > 1
             && work_ns >= count * HEAVY_CALL_NS_MIN
-            && costs::has_few_call_kinds(transactions);
+            && cost_model::has_few_call_kinds(transactions);
         if is_planned {
             match self.assign_threads(transactions, threads) {
                 Some(assigned) => plan.thread_by_tx = assigned,

@@ -3,7 +3,7 @@
 
 use crate::{
     mutants::{ChainSimulationMutant, MutatedChainView},
-    store::{InMemoryLedger, SimulatedDisk, SimulatedStorageWrite},
+    simulated_storage::{InMemoryLedger, SimulatedDisk, SimulatedStorageWrite},
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::B256;

@@ -6,15 +6,15 @@
 //! leader's entry may be appended at any later time, even after the take-over.
 
 mod leader;
-mod reset;
 mod upstream;
+mod upstream_reset;
 
-pub use reset::run_upstream_reset_simulation;
+pub use upstream_reset::run_upstream_reset_simulation;
 
 use crate::{
     chain::{FatalNodeError, SimulatedChain, SimulatedChainConfig},
     rng::SeededRng,
-    store::SimulatedDisk,
+    simulated_storage::SimulatedDisk,
     workload::{self, TransactionGenerator},
 };
 use alloy_primitives::{B256, Bytes};

@@ -2,11 +2,11 @@
 //! [`BatchForwardingState`] decides on retries.
 
 use crate::{
+    block_production::SubmittingGateway,
     node::{
         NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
         SimulatedPeerPacket,
     },
-    producer::SubmittingGateway,
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{AdmissionBatch, Transaction, limits::NO_LEADER_TIMEOUT_MS};

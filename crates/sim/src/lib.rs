@@ -18,38 +18,38 @@
 //! same trace, bit for bit. [`ChainSimulationMutant`]s are bugs that a run plants around the
 //! product's code: a simulator that does not find them would not find real ones.
 
+mod block_production;
 mod chain;
-mod clocks;
-mod confirmation;
-mod entries;
+mod chain_simulation;
+mod clock_probes;
+mod distributed_execution;
 mod faults;
 mod follow;
 mod gateway;
+mod invariant_observer;
 mod invariants;
-mod members;
+mod leader_confirmation;
+mod log_entry_builders;
 mod mutants;
 mod network;
 mod node;
-mod observer;
-mod operator;
-mod producer;
+mod operator_actions;
 mod raft;
+mod raft_membership;
 mod recovery;
 mod rng;
-mod sharing;
-mod store;
+mod simulated_storage;
+mod state_transfer;
 mod trace;
-mod transfer;
 mod workload;
-mod world;
 
+use chain_simulation::ChainSimulation;
 pub use follow::{FollowSimulationSummary, run_follow_simulation, run_upstream_reset_simulation};
 pub use mutants::ChainSimulationMutant;
 pub use recovery::{
     ClusterRecoveryMutant, ClusterRecoveryOutcome, DataLossSafeguard, FaultOutsideRaftModel,
     RecoverySummary, run_recovery_simulation, run_recovery_without_safeguard,
 };
-use world::ChainSimulation;
 
 /// The Unix time at which a simulated run starts, in milliseconds.
 const SIMULATION_START_UNIX_MS: u64 = 1_800_000_000_000;

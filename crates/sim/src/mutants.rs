@@ -4,11 +4,11 @@
 //! the inputs and actions of the producer ([`MutatedBlockProducer`]), the chain that the `replica`
 //! crate reads ([`MutatedChainView`]), or the way in which it executes a decision.
 
-mod producer;
-mod view;
+mod block_producer;
+mod chain_view;
 
-pub(crate) use producer::MutatedBlockProducer;
-pub(crate) use view::MutatedChainView;
+pub(crate) use block_producer::MutatedBlockProducer;
+pub(crate) use chain_view::MutatedChainView;
 
 /// A deliberate bug in the production or the application of blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

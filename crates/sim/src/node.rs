@@ -3,20 +3,20 @@
 
 use crate::{
     SIMULATION_START_UNIX_MS,
+    block_production::SubmittingGateway,
     chain::{FatalNodeError, SimulatedChain, SimulatedChainConfig},
-    clocks::SimulatedClock,
-    confirmation::PendingLeaderConfirmations,
+    clock_probes::SimulatedClock,
+    distributed_execution::{DistributedExecutionState, WORK_UNIT_PARENT_TIMEOUT_MS},
     gateway::{ClientTxResponse, SimulatedGateway},
+    invariant_observer::{InvariantObserver, ObservedLogEntry},
     invariants::SimulationObservation,
-    members::Members,
+    leader_confirmation::PendingLeaderConfirmations,
     mutants::MutatedBlockProducer,
-    observer::{InvariantObserver, ObservedLogEntry},
-    producer::SubmittingGateway,
     raft::{SimulatedRaft, SimulatedRaftMessage, SimulatedRaftOutput},
+    raft_membership::Members,
     rng::SeededRng,
-    sharing::{DistributedExecutionState, WORK_UNIT_PARENT_TIMEOUT_MS},
-    store::SimulatedDisk,
-    transfer::{SimulatedStateTransfer, SimulatedStateTransferMessage},
+    simulated_storage::SimulatedDisk,
+    state_transfer::{SimulatedStateTransfer, SimulatedStateTransferMessage},
 };
 use alloy_primitives::Bytes;
 use blockraft_primitives::{LogPosition, MonotonicMillis, NodeId};

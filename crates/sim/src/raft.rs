@@ -6,9 +6,9 @@
 //! It replaces openraft and is not itself under test. The invariants `one_leader_per_term` and
 //! `pools_equal` check its safety.
 
-mod inspect;
+mod membership_views;
 
-use crate::{members::Members, rng::SeededRng};
+use crate::{raft_membership::Members, rng::SeededRng};
 use alloy_primitives::Bytes;
 use blockraft_primitives::{NodeId, generate_raft_id, node_number};
 use std::{

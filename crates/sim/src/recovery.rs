@@ -5,22 +5,22 @@
 //! fault may lose acknowledged transactions, so these runs have invariants of their own
 //! (`invariants.rs`).
 
-mod clients;
-mod disputes;
+mod client_workload;
+mod discarded_state;
+mod disputed_blocks;
 mod environment;
+mod fault_injection;
 mod invariants;
 mod machine;
 mod messages;
-mod mistakes;
 mod mutants;
-mod preservation;
-mod rounds;
-mod world;
+mod probe_rounds;
+mod simulation_loop;
 
 pub use mutants::ClusterRecoveryMutant;
 
 use environment::RecoveryRunEnvironment;
-use world::ClusterRecoverySimulation;
+use simulation_loop::ClusterRecoverySimulation;
 
 /// A fault that Raft's guarantees do not cover, such as a lost or rolled-back disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -16,7 +16,7 @@ use blockraft_primitives::{
 };
 use blockraft_storage::{
     NodeIdentity, StateMachineStep, Store, StoreOptions, init_datadir,
-    transfer::{StateTransferPlan, StateTransferSource},
+    state_transfer::{StateTransferPlan, StateTransferSource},
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use signet_libmdbx::{

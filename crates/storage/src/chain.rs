@@ -6,28 +6,28 @@
 //! reads them from either location.
 
 mod base_values;
+pub(crate) mod block_excerpt;
+pub(crate) mod block_record;
+pub(crate) mod block_search;
+mod block_slices;
 pub(crate) mod blocks;
 pub(crate) mod body;
 pub(crate) mod cache;
 pub(crate) mod catalog;
 mod checksum;
-pub(crate) mod excerpt;
-mod file;
+mod hard_links;
+mod immutable_file;
 mod index;
-mod items;
-mod keys;
-mod link;
+mod index_keys;
+mod index_merge;
+mod index_run;
 pub(crate) mod maintenance;
 mod maintenance_state;
-mod merge;
-pub(crate) mod recent;
-pub(crate) mod record;
+pub(crate) mod recent_blocks;
 pub(crate) mod repair;
-mod run;
-pub(crate) mod search;
+mod rlp_items;
 pub(crate) mod search_order;
 mod segment;
-mod slices;
 
 use crate::{
     BlockRecord, StorageError, StoreOptions,

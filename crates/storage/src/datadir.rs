@@ -28,20 +28,20 @@
 //! ```
 
 pub(crate) mod disk;
+pub(crate) mod durable_write;
 mod generation;
+mod genesis_rules;
 mod identity;
 pub(crate) mod layout;
-pub(crate) mod machine;
-pub(crate) mod marker;
-pub(crate) mod pending;
+pub(crate) mod marker_file;
 pub(crate) mod removal;
-pub(crate) mod retired;
-mod rules;
+pub(crate) mod retired_generations;
+pub(crate) mod system_resources;
 pub(crate) mod volumes;
 
+pub(crate) use durable_write::{create_dirs_durably, rename_durably, sync_dir, write_file_durably};
 pub(crate) use generation::DatabaseGeneration;
 pub(crate) use layout::FolderLayout;
-pub(crate) use pending::{create_dirs_durably, rename_durably, sync_dir, write_file_durably};
 pub(crate) use removal::{
     clear_folder, remove_file_if_exists, remove_folder, remove_folder_if_empty,
 };
@@ -168,8 +168,10 @@ impl DataDir {
         &self,
         state_root: B256,
     ) -> Result<ClusterGenesis, StorageError> {
-        self.read_genesis_with(|file| rules::read_genesis_without_accounts(file, state_root))?
-            .ok_or_else(|| self.not_initialised_error())
+        self.read_genesis_with(|file| {
+            genesis_rules::read_genesis_without_accounts(file, state_root)
+        })?
+        .ok_or_else(|| self.not_initialised_error())
     }
 
     fn read_genesis_with(

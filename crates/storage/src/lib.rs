@@ -3,7 +3,7 @@
 //! **Public API**: [`init_datadir`] creates a data directory, [`Store`] is an open one, [`RaftLog`]
 //! is its log, and [`StateView`] is the state at one block. All calls are synchronous: reads take
 //! microseconds, [`RaftLog`] writes wait for the disk, and [`Store::persist`] and the calls of
-//! [`transfer`] may block for a long time. This crate starts no thread and reads no clock. Shards
+//! [`state_transfer`] may block for a long time. This crate starts no thread and reads no clock. Shards
 //! are written in parallel on the caller's rayon pool.
 //!
 //! **Invariants**
@@ -40,40 +40,42 @@ mod store;
 mod tables;
 mod types;
 
+pub use chain::block_excerpt::{
+    BlockExcerpt, EventLogMatcher, IncludedTransaction, TransactionSelector,
+};
+pub use chain::block_record::BlockRecord;
+pub use chain::block_search::BlockSearch;
 pub use chain::cache::BoundedCache;
-pub use chain::excerpt::{BlockExcerpt, EventLogMatcher, IncludedTransaction, TransactionSelector};
 pub use chain::maintenance::SegmentSealPolicy;
-pub use chain::record::BlockRecord;
 pub use chain::repair::{BlockRecordFetcher, BlockScrubCursor};
-pub use chain::search::BlockSearch;
 pub use chain::search_order::SearchOrder;
 pub use damage::DamageReport;
 pub use datadir::disk::{DiskSpace, disk_space};
-pub use datadir::machine::{free_disk_bytes, major_page_fault_count, memory_limit_bytes};
-pub use datadir::marker::MarkerFile;
-pub use datadir::pending::{
+pub use datadir::durable_write::{
     PendingFile, create_dirs_durably, rename_durably, sync_dir, write_file_durably,
 };
+pub use datadir::marker_file::MarkerFile;
 pub use datadir::removal::remove_file_if_exists;
-pub use datadir::retired::{
+pub use datadir::retired_generations::{
     RetiredChainInfo, RetiredDataEntry, RetiredDataKind, RetiredGenerationCopy,
 };
+pub use datadir::system_resources::{free_disk_bytes, major_page_fault_count, memory_limit_bytes};
 pub use error::StorageError;
 pub use log::RaftLog;
-pub use mdbx::plain::MdbxBaselineTables;
+pub use mdbx::baseline_tables::MdbxBaselineTables;
 pub use mdbx::prefetch::PagePrefetcher;
 pub use state::shard::{StaleTrieKeys, StateRecordCounts, TrieTableWrite, TrieWriteKind};
 pub use store::compact::{CompactionReport, compact_datadir};
-pub use store::fork::StoredForkBaseValues;
-pub use store::head_changes::HeadChangeGuard;
+pub use store::fork_base::StoredForkBaseValues;
+pub use store::head_change_lock::HeadChangeGuard;
 pub use store::maintenance::{MaintenanceStore, MdbxEnvironmentSize};
 pub use store::retirement::{list_retired_generations, remove_retired_generation};
-pub use store::staging::StagingDataDir;
-pub use store::trie::{TrieStore, TrieTableLock};
-pub use store::view::StateView;
+pub use store::staging_datadir::StagingDataDir;
+pub use store::state_view::StateView;
+pub use store::trie_store::{TrieStore, TrieTableLock};
 pub use store::{
     Store, datadir_has_chain, init_datadir, read_datadir_identity, read_genesis_without_accounts,
-    read_stored_genesis, transfer,
+    read_stored_genesis, state_transfer,
 };
 pub use tables::TableStats;
 pub use types::{

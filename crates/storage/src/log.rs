@@ -1,13 +1,13 @@
 //! The Raft log, appended to numbered files (decision 0017). Acknowledgements depend on it, so
 //! every write is on disk when it returns.
 
-pub(crate) mod evidence;
+pub(crate) mod discarded_transactions;
 pub(crate) mod files;
-pub(crate) mod format;
+pub(crate) mod format_version;
 pub(crate) mod frame;
 mod index;
-mod markers;
-mod pending;
+mod marker_files;
+mod pending_appends;
 pub(crate) mod recovery;
 
 use crate::{
@@ -19,7 +19,7 @@ use files::{FIRST_FILE_NUMBER, LOG_FILE_BYTES, LogFileAppender, RaftLogFolder};
 use frame::{LogEntryInfo, LogFrame, LogFrameAction, RaftLogMetadata, entry_checksum};
 use index::{LogEntryIndex, LogEntryLocation};
 use parking_lot::{Mutex, RwLock};
-use pending::PendingAppends;
+use pending_appends::PendingAppends;
 use std::{
     fs::{self, File},
     io,
@@ -79,7 +79,10 @@ impl RaftLog {
     /// Writes the current format marker into the folder at `path`, so that an earlier release
     /// refuses the directory.
     pub(crate) fn prepare_format(path: &Path, options: StoreOptions) -> Result<(), StorageError> {
-        format::verify_or_write_format(&new_log_folder(path, options), options.map_bytes_max)
+        format_version::verify_or_write_format(
+            &new_log_folder(path, options),
+            options.map_bytes_max,
+        )
     }
 
     /// Opens the log, or creates an empty one.

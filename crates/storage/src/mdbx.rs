@@ -1,9 +1,9 @@
 //! MDBX environments, and the encoding of their records.
 
+pub(crate) mod baseline_tables;
 pub(crate) mod codec;
 pub(crate) mod env;
 mod meta_pages;
-pub(crate) mod plain;
 pub(crate) mod prefetch;
 
 /// MDBX page size. It is fixed, so that a data directory can move between machines.

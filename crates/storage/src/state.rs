@@ -2,5 +2,5 @@
 
 pub(crate) mod history_index;
 pub(crate) mod overlay;
-pub(crate) mod reverse;
+pub(crate) mod reverse_diff;
 pub(crate) mod shard;

@@ -1,26 +1,26 @@
 //! An open data directory, the main entry point of this crate.
 
 pub(crate) mod blocks;
-pub(crate) mod changes;
 pub(crate) mod compact;
 pub(crate) mod database;
-pub(crate) mod evidence;
-pub(crate) mod fork;
+pub(crate) mod divergence_evidence;
+pub(crate) mod fork_base;
 pub(crate) mod genesis;
 mod hashed_diffs;
-pub(crate) mod head_changes;
-mod inherited;
+pub(crate) mod head_change_lock;
+mod inherited_take_over;
 pub(crate) mod maintenance;
-mod opening;
 pub(crate) mod persist;
 pub(crate) mod retirement;
-pub(crate) mod staging;
-pub mod transfer;
-pub(crate) mod trie;
+pub(crate) mod reverse_diff;
+pub(crate) mod staging_datadir;
+mod startup_checks;
+pub mod state_transfer;
+pub(crate) mod state_view;
+pub(crate) mod trie_store;
 mod trie_table;
 pub(crate) mod unwind;
 mod unwind_tracker;
-pub(crate) mod view;
 
 use crate::{
     AccountWithPreimage, DamageReport, NodeIdentity, PersistBacklog, PersistReport, RaftLog,
@@ -28,14 +28,14 @@ use crate::{
     datadir::{
         DataDir, DataDirLock,
         disk::{DiskSpace, disk_space},
-        machine::free_disk_bytes,
+        system_resources::free_disk_bytes,
     },
     migrate,
     state::shard::{hash_address, shard_index_of},
     store::{
         database::GenerationDatabase,
-        head_changes::{HeadChangeGuard, HeadChangeSeqLock},
-        opening::{ensure_chain_not_outdated, load_genesis_rules, open_current_chain},
+        head_change_lock::{HeadChangeGuard, HeadChangeSeqLock},
+        startup_checks::{ensure_chain_not_outdated, load_genesis_rules, open_current_chain},
     },
 };
 use alloy_consensus::{Header, Sealed};

@@ -14,26 +14,26 @@
 #![expect(clippy::disallowed_methods, reason = "tests read clocks and spawn threads")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 
-mod client;
 mod foreign_files;
-mod node;
-pub mod packs;
-mod pages;
+mod markdown_scripts;
+mod node_process;
 mod poll;
 mod ports;
-mod power;
+mod power_loss;
 mod process;
+mod rpc_client;
 mod skip;
+pub mod suite_packs;
 mod transactions;
 
-pub use client::{RpcClient, http_get};
 pub use foreign_files::ForeignFileCanaries;
-pub use node::NodeProcess;
-pub use pages::{extract_shell_lines, run_shell_script};
+pub use markdown_scripts::{extract_shell_lines, run_shell_script};
+pub use node_process::NodeProcess;
 pub use poll::{WAIT_TIMEOUT, eventually, wait_until};
 pub use ports::{has_loopback_aliases, reserve_ports};
-pub use power::PowerLossDisk;
+pub use power_loss::PowerLossDisk;
 pub use process::{ChildProcessGuard, send_signal, wait_for_pid_exit};
+pub use rpc_client::{RpcClient, http_get};
 pub use skip::report_skipped_test;
 pub use transactions::{
     TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_transfer,

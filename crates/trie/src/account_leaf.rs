@@ -1,10 +1,11 @@
 //! The leaves of the account trie, and the side table that holds their rarely used fields.
 
 use crate::{
-    TrieError, TrieSource, encode,
+    TrieError, TrieSource,
+    branch_record::{BranchTableUpdate, NodeWeight},
     leaf::{TrieLeaf, encode_uint},
-    load::{FlatStateLeaf, LoadedSubtrie, TrieLoader},
-    record::{BranchTableUpdate, NodeWeight},
+    loader::{FlatStateLeaf, LoadedSubtrie, TrieLoader},
+    node_rlp,
     source::KeyPrefixRange,
     storage_trie::StorageTrie,
     tick::TrieTick,
@@ -316,7 +317,7 @@ pub(crate) fn encode_account(account: &Account, storage_root: &B256, out: &mut V
     out.extend_from_slice(&[0xf8, 0]);
     encode_uint(&U256::from(account.nonce), out);
     encode_uint(&account.balance, out);
-    encode::encode_string(storage_root.as_slice(), out);
-    encode::encode_string(account.code_hash.as_slice(), out);
+    node_rlp::encode_string(storage_root.as_slice(), out);
+    node_rlp::encode_string(account.code_hash.as_slice(), out);
     out[1] = (out.len() - 2) as u8;
 }

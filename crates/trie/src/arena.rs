@@ -5,7 +5,7 @@
 //! other child references (32 bytes each, so hashing a branch reads one range instead of sixteen
 //! nodes). Freed runs are kept in one free list per length.
 
-use crate::{encode::NodeRef, leaf::TrieLeaf, record::NodeWeight, tick::TrieTick};
+use crate::{branch_record::NodeWeight, leaf::TrieLeaf, node_rlp::NodeRef, tick::TrieTick};
 use alloy_primitives::B256;
 
 /// A handle to a node in an arena: empty, a leaf, a branch or a stub.

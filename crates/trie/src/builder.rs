@@ -3,9 +3,9 @@
 use crate::{
     StateTrie, SubtrieRoot, TrieError, TrieSource,
     account_leaf::{AccountLeaf, AccountSideTable},
+    branch_record::BranchTableUpdate,
     leaf::SlotLeaf,
-    load::{BranchRecordSink, LoadedSubtrie, TrieLoader, TrieMemoryBudget},
-    record::BranchTableUpdate,
+    loader::{BranchRecordSink, LoadedSubtrie, TrieLoader, TrieMemoryBudget},
     source::KeyPrefixRange,
     state_trie::refresh_storage_roots,
     storage_trie::StorageTrie,

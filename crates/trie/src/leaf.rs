@@ -1,8 +1,8 @@
 //! The trait of trie leaves, and the leaves of storage tries.
 
 use crate::{
-    encode,
-    record::{BranchTableUpdate, NodeWeight},
+    branch_record::{BranchTableUpdate, NodeWeight},
+    node_rlp,
     tick::TrieTick,
 };
 use alloy_primitives::{B256, U256};
@@ -61,5 +61,5 @@ impl TrieLeaf for SlotLeaf {
 /// Appends the RLP of an integer: its big-endian bytes without leading zeros, as a string.
 pub(crate) fn encode_uint(value: &U256, out: &mut Vec<u8>) {
     let bytes = value.to_be_bytes::<32>();
-    encode::encode_string(&bytes[value.leading_zeros() / 8..], out);
+    node_rlp::encode_string(&bytes[value.leading_zeros() / 8..], out);
 }

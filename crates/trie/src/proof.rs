@@ -4,8 +4,8 @@ use crate::{
     StateTrie, TrieError,
     account_leaf::{AccountLeaf, AccountSideTable},
     arena::NodeKind,
-    encode::{self, NodeRef, common_prefix_len, nibble_at},
     leaf::TrieLeaf,
+    node_rlp::{self, NodeRef, common_prefix_len, nibble_at},
     state_context::StateUpdateContext,
     storage_trie::{StorageTrie, hash_slot},
     subtrie::{STUB_NOT_RELOADED, Subtrie},
@@ -84,20 +84,26 @@ impl<L: TrieLeaf> Subtrie<L> {
                 NodeKind::Leaf(index) => {
                     let leaf = &self.arena.leaves[index as usize];
                     leaf.encode_value(&self.side_table, &mut value);
-                    encode::encode_leaf(leaf.key(), start, &value, &mut rlp);
-                    nodes.push(encode::copy_node(&rlp));
+                    node_rlp::encode_leaf(leaf.key(), start, &value, &mut rlp);
+                    nodes.push(node_rlp::copy_node(&rlp));
                     return;
                 }
                 NodeKind::Branch(index) => {
                     let branch = &self.arena.branches[index as usize];
                     let depth = usize::from(branch.depth);
                     self.encode_branch(index, &mut rlp);
-                    let branch_rlp = encode::copy_node(&rlp);
+                    let branch_rlp = node_rlp::copy_node(&rlp);
                     if depth > start {
                         let existing_key = self.any_key_below(node);
                         let branch_ref = NodeRef::from_rlp(&rlp);
-                        encode::encode_extension(existing_key, start, depth, &branch_ref, &mut rlp);
-                        nodes.push(encode::copy_node(&rlp));
+                        node_rlp::encode_extension(
+                            existing_key,
+                            start,
+                            depth,
+                            &branch_ref,
+                            &mut rlp,
+                        );
+                        nodes.push(node_rlp::copy_node(&rlp));
                         if common_prefix_len(key, existing_key) < depth || branch_ref.is_inline() {
                             return;
                         }

@@ -3,7 +3,7 @@
 
 use crate::{
     TrieError,
-    encode::{self, KEY_NIBBLES, nibble_at},
+    node_rlp::{self, KEY_NIBBLES, nibble_at},
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
@@ -66,7 +66,7 @@ pub(crate) struct KeyPrefixRange {
 
 impl KeyPrefixRange {
     pub(crate) fn new(account: Option<B256>, key: &B256, depth: usize) -> Self {
-        Self { account, first_key: encode::truncate_key(key, depth), depth }
+        Self { account, first_key: node_rlp::truncate_key(key, depth), depth }
     }
 
     /// Returns the range of all accounts in one partition.

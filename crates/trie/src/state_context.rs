@@ -3,8 +3,8 @@
 use crate::{
     TrieError, TrieSource,
     arena::NodeStub,
-    encode::{self, NodeRef},
-    load::{FlatStateLeaf, TrieLoader, TrieMemoryBudget},
+    loader::{FlatStateLeaf, TrieLoader, TrieMemoryBudget},
+    node_rlp::{self, NodeRef},
     source::KeyPrefixRange,
     subtrie::{Subtrie, UpdateContext},
     tick::TrieTick,
@@ -56,7 +56,7 @@ impl<L: FlatStateLeaf> UpdateContext<L> for StateUpdateContext<'_> {
             }
         }
         Err(match self.account {
-            Some(key) => TrieError::FlatStateMismatch { key, nibbles: encode::KEY_NIBBLES },
+            Some(key) => TrieError::FlatStateMismatch { key, nibbles: node_rlp::KEY_NIBBLES },
             None => TrieError::FlatStateMismatch { key: span.first_key, nibbles: span.depth },
         })
     }

@@ -4,7 +4,7 @@ use crate::{
     TrieSource,
     account_leaf::{AccountLeaf, AccountSideTable},
     error::TrieError,
-    parallel::PartitionedTrie,
+    partitioned_trie::PartitionedTrie,
     state_context::StateUpdateContext,
     storage_trie::{self, StorageTrie, hash_slot},
     subtrie::Subtrie,

@@ -4,9 +4,9 @@
 use crate::{
     TrieError,
     arena::NodeKind,
+    branch_record::{BranchRecord, BranchTableUpdate, NodeWeight},
     leaf::SlotLeaf,
-    parallel::{PartitionedTrie, SUBTRIE_COUNT, SUBTRIES_PER_ROW},
-    record::{BranchRecord, BranchTableUpdate, NodeWeight},
+    partitioned_trie::{PartitionedTrie, SUBTRIE_COUNT, SUBTRIES_PER_ROW},
     source::KeyPrefixRange,
     state_context::StateUpdateContext,
     subtrie::{EvictionBounds, NodeHashBuffers, Subtrie},

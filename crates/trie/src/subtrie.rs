@@ -6,8 +6,8 @@
 //! stored in its parent. Changed paths are marked dirty up to the root and rehashed by
 //! [`Subtrie::hash_group`].
 
+mod branch_records;
 mod hashing;
-mod records;
 mod stubs;
 
 pub(crate) use hashing::NodeHashBuffers;
@@ -15,9 +15,9 @@ pub(crate) use stubs::{EvictionBounds, InMemoryUpdateContext, UpdateContext};
 
 use crate::{
     arena::{NodeArena, NodeHandle, NodeKind},
-    encode::{self, KEY_NIBBLES, NodeRef, common_prefix_len, nibble_at},
     error::TrieError,
     leaf::TrieLeaf,
+    node_rlp::{self, KEY_NIBBLES, NodeRef, common_prefix_len, nibble_at},
     tick::TrieTick,
 };
 use alloy_primitives::{B256, keccak256};
@@ -69,12 +69,12 @@ impl SubtrieTopNode {
         match self {
             Self::Empty => None,
             Self::Leaf { key, value } => {
-                encode::encode_leaf(key, start, value, rlp);
+                node_rlp::encode_leaf(key, start, value, rlp);
                 Some(NodeRef::from_rlp(rlp))
             }
             Self::Branch { depth, node, .. } if *depth == start => Some(*node),
             Self::Branch { key, depth, node } => {
-                encode::encode_extension(key, start, *depth, node, rlp);
+                node_rlp::encode_extension(key, start, *depth, node, rlp);
                 Some(NodeRef::from_rlp(rlp))
             }
         }
@@ -86,7 +86,7 @@ impl SubtrieTopNode {
         match self {
             // A root is hashed even if its RLP is short.
             Self::Leaf { key, value } => {
-                encode::encode_leaf(key, 0, value, &mut rlp);
+                node_rlp::encode_leaf(key, 0, value, &mut rlp);
                 keccak256(&rlp)
             }
             _ => self.node_ref(0, &mut rlp).map_or(EMPTY_ROOT_HASH, |node| node.root_hash()),

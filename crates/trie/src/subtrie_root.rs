@@ -3,7 +3,7 @@
 
 use crate::{
     StateTrie, TrieError,
-    parallel::{SUBTRIE_COUNT, root_from_tops},
+    partitioned_trie::{SUBTRIE_COUNT, root_from_tops},
     subtrie::SubtrieTopNode,
 };
 use alloy_primitives::B256;

@@ -5,7 +5,7 @@
 //! when removals leave a branch with one child, that child takes the branch's place, and the
 //! resulting node depends on its content.
 
-use crate::{StateTrie, TrieError, encode::nibble_at, storage_trie::hash_slot};
+use crate::{StateTrie, TrieError, node_rlp::nibble_at, storage_trie::hash_slot};
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_rlp::Decodable;
 use alloy_trie::{Nibbles, nodes::TrieNode};

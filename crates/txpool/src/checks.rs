@@ -5,15 +5,15 @@
 //! threads.
 
 mod blobs;
-mod wide;
+mod oversized_fees;
 
 pub use blobs::load_kzg_trusted_setup;
 pub(crate) use blobs::max_blob_cost;
-pub use wide::{UnpayableTransaction, validate_unpayable_transaction};
+pub use oversized_fees::{UnpayableTransaction, validate_unpayable_transaction};
 
 use crate::{
     PoolError,
-    intrinsic::{
+    intrinsic_gas::{
         IntrinsicGasInput, IntrinsicGasRules, RecipientKind, amsterdam_intrinsic_and_floor_gas,
         calldata_floor_gas, intrinsic_gas,
     },
@@ -182,7 +182,7 @@ pub fn check_raw_tx_allowlists(raw: &[u8], rules: &AdmissionRules) -> Result<(),
 pub fn parse_raw_transaction(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError> {
     let tx = match decode_envelope(raw, rules.chain.tx_size_max) {
         Ok(tx) => tx,
-        Err(error) => return Err(wide::oversized_fee_error(raw, rules).unwrap_or(error)),
+        Err(error) => return Err(oversized_fees::oversized_fee_error(raw, rules).unwrap_or(error)),
     };
     // The checks that geth makes in its RPC layer, before the pool, in the same order.
     let fee = U256::from(tx.max_fee_per_gas()).saturating_mul(U256::from(tx.gas_limit()));

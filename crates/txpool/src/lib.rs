@@ -11,7 +11,7 @@
 mod blob_error;
 mod checks;
 mod error;
-mod intrinsic;
+mod intrinsic_gas;
 mod pool;
 #[cfg(test)]
 mod testing;
@@ -24,7 +24,7 @@ pub use checks::{
     rejects_high_s, validate_unpayable_transaction,
 };
 pub use error::{PoolError, TxBatchRefusal};
-pub use intrinsic::{
+pub use intrinsic_gas::{
     IntrinsicGasInput, IntrinsicGasRules, RecipientKind, amsterdam_intrinsic_and_floor_gas,
     calldata_floor_gas, intrinsic_gas,
 };

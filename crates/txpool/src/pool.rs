@@ -19,29 +19,29 @@
 //! **Invariants**: there is one live transaction per sender and nonce; live nonces are never below
 //! the state nonce; candidates have no nonce gap; counts and bytes never exceed the limits.
 
-mod admit;
+mod admission;
 mod allowlists;
-mod departures;
-mod development;
+mod authorization_nonces;
+mod block_inclusion;
+mod candidate_selection;
+mod development_commands;
 mod eviction;
-mod include;
-mod lifetime;
-mod nonces;
-mod offer;
-mod parallel;
-mod partitions;
-mod payload;
-mod sender;
+mod expiry;
+mod external_blocks;
+mod parallel_admission;
+mod removal_history;
+mod sender_partitions;
+mod sender_queue;
 #[cfg(test)]
 mod tests;
 
-pub use admit::{PoolAdmissionResult, PrecheckedBatch};
+pub use admission::{PoolAdmissionResult, PrecheckedBatch};
 pub(crate) use allowlists::check_allowlists;
-pub use departures::PoolRemovalReason;
-pub use include::{BlockInclusionError, BlockInclusionResult};
-pub use lifetime::PoolExpiryTracker;
-pub use offer::{BlockCandidateOrder, InFlightNonces};
-pub use partitions::{PoolTaskRunner, PoolUpdateTask};
+pub use block_inclusion::{BlockInclusionError, BlockInclusionResult};
+pub use candidate_selection::{BlockCandidateOrder, InFlightNonces};
+pub use expiry::PoolExpiryTracker;
+pub use removal_history::PoolRemovalReason;
+pub use sender_partitions::{PoolTaskRunner, PoolUpdateTask};
 
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip2718::Encodable2718;
@@ -49,11 +49,11 @@ use alloy_primitives::{Address, B256, map::B256Map};
 use blockraft_primitives::{
     Account, AdmissionId, PoolTransactionRecord, StoredPoolChange, Transaction,
 };
-use departures::PoolRemovalHistory;
+use candidate_selection::TxSelectionIndex;
 use eviction::PoolCapacity;
-use offer::TxSelectionIndex;
-use partitions::{SenderQueuePartition, SenderQueues};
-use sender::{SenderQueue, SenderQueueEntry, SenderQueueSummary};
+use removal_history::PoolRemovalHistory;
+use sender_partitions::{SenderQueuePartition, SenderQueues};
+use sender_queue::{SenderQueue, SenderQueueEntry, SenderQueueSummary};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::OnceLock,

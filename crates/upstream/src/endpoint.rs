@@ -4,7 +4,7 @@
 use crate::{
     EndpointUrl, UpstreamCall, UpstreamCallResult, UpstreamChainIdentity, UpstreamError,
     UpstreamOptions, UpstreamRpcError,
-    batching::EndpointBatchLimit,
+    adaptive_batching::EndpointBatchLimit,
     error::sanitize_provider_message,
     transport::{
         HttpTransport, RawHttpResponse, UpstreamTransportError, WebSocketTransport,

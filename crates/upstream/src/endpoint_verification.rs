@@ -1,8 +1,8 @@
 //! Verifies that an endpoint serves the expected chain.
 
 use crate::{
-    UpstreamCall, UpstreamChainIdentity, UpstreamClient, UpstreamError, anchor::BlockHashResponse,
-    endpoint::UpstreamEndpoint,
+    UpstreamCall, UpstreamChainIdentity, UpstreamClient, UpstreamError,
+    chain_identity::BlockHashResponse, endpoint::UpstreamEndpoint,
 };
 use alloy_primitives::U64;
 use futures::future::join_all;

@@ -16,36 +16,36 @@
 //! that a fork continues; a *base value* is an account, slot or block hash as it is after the
 //! origin.
 
-mod anchor;
-mod base;
-mod batching;
-mod budget;
+mod adaptive_batching;
+mod call_budget;
+mod chain_identity;
 mod client_options;
 mod endpoint;
 mod endpoint_verification;
 mod error;
-mod fetch;
-mod origin;
+mod execution_witness;
+mod fork_backend;
+mod fork_origin;
+mod hardfork_detection;
+mod request_throttle;
 mod rpc_call;
-mod rules;
-mod throttle;
+mod rpc_client;
+mod state_fetcher;
 mod transport;
-mod trial;
-mod upstream;
+mod trial_run;
 mod url;
-mod values;
-mod witness;
+mod value_cache;
 
 pub use self::url::EndpointUrl;
-pub use anchor::UpstreamChainIdentity;
-pub use base::{BaseValueLogQueue, ForkBackend, PersistRecordsCallback};
-pub use budget::UpstreamCallBudget;
+pub use call_budget::UpstreamCallBudget;
+pub use chain_identity::UpstreamChainIdentity;
 pub use client_options::{UpstreamOptions, UpstreamRetryPolicy};
 pub use error::{UpstreamError, UpstreamRpcError};
-pub use origin::{ForkBlockSelector, ForkOriginBlock};
+pub use execution_witness::ExecutionWitnessState;
+pub use fork_backend::{BaseValueLogQueue, ForkBackend, PersistRecordsCallback};
+pub use fork_origin::{ForkBlockSelector, ForkOriginBlock};
+pub use hardfork_detection::DetectedHardforkRules;
 pub use rpc_call::{UpstreamCall, UpstreamCallResult};
-pub use rules::DetectedHardforkRules;
-pub use trial::TrialRunStateReader;
-pub use upstream::{RelayedUpstreamCalls, UpstreamClient};
-pub use values::{FetchedUpstreamValue, LoggedBaseValueReader, UpstreamStateKey};
-pub use witness::ExecutionWitnessState;
+pub use rpc_client::{RelayedUpstreamCalls, UpstreamClient};
+pub use trial_run::TrialRunStateReader;
+pub use value_cache::{FetchedUpstreamValue, LoggedBaseValueReader, UpstreamStateKey};

@@ -13,17 +13,17 @@
 mod body;
 mod difficulty;
 mod error;
+mod goquorum;
 mod header;
 mod ommers;
-mod quorum;
 mod roots;
-mod signer;
+mod sender_recovery;
 
 pub use body::validate_block_body;
 pub use difficulty::next_difficulty;
 pub use error::ConsensusError;
+pub use goquorum::validate_goquorum_block;
 pub use header::{HeaderValidationRules, validate_header};
 pub use ommers::{AncestorBlock, OMMER_DEPTH_MAX, validate_ommers};
-pub use quorum::validate_goquorum_block;
 pub use roots::{HashedReceipts, receipts_root_and_bloom, transactions_root};
-pub use signer::recover_block_senders;
+pub use sender_recovery::recover_block_senders;

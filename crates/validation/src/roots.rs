@@ -1,7 +1,7 @@
 //! Computes a block's transactions root, receipts root and logs bloom, on the caller's rayon pool
 //! and with batched hashing.
 
-mod receipt;
+mod receipt_encoding;
 
 use alloy_consensus::{EMPTY_ROOT_HASH, Typed2718};
 use alloy_eips::eip2718::Encodable2718;
@@ -11,7 +11,7 @@ use alloy_trie::{HashBuilder, Nibbles};
 use blockraft_keccak::{keccak256_batch, keccak256_short_batch};
 use blockraft_primitives::{Receipt, Transaction};
 use rayon::prelude::*;
-use receipt::ReceiptEncoder;
+use receipt_encoding::ReceiptEncoder;
 use std::{
     ops::{BitOr, RangeInclusive},
     slice,

@@ -5,8 +5,8 @@ use crate::{
     cli::CheckUpgradeArgs,
     commands::{node::create_runtime, status},
     system::{
-        client::RpcEndpoint,
         output::{self, OutputFormat},
+        rpc_client::RpcEndpoint,
     },
 };
 use blockraft_primitives::NodeId;

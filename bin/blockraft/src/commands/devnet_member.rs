@@ -5,7 +5,7 @@
 
 use super::{
     devnet_socket::{self, AttachResponse, DevnetRequest},
-    last_run::LastRunSettings,
+    last_run_settings::LastRunSettings,
 };
 use crate::{cli::NodeArgs, system::output};
 use alloy_primitives::B256;

@@ -3,11 +3,12 @@
 use crate::{
     cli::ExportChainArgs,
     system::{
-        datadir, interrupt,
+        datadir,
         logging::start_logging,
         output::{self, OutputFormat},
         output_file,
         progress::BlockProgressDisplay,
+        signal_cleanup,
     },
 };
 use anyhow::Context;
@@ -41,7 +42,7 @@ pub(crate) fn run(args: ExportChainArgs, format: OutputFormat) -> anyhow::Result
     } else if output_file::is_stream_path(&args.out) {
         output_file::write_in_place(&args.out, export)
     } else {
-        interrupt::discard_pending_files_on_signal()?;
+        signal_cleanup::discard_pending_files_on_signal()?;
         output_file::write_output_file_with(&args.out, export)
     };
     let write_error = || format!("cannot write {}", args.out.display());

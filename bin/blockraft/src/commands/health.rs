@@ -5,9 +5,9 @@ use crate::{
     cli::{self, Cli, CliCommand, HealthCheckArgs, config_file},
     commands::node::create_runtime,
     system::{
-        client::{ReadinessResponse, RpcEndpoint},
         output::{self, OutputFormat},
         ports::locally_reachable_address,
+        rpc_client::{ReadinessResponse, RpcEndpoint},
     },
 };
 use anyhow::Context;

@@ -7,8 +7,8 @@ use crate::{
         datadir,
         logging::start_logging,
         output::{self, OutputFormat},
-        processors,
         progress::{self, BlockProgressDisplay},
+        thread_count,
     },
 };
 use anyhow::{Context, ensure};
@@ -34,7 +34,7 @@ const IMPORTED_DATADIR_NODE_ID: u64 = 1;
 
 pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_logging(false);
-    let threads = processors::worker_thread_count(args.threads);
+    let threads = thread_count::worker_thread_count(args.threads);
     let workers = ImportParallelism { executors: args.executors, threads };
     rayon::ThreadPoolBuilder::new().num_threads(workers.threads).build_global()?;
     let genesis = init::read_genesis(&args.genesis)?;

@@ -5,7 +5,7 @@ use crate::{
     cli::{DEFAULT_CLUSTER_NAME, DevChainArgs, InitDatadirArgs},
     system::{
         datadir::retry_while_locked,
-        memory,
+        huge_pages,
         output::{self, OutputFormat},
     },
 };
@@ -37,7 +37,7 @@ const LARGE_GENESIS_BYTES: u64 = 50 << 20;
 pub(crate) fn run(args: InitDatadirArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let InitDatadirArgs { genesis: file, state_dump, header, datadir, node_id, cluster_name } =
         args;
-    memory::disable_transparent_huge_pages();
+    huge_pages::disable_transparent_huge_pages();
     let genesis = match state_dump.zip(header) {
         None => prepare_datadir_from_genesis_file(&datadir, &file, Ok, node_id, &cluster_name)?,
         Some((dump, header)) => {

@@ -5,10 +5,10 @@
 //! load's. If the chain refuses or loses their transactions, the generator starts again with new
 //! accounts.
 
-mod members;
+mod round_robin_client;
 mod session;
 
-pub(crate) use members::RoundRobinClient;
+pub(crate) use round_robin_client::RoundRobinClient;
 
 use crate::{
     accounts::DevAccount,

@@ -2,10 +2,12 @@
 
 use crate::{
     cli::{BlockRetention, ClusterMemberArg, NodeArgs, config_file},
-    commands::{devnet_member, engine_api, genesis_stamp, init, node_development, script_host},
+    commands::{
+        devnet_member, engine_api, genesis_check_cache, init, node_development, script_host,
+    },
     system::{
-        datadir, files, https, logging::start_logging, memory, output,
-        ownership::DatadirOwnerGuard, ports, processors, signals,
+        datadir, datadir_owner::DatadirOwnerGuard, huge_pages, logging::start_logging,
+        open_file_limit, output, ports, signals, thread_count, tls_certificate,
     },
     version,
 };
@@ -45,7 +47,7 @@ pub(crate) fn run(
     // `main` guards only a directory given by `--datadir`, not one from the configuration file.
     let _owner = args.datadir.as_deref().and_then(DatadirOwnerGuard::for_datadir);
     start_logging(args.log_json.unwrap_or(false));
-    memory::disable_transparent_huge_pages();
+    huge_pages::disable_transparent_huge_pages();
     let exit_with_parent = args.exit_with_parent;
     let mut config = build_node_config(args)?;
     config.rpc.activity_log = devnet.activity_sender.take();
@@ -201,7 +203,7 @@ pub(crate) fn create_standalone_runtime() -> anyhow::Result<Runtime> {
 }
 
 fn build_named_runtime(mut builder: Builder, thread_name: &str) -> anyhow::Result<Runtime> {
-    files::raise_open_file_limit();
+    open_file_limit::raise_open_file_limit();
     builder.enable_all().thread_name(thread_name).thread_stack_size(RUNTIME_THREAD_STACK_BYTES);
     builder.thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE);
     builder.build().context("cannot start the async runtime")
@@ -240,7 +242,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             }
             prepared => prepared.map(drop),
         };
-        if let Err(error) = genesis_stamp::prepare_unless_genesis_unchanged(
+        if let Err(error) = genesis_check_cache::prepare_unless_genesis_unchanged(
             &datadir, genesis, node_id, &name, prepare,
         ) {
             follow.transitions =
@@ -329,7 +331,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             signers: args.devnet_keys.unwrap_or_default(),
             test_key: args.key.parse_test_key()?,
             admin_key: args.key.parse_admin_key()?,
-            certificate: https::certificate_source_from_files(
+            certificate: tls_certificate::certificate_source_from_files(
                 args.http_tls_cert,
                 args.http_tls_key,
             )?,
@@ -349,7 +351,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         blocks: BlockProductionOptions {
             block_time_ms: args.block_time.map(|block_time| block_time.0),
             fee_recipient: args.fee_recipient,
-            threads: Some(processors::worker_thread_count(args.threads.map(usize::from))),
+            threads: Some(thread_count::worker_thread_count(args.threads.map(usize::from))),
             distribution: args.distribution.unwrap_or_default().into(),
             root_sharing: args.root_sharing.is_some(),
             sender_recovery_policy: args.recover_at.unwrap_or_default().into(),

@@ -7,39 +7,39 @@
 //! whole machine. A block's time is that of the slowest share plus the leader's subsequent work.
 
 mod archive;
-mod blocks;
-mod chain;
-mod cluster;
-mod fetch;
-mod mix;
-mod pack;
-mod page;
+mod block_replayer;
+mod chain_config;
+mod cluster_client;
+mod generated_chain;
+mod hardfork_detection;
+mod html_report;
+mod pack_fetcher;
+mod pack_reader;
+mod pack_writer;
 mod pre_state;
 mod report;
-mod run;
-mod schedule;
-mod table;
+mod text_report;
 
 use crate::{
     cli::{ReplayArgs, connect_upstream},
     commands::node::create_runtime,
     system::{
         output::{self, OutputFormat},
-        output_file, processors,
+        output_file, thread_count,
     },
 };
 use alloy_genesis::ChainConfig;
 use alloy_primitives::U64;
 use anyhow::{Context, ensure};
+use block_replayer::BlockReplayer;
 use blockraft_execution::CodeCache;
 use blockraft_primitives::Hardfork;
 use blockraft_upstream::{
     ForkBlockSelector, ForkOriginBlock, UpstreamChainIdentity, UpstreamOptions,
 };
-use cluster::ReplayClusterClient;
-use mix::GeneratedChain;
+use cluster_client::ReplayClusterClient;
+use generated_chain::GeneratedChain;
 use report::{BlockReplayReport, BlockReplayStatus, ReplayTotals};
-use run::BlockReplayer;
 use serde_json::json;
 use std::{
     path::{Path, PathBuf},
@@ -70,21 +70,21 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
     // The folders of unpacked archives are deleted when this list is dropped.
     let mut unpacked = Vec::new();
     let (folders, config) = match args.generate {
-        Some(_) => {
-            (Vec::new(), mix::generated_chain_config(args.hardfork.unwrap_or(Hardfork::DEFAULT))?)
-        }
+        Some(_) => (
+            Vec::new(),
+            generated_chain::generated_chain_config(args.hardfork.unwrap_or(Hardfork::DEFAULT))?,
+        ),
         None if !args.rpc_url.is_empty() => create_runtime()?.block_on(fetch_pack(args, given))?,
         None => {
             let folders =
-                blocks::find_block_folders(&resolve_pack_folders(&args.dirs, &mut unpacked)?)?;
-            let config = match (given, blocks::find_chain_config_file(&folders[0])?) {
+                pack_reader::find_block_folders(&resolve_pack_folders(&args.dirs, &mut unpacked)?)?;
+            let config = match (given, pack_reader::find_chain_config_file(&folders[0])?) {
                 (Some(config), _) => config,
                 (None, Some(file)) => read_chain_config(&file)?,
-                (None, None) => {
-                    chain::public_chain_config(chain::MAINNET_CHAIN_ID).expect("mainnet is known")
-                }
+                (None, None) => chain_config::public_chain_config(chain_config::MAINNET_CHAIN_ID)
+                    .expect("mainnet is known"),
             };
-            (folders, chain::with_hardfork_overrides(&config, &args.forks)?)
+            (folders, chain_config::with_hardfork_overrides(&config, &args.forks)?)
         }
     };
     let replayer = create_replayer(args, config)?;
@@ -92,13 +92,13 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
     let mut add = |report: BlockReplayReport| {
         if format == OutputFormat::Text {
             if reports.is_empty() {
-                output::print_result(&table::format_table_headings());
+                output::print_result(&text_report::format_table_headings());
             }
-            output::print_result(&table::format_block_row(&report));
+            output::print_result(&text_report::format_block_row(&report));
         }
         reports.push(report);
     };
-    let mut pack_reader = blocks::PackReader::default();
+    let mut pack_reader = pack_reader::PackReader::default();
     for folder in &folders {
         add(match pack_reader.read_block(folder, &replayer.spec) {
             Ok(block) => replayer.replay_block(folder, &block)?,
@@ -119,7 +119,7 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
 }
 
 fn create_replayer(args: &ReplayArgs, config: ChainConfig) -> anyhow::Result<BlockReplayer> {
-    let thread_count = processors::worker_thread_count(args.threads);
+    let thread_count = thread_count::worker_thread_count(args.threads);
     let pool = rayon::ThreadPoolBuilder::new()
         .num_threads(thread_count)
         .stack_size(EXECUTION_THREAD_STACK_BYTES);
@@ -129,7 +129,7 @@ fn create_replayer(args: &ReplayArgs, config: ChainConfig) -> anyhow::Result<Blo
         (None, None) => None,
     };
     Ok(BlockReplayer {
-        spec: chain::chain_spec_from_config(config)?,
+        spec: chain_config::chain_spec_from_config(config)?,
         thread_pool: pool.build().context("cannot start the worker threads for the replay")?,
         cluster,
         executor_count: args.executors,
@@ -154,7 +154,7 @@ fn report_replay_totals(
     let failed = reports.len() - passed;
     match format {
         OutputFormat::Text => {
-            let footer = table::format_table_footer(&total, reports);
+            let footer = text_report::format_table_footer(&total, reports);
             output::print_result(&format!(
                 "{footer}\n{WARM_STATE_CAVEAT}\n{passed} passed, {failed} failed"
             ))
@@ -173,10 +173,11 @@ fn report_replay_totals(
         }
     }
     if let Some(file) = &args.page {
-        let environment = page::ReplayEnvironment::capture(replayer, args.generate.is_some());
+        let environment =
+            html_report::ReplayEnvironment::capture(replayer, args.generate.is_some());
         output_file::write_output_file(
             file,
-            page::render_html_report(&environment, reports, &total),
+            html_report::render_html_report(&environment, reports, &total),
         )
         .with_context(|| format!("cannot write {}", file.display()))?;
         output::print_progress(&format!("wrote the report page to {}", file.display()));
@@ -225,12 +226,13 @@ async fn fetch_pack(
     ensure!(from <= to, "--from {from} must not be greater than --to {to}");
     let pack = args.pack.as_deref().unwrap_or_else(|| Path::new(DEFAULT_PACK_DIR));
     let config =
-        fetch::resolve_and_save_chain_config(&upstream, chain_id, pack, given, from..=to).await?;
-    let config = chain::with_hardfork_overrides(&config, &args.forks)?;
-    let fetcher = fetch::PackFetcher::new(
+        pack_fetcher::resolve_and_save_chain_config(&upstream, chain_id, pack, given, from..=to)
+            .await?;
+    let config = chain_config::with_hardfork_overrides(&config, &args.forks)?;
+    let fetcher = pack_fetcher::PackFetcher::new(
         upstream,
         pack.to_owned(),
-        chain::chain_spec_from_config(config.clone())?,
+        chain_config::chain_spec_from_config(config.clone())?,
         args.source,
     );
     let folders = fetcher.fetch_missing_blocks(from..=to).await?;
@@ -262,6 +264,6 @@ fn resolve_pack_folders(
 }
 
 fn read_chain_config(file: &Path) -> anyhow::Result<ChainConfig> {
-    chain::parse_chain_config(blocks::read_json_file(file)?)
+    chain_config::parse_chain_config(pack_reader::read_json_file(file)?)
         .with_context(|| file.display().to_string())
 }

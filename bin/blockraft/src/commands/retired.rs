@@ -5,9 +5,9 @@ use crate::{
     cli::{RetiredChainsArgs, RetiredChainsCommand},
     commands::node::create_runtime,
     system::{
-        interrupt,
         output::{self, OutputFormat, escape_for_terminal, shell_quote},
         progress::copy_progress_printer,
+        signal_cleanup,
     },
 };
 use anyhow::Context;
@@ -15,7 +15,7 @@ use blockraft_node::{NodeError, offline::back_up_retired_generation};
 use blockraft_storage::{
     PendingFile, RetiredChainInfo, RetiredDataEntry, RetiredDataKind, StorageError,
     list_retired_generations, remove_retired_generation,
-    transfer::{StateTransferError, backup::BackupReader},
+    state_transfer::{StateTransferError, backup::BackupReader},
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -107,7 +107,7 @@ fn save_retired_as_backup(
         file != Path::new("-"),
         "the backup of a retired chain cannot be written to standard output: specify a file"
     );
-    interrupt::discard_pending_files_on_signal()?;
+    signal_cleanup::discard_pending_files_on_signal()?;
     let mut progress = copy_progress_printer("saved");
     let mut last_entry = None;
     let (block, bytes, log_error) = match entry.kind {

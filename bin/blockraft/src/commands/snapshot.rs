@@ -5,16 +5,16 @@ use crate::{
     cli::{ClusterMemberArg, SnapshotCommand, SnapshotRestoreArgs},
     commands::init,
     system::{
-        interrupt,
         output::{self, OutputFormat, shell_quote},
         output_file,
         progress::copy_progress_printer,
+        signal_cleanup,
     },
 };
 use anyhow::Context;
 use blockraft_node::{MemberAddresses, backup::LiveBackupSource, offline};
 use blockraft_primitives::{ClusterGenesis, node_number};
-use blockraft_storage::transfer::backup::{self, BackupReader, SavedBackup, VerifiedBackup};
+use blockraft_storage::state_transfer::backup::{self, BackupReader, SavedBackup, VerifiedBackup};
 use serde_json::{Value, json};
 use std::{
     io::{self, BufWriter, IsTerminal},
@@ -60,7 +60,7 @@ fn run_save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result
         "standard output is a terminal, which would garble the backup: redirect it to a file, and run `docker exec` or \
          `kubectl exec` without -t"
     );
-    interrupt::discard_pending_files_on_signal()?;
+    signal_cleanup::discard_pending_files_on_signal()?;
     let name = if is_stream { Path::new(STANDARD_OUTPUT) } else { file };
     let mut progress = copy_progress_printer("saved");
     let mut node = LiveBackupSource::connect(datadir)?;

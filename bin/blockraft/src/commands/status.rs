@@ -4,11 +4,11 @@ use crate::{
     cli::ClusterStatusArgs,
     commands::node::create_runtime,
     system::{
-        client::{RESPONSE_TIMEOUT, RpcEndpoint, explain_request_error},
         output::{
             self, OutputFormat, bold_style, dim_style, error_style, escape_for_terminal,
             style_for_terminal,
         },
+        rpc_client::{RESPONSE_TIMEOUT, RpcEndpoint, explain_request_error},
     },
 };
 use blockraft_api::{BlockraftApiClient, ClusterStatus, NodeStatus};

@@ -1,7 +1,7 @@
 //! `blockraft take-over`: makes the cluster produce the blocks of an imported or followed chain
 //! from its head on.
 
-mod stopped;
+mod stopped_node;
 
 use crate::{
     cli::ChainTakeOverArgs,
@@ -12,7 +12,7 @@ use blockraft_node::operator::{self, TakeOverReport};
 use std::process::ExitCode;
 
 pub(crate) fn run(args: &ChainTakeOverArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let report = match stopped::take_over_stopped_datadir(args)? {
+    let report = match stopped_node::take_over_stopped_datadir(args)? {
         Some(report) => report,
         None => {
             output::print_progress(

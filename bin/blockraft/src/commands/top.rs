@@ -1,15 +1,15 @@
 //! `blockraft top`: a live terminal dashboard of the cluster. If standard output is not a terminal,
 //! it prints a single frame.
 
-mod summary;
-mod view;
+mod dashboard;
+mod health_summary;
 
 use crate::{
     cli::TopDashboardArgs,
     commands::node::create_runtime,
     system::{
-        client::{RpcEndpoint, explain_request_error, redact_url},
         output::{self, OutputFormat},
+        rpc_client::{RpcEndpoint, explain_request_error, redact_url},
     },
 };
 use anyhow::Context;
@@ -159,7 +159,7 @@ fn run_dashboard_loop(
     let mut polled_at = now();
     loop {
         terminal
-            .draw(|frame| view::draw_dashboard(frame, state))
+            .draw(|frame| dashboard::draw_dashboard(frame, state))
             .context("cannot draw the dashboard in the terminal")?;
         let until_next_poll = POLL_INTERVAL.saturating_sub(polled_at.elapsed());
         if event::poll(until_next_poll).context("cannot read keyboard input")? {
@@ -185,7 +185,7 @@ fn now() -> Instant {
 /// Renders one frame of the dashboard as plain text.
 fn render_frame_as_text(state: &DashboardState, width: u16, height: u16) -> anyhow::Result<String> {
     let mut terminal = Terminal::new(TestBackend::new(width, height))?;
-    terminal.draw(|frame| view::draw_dashboard(frame, state))?;
+    terminal.draw(|frame| dashboard::draw_dashboard(frame, state))?;
     let buffer = terminal.backend().buffer();
     let rows = buffer.content().chunks(usize::from(width));
     let lines = rows.map(|row| row.iter().map(|cell| cell.symbol()).collect::<String>());
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn top_summary_describes_cluster_health() {
-        use summary::HealthLevel::{Degraded, Failing, Healthy};
+        use health_summary::HealthLevel::{Degraded, Failing, Healthy};
         for (unreachable_ids, leader, health, expected) in [
             (
                 &[][..],
@@ -332,7 +332,7 @@ mod tests {
                 "Only 1 of 3 voters is reachable. Reads continue; writes wait until 2 are.",
             ),
         ] {
-            let summary = summary::HealthSummary::from_report(
+            let summary = health_summary::HealthSummary::from_report(
                 &sample_dashboard(unreachable_ids, leader).report,
             );
             let text = format!("{} {}", summary.headline, summary.detail);

@@ -5,8 +5,8 @@ use crate::{
     cli::transactions::{TxLookupArgs, TxLookupTarget},
     commands::node::create_runtime,
     system::{
-        client::{RpcEndpoint, explain_request_error, redact_url},
         output::{self, OutputFormat},
+        rpc_client::{RpcEndpoint, explain_request_error, redact_url},
     },
 };
 use alloy_primitives::{Address, B256, U64};

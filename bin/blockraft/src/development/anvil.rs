@@ -1,8 +1,8 @@
 //! `blockraft anvil`: a development node that accepts anvil's flags and discards its chain on exit.
 
+mod extra_listeners;
+mod fork_reset;
 mod genesis;
-mod refork;
-mod relays;
 mod state_file;
 
 use crate::{
@@ -10,14 +10,15 @@ use crate::{
     cli::{AnvilArgs, BlockRetention, TransactionOrder},
     commands::node::{create_runtime, create_standalone_runtime},
     development::{
-        activity, banner,
+        activity_printer,
+        datadir::create_temp_datadir,
         dev::DevNodeConfig,
-        directory::create_temp_datadir,
         fork::{self, ForkedChain},
+        startup_banner,
     },
     system::{
+        huge_pages,
         logging::start_quiet_logging,
-        memory,
         output::{self, OutputFormat},
         output_file,
         ports::{self, locally_reachable_address},
@@ -29,9 +30,9 @@ use alloy_signer_local::coins_bip39::{English, Mnemonic};
 use anyhow::Context;
 use blockraft_launch::LaunchedNode;
 use blockraft_primitives::{DevelopmentCommand, DevelopmentControlChange};
+use extra_listeners::ExtraListenerFuture;
 use futures::{StreamExt, stream::FuturesUnordered};
 use rand_08::{SeedableRng, rngs::StdRng};
-use relays::ExtraListenerFuture;
 use serde_json::{Value, json};
 use state_file::AnvilStateFile;
 use std::{
@@ -52,7 +53,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     for note in args.other.check_supported()? {
         output::print_progress(&note);
     }
-    memory::disable_transparent_huge_pages();
+    huge_pages::disable_transparent_huge_pages();
     let local_addr = SocketAddr::new(
         *args.host.first().context("--host does not specify an address")?,
         args.port,
@@ -81,13 +82,13 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         .transpose()?;
     let args = Arc::new(args);
     let opener =
-        refork::AnvilForkOpener { args: args.clone(), accounts: accounts.clone(), local_addr };
+        fork_reset::AnvilForkOpener { args: args.clone(), accounts: accounts.clone(), local_addr };
     accounts.extend(genesis::read_init_file_signers(&args, &accounts)?);
     accounts::read_genesis_balances(&genesis.accounts, &mut accounts);
     let activity_lines = if args.silent || format == OutputFormat::Json {
         None
     } else {
-        activity::spawn_unthrottled_printer(!args.disable_console_log)
+        activity_printer::spawn_unthrottled_printer(!args.disable_console_log)
     };
     let node = DevNodeConfig {
         datadir: datadir.0.clone(),
@@ -200,9 +201,11 @@ async fn start_extra_listeners(
 ) -> anyhow::Result<Vec<ExtraListenerFuture>> {
     let mut started = Vec::new();
     for host in args.host.iter().skip(1) {
-        started.push(relays::listen_tcp(*host, rpc_addr).await?);
+        started.push(extra_listeners::listen_tcp(*host, rpc_addr).await?);
     }
-    started.extend(args.ipc.as_deref().map(|path| relays::listen_ipc(path, rpc_addr)).transpose()?);
+    started.extend(
+        args.ipc.as_deref().map(|path| extra_listeners::listen_ipc(path, rpc_addr)).transpose()?,
+    );
     Ok(started)
 }
 
@@ -329,7 +332,7 @@ fn banner_text(args: &AnvilArgs, node: &DevNodeConfig, address: SocketAddr) -> S
         ("Private Keys", list(|account| account.private_key.to_string())),
         ("Wallet", wallet),
         ("Chain ID", node.genesis.spec.chain_id.to_string()),
-        ("Hardfork", banner::genesis_hardfork_name(&node.genesis)),
+        ("Hardfork", startup_banner::genesis_hardfork_name(&node.genesis)),
         ("Base Fee", header.base_fee_per_gas.unwrap_or(0).to_string()),
         ("Gas Limit", header.gas_limit.to_string()),
         ("Genesis Timestamp", header.timestamp.to_string()),

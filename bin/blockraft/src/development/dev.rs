@@ -11,15 +11,15 @@ use crate::{
         script_host,
     },
     development::{
-        activity,
-        banner::{self, BannerNodeEntry, EngineApiEndpoint, StartupBanner},
-        directory::DevDatadirGuard,
+        activity_printer,
+        datadir::DevDatadirGuard,
         fork::PersistentForkSetup,
-        reopen::{self, OpenedDevChain},
+        open_chain::{self, OpenedDevChain},
+        startup_banner::{self, BannerNodeEntry, EngineApiEndpoint, StartupBanner},
     },
     system::{
+        huge_pages,
         logging::{start_logging, start_quiet_logging},
-        memory,
         output::{self, OutputFormat},
         ports::{self, locally_reachable_address},
         signals,
@@ -58,7 +58,7 @@ pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<Exi
         args.chain.blocks,
         BlockRetention::Full,
     )?;
-    memory::disable_transparent_huge_pages();
+    huge_pages::disable_transparent_huge_pages();
     let rpc_addr = SocketAddr::new(args.host, args.port);
     ports::check_port_is_free(rpc_addr, "--port")?;
     let directory = &DevDatadirGuard::new(args.chain.datadir.clone(), "dev")?;
@@ -70,7 +70,7 @@ pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<Exi
     let rpc_runtime = create_runtime()?;
     let runtime = create_standalone_runtime()?;
     let OpenedDevChain { genesis, mut accounts, mnemonic, last_run } =
-        reopen::open_or_create_chain(&datadir, &datadir, &args.chain, &args.key, |accounts| {
+        open_chain::open_or_create_chain(&datadir, &datadir, &args.chain, &args.key, |accounts| {
             init::development_genesis(&args.chain, accounts, Some(block_time_ms))
         })?;
     let chain = PersistentForkSetup::for_development_chain(
@@ -102,9 +102,9 @@ pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<Exi
         activity_sender: if is_silent {
             None
         } else if is_terminal {
-            activity::spawn_terminal_printer()
+            activity_printer::spawn_terminal_printer()
         } else {
-            activity::spawn_unthrottled_printer(true)
+            activity_printer::spawn_unthrottled_printer(true)
         },
         test_key: args.key.parse_test_key()?,
         admin_key: args.key.parse_admin_key()?,
@@ -120,12 +120,12 @@ pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<Exi
         directory.retain_on_exit();
         last_run.write(&node.datadir);
         if checks_block_time {
-            reopen::warn_if_block_time_ignored(block_time_ms, running.block_time_ms());
+            open_chain::warn_if_block_time_ignored(block_time_ms, running.block_time_ms());
         }
         running.start_serving();
         let banner = StartupBanner {
             chain_id: node.genesis.spec.chain_id,
-            hardfork: banner::genesis_hardfork_name(&node.genesis),
+            hardfork: startup_banner::genesis_hardfork_name(&node.genesis),
             accounts: node.accounts,
             mnemonic,
             block_time_ms,
@@ -143,9 +143,9 @@ pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<Exi
         };
         match format {
             OutputFormat::Text if is_terminal => {
-                output::print_result(&banner::format_compact_banner(&banner))
+                output::print_result(&startup_banner::format_compact_banner(&banner))
             }
-            OutputFormat::Text => output::print_result(&banner::format_banner(&banner)),
+            OutputFormat::Text => output::print_result(&startup_banner::format_banner(&banner)),
             OutputFormat::Json => output::print_json(&banner),
         }
         serve_until_stopped(running, stop).await
@@ -188,7 +188,7 @@ impl DevNodeConfig {
     /// Clients are held until the caller admits them, because scripts start as soon as the port
     /// responds.
     pub(crate) async fn start(&self) -> anyhow::Result<(LaunchedNode, SocketAddr)> {
-        reopen::prepare_dev_datadir(
+        open_chain::prepare_dev_datadir(
             &self.datadir,
             &self.genesis,
             1,

@@ -10,13 +10,13 @@ use crate::{
     cli::{DevnetArgs, DevnetCommand},
     commands::{
         devnet_socket::is_devnet_running,
-        last_run::LastRunSettings,
+        last_run_settings::LastRunSettings,
         load::{LoadGenerator, RoundRobinClient},
         node::create_runtime,
     },
     development::{
-        banner::{self, BannerNodeEntry, DevnetStartupBanner, StartupBanner},
-        directory::DevDatadirGuard,
+        datadir::DevDatadirGuard,
+        startup_banner::{self, BannerNodeEntry, DevnetStartupBanner, StartupBanner},
     },
     system::{
         datadir::devnet_node_dirs,
@@ -136,7 +136,7 @@ async fn supervise(
     forwarder.spawn(blockraft_rpc::run_forwarder(listener, members.collect()));
     let banner = StartupBanner {
         chain_id: plan.genesis.spec.chain_id,
-        hardfork: banner::genesis_hardfork_name(&plan.genesis),
+        hardfork: startup_banner::genesis_hardfork_name(&plan.genesis),
         accounts: plan.accounts.clone(),
         mnemonic: plan.mnemonic.clone(),
         block_time_ms: plan.block_time_ms.unwrap_or(plan.genesis.options.block_time_ms),
@@ -215,7 +215,7 @@ fn banner_node_entry(node: &DevnetNodePlan, supervisor: &DevnetSupervisor<'_>) -
         id: node.id,
         rpc: node.rpc_url(),
         raft: node.raft_addr.to_string(),
-        engine_api: banner::EngineApiEndpoint::from_args(&node.authrpc, &node.datadir),
+        engine_api: startup_banner::EngineApiEndpoint::from_args(&node.authrpc, &node.datadir),
         datadir: node.datadir.clone(),
         pid: supervisor.pid(node.id).unwrap_or_default(),
     }

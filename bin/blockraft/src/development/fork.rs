@@ -4,12 +4,12 @@
 mod cache;
 mod genesis;
 mod genesis_template;
-mod lasting;
-mod prefix;
+mod partial_block;
+mod persistent;
 mod reset;
-mod rules;
+mod upstream_rules;
 
-pub(crate) use lasting::{
+pub(crate) use persistent::{
     PersistentForkSetup, apply_fork_to_genesis, fork_options_for_stored_genesis,
 };
 
@@ -23,11 +23,11 @@ use blockraft_upstream::{
     UpstreamClient, UpstreamError,
 };
 use cache::ForkDiskCache;
-use prefix::PartialUpstreamBlock;
-use rules::UpstreamChainFamily;
+use partial_block::PartialUpstreamBlock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{net::SocketAddr, sync::Arc};
+use upstream_rules::UpstreamChainFamily;
 
 /// An upstream chain pinned at one block, with the rules that were detected there.
 #[derive(Debug)]
@@ -129,8 +129,10 @@ impl ForkedChain {
         );
         // The block is cached, because clients begin by reading it, also while the upstream is
         // down.
-        let (head, config) =
-            tokio::join!(backend.call_cached(head, |_| true), rules::fetch_eth_config(&backend));
+        let (head, config) = tokio::join!(
+            backend.call_cached(head, |_| true),
+            upstream_rules::fetch_eth_config(&backend)
+        );
         let head = match head {
             Ok(head) => serde_json::from_str(head.get())?,
             Err(UpstreamError::Offline) => Value::Null,

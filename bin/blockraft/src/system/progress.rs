@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "progress is measured against the clock")]
 
 use crate::system::output;
-use blockraft_storage::transfer;
+use blockraft_storage::state_transfer;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::{
     io::IsTerminal,
@@ -77,7 +77,7 @@ impl BlockProgressDisplay {
 /// Returns a callback that prints how far a copy has come, every few seconds: `saved 40%, 2m left`.
 pub(crate) fn copy_progress_printer(
     verb: &'static str,
-) -> impl FnMut(transfer::StateTransferProgress) + Send {
+) -> impl FnMut(state_transfer::StateTransferProgress) + Send {
     let started_at = Instant::now();
     let mut last_shown_at = Instant::now();
     move |progress| {

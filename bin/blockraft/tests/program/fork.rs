@@ -2,13 +2,13 @@
 //! a proxy.
 #![expect(clippy::disallowed_methods, reason = "the proxy has threads, and waiting has an end")]
 
-mod admin;
 mod chain;
 mod cluster;
-mod failures;
 mod harness;
-mod key;
-mod next_fork;
 pub(crate) mod providers;
 mod replay;
-mod requests;
+mod request_counts;
+mod shared_testnet;
+mod test_key;
+mod unknown_hardfork;
+mod upstream_failures;

@@ -1,13 +1,13 @@
 //! Tests importing chain files into data directories and exporting them, with the operator's
 //! commands.
 
-mod branches;
-mod chains;
-mod damage;
 mod era;
-pub(crate) mod files;
+mod execution_apis;
 pub(crate) mod follow;
-mod rpc_cases;
-mod serve;
-mod server;
+pub(crate) mod harness;
+mod invalid_files;
+mod round_trip;
+mod serve_imported;
+mod serving_node;
+mod side_branches;
 mod witness;

@@ -1,10 +1,10 @@
 //! Tests that enumerate the declared RPC methods, in combination with blocks, fields and lists.
 //! A new method fails each test that applies to it until that test has parameters for it.
 
-mod blocks;
+mod block_params;
 mod calls;
-mod fields;
 mod harness;
-mod lists;
+mod list_limits;
 #[cfg(target_os = "linux")]
-mod memory;
+mod memory_limits;
+mod request_fields;

@@ -1,7 +1,7 @@
 //! Tests chains that began under Clique, IBFT or QBFT: their genesis files, their import, and the
 //! take-over.
 
-mod clients;
+mod client_differences;
 mod cluster;
 mod follow;
 mod generator;

@@ -274,7 +274,7 @@ fn rpc_methods_have_no_import_cycles() {
 /// The paths that may name the dialect: its definition, the genesis option, their export, its
 /// methods and its command.
 const DIALECT_HOMES: [&str; 7] = [
-    "crates/primitives/src/rules.rs",
+    "crates/primitives/src/chain_rules.rs",
     "crates/primitives/src/genesis.rs",
     "crates/primitives/src/lib.rs",
     "crates/rpc/src/methods/anvil",

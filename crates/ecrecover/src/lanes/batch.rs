@@ -4,11 +4,11 @@
 use super::{
     AccumulatorAnchor,
     field::{SimdFieldElement, batch_invert, square_roots},
-    points::{JacobianPoints, PointAccumulator},
-    table::{PointTableEntry, apply_signs, gather_coordinate},
+    jacobian_points::{JacobianPoints, PointAccumulator},
+    point_table::{PointTableEntry, apply_signs, gather_coordinate},
 };
 use crate::{
-    prime::{ENDOMORPHISM_BETA, FIELD_PRIME, GENERATOR},
+    prime_field::{ENDOMORPHISM_BETA, FIELD_PRIME, GENERATOR},
     recovery_task::{KeyRecoveryOutcome, KeyRecoveryTask},
     scalar::{DIGIT_TABLE, SCALAR_DIGIT_COUNT, STORED_MULTIPLES, WINDOW_BITS, WINDOWS_PER_HALF},
 };

@@ -9,7 +9,7 @@
 //! this crate that no factor and no column leaves its range, however often the formulas are
 //! repeated. A new formula belongs there, too.
 
-use crate::prime::{self, FIELD_MODULUS, FIELD_PRIME};
+use crate::prime_field::{self, FIELD_MODULUS, FIELD_PRIME};
 use alloy_primitives::U256;
 use std::{
     arch::x86_64::{
@@ -40,7 +40,7 @@ impl SimdFieldElement {
 
     #[target_feature(enable = "avx2")]
     pub(super) fn new(numbers: [U256; 4]) -> Self {
-        let [a, b, c, d] = numbers.map(prime::to_limbs);
+        let [a, b, c, d] = numbers.map(prime_field::to_limbs);
         let mut words = [_mm256_setzero_si256(); 9];
         for (k, word) in words.iter_mut().enumerate() {
             *word = _mm256_set_epi64x(d[k].into(), c[k].into(), b[k].into(), a[k].into());
@@ -58,7 +58,7 @@ impl SimdFieldElement {
             lanes[2][k] = _mm256_extract_epi64::<2>(word) as i32;
             lanes[3][k] = _mm256_extract_epi64::<3>(word) as i32;
         }
-        lanes.map(prime::canonical_from_limbs)
+        lanes.map(prime_field::canonical_from_limbs)
     }
 
     /// Sets `self` to `a b`. No limb may be negative.
@@ -426,7 +426,7 @@ pub(super) static SIGNED_PRODUCT_BIAS: [i64; 17] = {
 };
 
 const fn prime_limbs() -> [i64; 9] {
-    let limbs = prime::to_limbs(FIELD_PRIME);
+    let limbs = prime_field::to_limbs(FIELD_PRIME);
     let mut wide = [0; 9];
     let mut k = 0;
     while k < 9 {

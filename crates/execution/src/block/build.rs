@@ -1,21 +1,21 @@
 //! Builds blocks on one thread, and completes headers.
 
 use super::{
-    runner::{BlockExecutionOutput, SerialBlockRunner, SerialRunnerOptions},
-    validate::HeaderCommitments,
+    header_commitments::HeaderCommitments,
+    serial_runner::{BlockExecutionOutput, SerialBlockRunner, SerialRunnerOptions},
 };
 use crate::{
     evm::{
-        access_list::BlockAccessListBuilder,
+        bal_builder::BlockAccessListBuilder,
         env::{BlockAttributes, evm_env, next_block_header},
         error::ExecutionError,
         input::{BlockBuildInput, ExecutionOptions},
         prefetch::TxPrefetcher,
-        refusal::TxRejection,
+        tx_rejection::TxRejection,
         watchdog::ExecutionDeadline,
     },
     rules::gas::tx_gas_min,
-    state::selection::BlockTxSelection,
+    state::tx_selection::BlockTxSelection,
 };
 use alloy_consensus::{
     Header, Sealable, Sealed, Transaction as _, TxEnvelope, transaction::Recovered,

@@ -3,13 +3,13 @@
 
 use super::{
     build::{self, BuiltBlock, assemble_block, validate_block_attributes},
-    finish::{ReceiptsRootAndBloom, finalize_block},
-    runner::{BlockExecutionOutput, SerialRunnerOptions},
+    post_execution::{ReceiptsRootAndBloom, finalize_block},
     serial::{self, ExecutedBlock},
+    serial_runner::{BlockExecutionOutput, SerialRunnerOptions},
 };
 use crate::{
     evm::{
-        access_list::BlockAccessListBuilder,
+        bal_builder::BlockAccessListBuilder,
         database::ParentBlock,
         env::{evm_env, next_block_header},
         error::ExecutionError,
@@ -19,9 +19,9 @@ use crate::{
         system_calls::run_pre_execution_calls,
     },
     parallel::{
-        ParentBlockState, commit::TxOutcomeCommitter, run_transactions_in_parallel, worker_count,
+        ParentBlockState, committer::TxOutcomeCommitter, run_transactions_in_parallel, worker_count,
     },
-    state::{commit_state::CommittedBlockState, selection::BlockTxSelection},
+    state::{commit_state::CommittedBlockState, tx_selection::BlockTxSelection},
 };
 use alloy_consensus::{Transaction as _, TxEnvelope};
 use alloy_primitives::{Address, U256};

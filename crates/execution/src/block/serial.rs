@@ -1,11 +1,11 @@
 //! Executes existing blocks on one thread.
 
 use super::{
-    runner::{BlockExecutionOutput, EvmHandlerKind, SerialBlockRunner, SerialRunnerOptions},
-    validate::HeaderCommitments,
+    header_commitments::HeaderCommitments,
+    serial_runner::{BlockExecutionOutput, EvmHandlerKind, SerialBlockRunner, SerialRunnerOptions},
 };
 use crate::evm::{
-    access_list::BlockAccessListBuilder, env::evm_env, error::ExecutionError,
+    bal_builder::BlockAccessListBuilder, env::evm_env, error::ExecutionError,
     input::BlockExecutionInput, prefetch::TxPrefetcher,
 };
 use alloy_consensus::Header;

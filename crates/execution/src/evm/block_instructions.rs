@@ -1,6 +1,6 @@
 //! Installs the instructions in which block execution differs from revm's.
 
-use super::{coinbase, collision, constantinople};
+use super::{coinbase, constantinople, create_collision};
 use alloy_evm::{Database, EthEvm, EvmEnv, eth::EthEvmBuilder, precompiles::PrecompilesMap};
 use revm::{bytecode::opcode, inspector::NoOpInspector, interpreter::Instruction};
 
@@ -16,7 +16,7 @@ pub fn with_block_execution_opcodes<DB: Database, I, P>(
 ) -> EthEvm<DB, I, P> {
     let mut evm = evm.into_inner();
     let table = evm.instruction.instruction_table_mut();
-    table[usize::from(opcode::EXTCODEHASH)] = Instruction::new(collision::extcodehash);
+    table[usize::from(opcode::EXTCODEHASH)] = Instruction::new(create_collision::extcodehash);
     if constantinople::has_eip1283_prices(&evm.ctx.cfg) {
         table[usize::from(opcode::SSTORE)] = Instruction::new(constantinople::sstore);
     }

@@ -1,6 +1,6 @@
 //! Adapts the flat state to revm's database interface.
 
-use super::collision::{self, STORAGE_ONLY_CODE_HASH, has_no_nonce_or_code};
+use super::create_collision::{self, STORAGE_ONLY_CODE_HASH, has_no_nonce_or_code};
 use crate::rwset::analyze_bytecode;
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, U256};
@@ -81,7 +81,10 @@ pub struct StateDatabase<S> {
 impl<S> StateDatabase<S> {
     /// Creates the database for an EVM that runs `hardfork`.
     pub fn new(reader: S, hardfork: SpecId) -> Self {
-        Self { reader, storage_prevents_creation: collision::storage_prevents_creation(hardfork) }
+        Self {
+            reader,
+            storage_prevents_creation: create_collision::storage_prevents_creation(hardfork),
+        }
     }
 
     /// Returns the underlying state reader.
@@ -128,5 +131,9 @@ pub(crate) fn to_account_info(account: Account, has_storage_only: bool) -> Accou
 
 /// Converts revm's account to an [`Account`], dropping the code.
 pub(crate) fn from_account_info(info: &AccountInfo) -> Account {
-    Account { nonce: info.nonce, balance: info.balance, code_hash: collision::real_code_hash(info) }
+    Account {
+        nonce: info.nonce,
+        balance: info.balance,
+        code_hash: create_collision::real_code_hash(info),
+    }
 }

@@ -1,6 +1,6 @@
 //! Environments of blocks and transactions, and the header of the next block.
 
-use super::{coinbase, constantinople, crypto};
+use super::{coinbase, constantinople, precompile_crypto};
 use alloy_consensus::{Header, Sealed, Transaction as _, TxEnvelope, Typed2718};
 use alloy_eips::{
     eip1559::{BaseFeeParams, INITIAL_BASE_FEE, calculate_block_gas_limit},
@@ -48,7 +48,7 @@ pub struct BlockAttributes {
 /// Returns the EVM environment of the block with this header, for calls, traces and re-execution.
 pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
     // Every EVM gets its environment here, so the provider is installed before any precompile runs.
-    crypto::install_crypto_provider();
+    precompile_crypto::install_crypto_provider();
     let blob_params = spec.blob_params(header.timestamp);
     let mut env = EvmEnv::for_eth_block(header, spec, spec.chain_id, blob_params);
     env.block_env.beneficiary = spec.fee_recipient(header);

@@ -1,13 +1,13 @@
 //! Runs a transaction through revm's handler, computing only the receipt and the state changes.
 
 use super::{
+    call_prologue,
     database::DatabaseError,
     env::tx_env,
     instructions::{self, InstrumentedDatabase},
+    pending_state::PendingBlockState,
     prefetch::learn_mapping_accesses,
-    prologue,
-    source::PendingBlockState,
-    tx_database::ReadRecordingDatabase,
+    recording_database::ReadRecordingDatabase,
 };
 use crate::rules::gas::GasUsed;
 use alloy_evm::{EvmEnv, eth::EthEvmContext, precompiles::PrecompilesMap};
@@ -289,7 +289,7 @@ fn start_frame<DB: InstrumentedDatabase>(
     if let ItemOrResult::Result(result) = evm.frame_init(call)? {
         return Ok(Some(result));
     }
-    prologue::skip_cached_prologue(&mut evm.frame_stack.get().interpreter, &mut evm.ctx);
+    call_prologue::skip_cached_prologue(&mut evm.frame_stack.get().interpreter, &mut evm.ctx);
     Ok(None)
 }
 

@@ -1,7 +1,7 @@
 //! Inputs and options of block execution.
 
 use super::{
-    codes::CodeCache,
+    code_cache::CodeCache,
     env::BlockAttributes,
     watchdog::{ExecutionDeadline, TxTimeoutWatchdog},
 };

@@ -1,12 +1,12 @@
 //! Replacements for revm's instructions. They check the transaction's time limit, record balance
 //! reads, or speed up common compiler output.
 
-mod chains;
-pub(crate) mod mappings;
+pub(crate) mod keccak_cache;
+mod superinstructions;
 
 use super::{
-    balances::BalanceReadTracker, block_instructions::new_base_evm, database::DatabaseError,
-    signatures, watchdog::TxTimer,
+    balance_reads::BalanceReadTracker, batched_ecrecover, block_instructions::new_base_evm,
+    database::DatabaseError, watchdog::TxTimer,
 };
 use alloy_evm::{EthEvm, EvmEnv, eth::EthEvmContext, precompiles::PrecompilesMap};
 use alloy_primitives::{Address, U256};
@@ -40,16 +40,16 @@ pub(crate) fn new_instrumented_evm<DB: InstrumentedDatabase>(
     db: DB,
     env: EvmEnv,
 ) -> EthEvm<DB, NoOpInspector, PrecompilesMap> {
-    let precompiles = signatures::precompiles_with_batched_ecrecover(env.cfg_env.spec);
+    let precompiles = batched_ecrecover::precompiles_with_batched_ecrecover(env.cfg_env.spec);
     let mut evm = new_base_evm(db, env).into_inner();
     evm.precompiles = precompiles;
     let database = &mut evm.ctx.journaled_state.database;
     let has_timeout = database.timer().has_timeout();
     let records_balances = database.balance_reads().is_some();
     let table = evm.instruction.instruction_table_mut();
-    chains::install_superinstructions(table);
+    superinstructions::install_superinstructions(table);
     let mut put = |code: u8, instruction| table[usize::from(code)] = instruction;
-    put(opcode::KECCAK256, Instruction::new(mappings::keccak_with_cache::<DB>));
+    put(opcode::KECCAK256, Instruction::new(keccak_cache::keccak_with_cache::<DB>));
     if has_timeout {
         put(opcode::DELEGATECALL, Instruction::new(call::<{ opcode::DELEGATECALL }, DB>));
         put(opcode::STATICCALL, Instruction::new(call::<{ opcode::STATICCALL }, DB>));

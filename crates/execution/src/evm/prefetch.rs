@@ -7,8 +7,8 @@
 //! several transactions at once halves the cost. A wrong prediction only costs time.
 
 use super::{
-    instructions::mappings::{MappingPreimage, cache_predicted_hashes, drain_cache_misses},
-    signatures,
+    batched_ecrecover,
+    instructions::keccak_cache::{MappingPreimage, cache_predicted_hashes, drain_cache_misses},
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, B256, U256};
@@ -86,7 +86,9 @@ impl<'a> TxPrefetcher<'a> {
     pub(crate) fn prepare(&self, index: usize) {
         if index.is_multiple_of(PREFETCH_GROUP_LEN) {
             let rest = &self.transactions[index..];
-            signatures::predict_ecrecover_inputs(&rest[..rest.len().min(PREFETCH_GROUP_LEN)]);
+            batched_ecrecover::predict_ecrecover_inputs(
+                &rest[..rest.len().min(PREFETCH_GROUP_LEN)],
+            );
         }
         let hashes =
             self.group_hashes(index).iter().filter(|predicted| predicted.tx_index == index);
@@ -220,7 +222,7 @@ impl MappingKeySource {
 mod tests {
     use super::*;
     use crate::evm::{
-        instructions::mappings::hash_preimage_cached, testing::tx_with_dummy_signature,
+        instructions::keccak_cache::hash_preimage_cached, testing::tx_with_dummy_signature,
     };
     use alloy_consensus::TxEip1559;
     use alloy_primitives::{TxKind, keccak256};

@@ -1,13 +1,15 @@
 //! Runs a block's pre- and post-execution steps on a worker's or the committer's state.
 
 use super::{
-    access_list::BlockAccessListBuilder,
+    bal_builder::BlockAccessListBuilder,
     error::ExecutionError,
     input::BlockExecutionInput,
     instructions::new_instrumented_evm,
-    source::PendingBlockState,
-    system::{PostExecutionRules, apply_post_execution_state_changes, apply_pre_execution_changes},
-    tx_database::ReadRecordingDatabase,
+    pending_state::PendingBlockState,
+    pre_post_execution::{
+        PostExecutionRules, apply_post_execution_state_changes, apply_pre_execution_changes,
+    },
+    recording_database::ReadRecordingDatabase,
     watchdog::TxTimer,
 };
 use alloy_eips::eip7685::Requests;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    block::runner::{SerialBlockRunner, SerialRunnerOptions},
+    block::serial_runner::{SerialBlockRunner, SerialRunnerOptions},
     evm::{
         env::evm_env,
         input::{BlockExecutionInput, ExecutionOptions},

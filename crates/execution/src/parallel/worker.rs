@@ -6,20 +6,20 @@ use crate::{
         database::ParentBlock,
         env::evm_env,
         error::ExecutionError,
-        executor::{TxExecutor, TxExecutorMode},
         input::{
             BlockExecutionInput, ExecutionOptions, PARALLEL_EXECUTION_HARDFORKS,
             estimate_account_count,
         },
         prefetch::{PREFETCH_GROUP_LEN, TxPrefetcher},
         system_calls::run_pre_execution_calls,
+        tx_executor::{TxExecutor, TxExecutorMode},
         watchdog::ExecutionDeadline,
     },
     rwset::{
         outcome::{SpeculativeTxOutcome, UnpackedTxOutcome},
         packed::ReadWriteSetPacker,
     },
-    state::block_state::CachedBlockState,
+    state::cached_state::CachedBlockState,
 };
 use alloy_consensus::Transaction as _;
 use blockraft_primitives::{StateReader, Transaction};

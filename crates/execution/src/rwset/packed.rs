@@ -8,13 +8,13 @@
 //! numbers of 16 or 32 bytes. Values are never truncated, because that could make a stale read look
 //! valid.
 
-mod pack;
+mod packer;
 mod records;
 
 use alloy_consensus::{Transaction as _, TxEnvelope};
 use prefetch_index::prefetch_index;
 
-pub(crate) use pack::ReadWriteSetPacker;
+pub(crate) use packer::ReadWriteSetPacker;
 pub(crate) use records::{
     PackedAccessRecord, PackedAccountRecord, PackedRecordCursor, PackedSlotRecord,
 };

@@ -6,14 +6,14 @@
 
 mod changes;
 mod diff;
-mod index;
-mod validate;
+mod position_index;
+mod read_validation;
 
 use crate::{
     evm::{
-        codes::{CodeCache, load_bytecode},
+        code_cache::{CodeCache, load_bytecode},
         database::{DatabaseError, ParentBlock},
-        source::PendingBlockState,
+        pending_state::PendingBlockState,
     },
     rwset::{BalanceDelta, TxWriteSet, outcome::DeployedBytecodes, requires_serial_execution},
 };

@@ -7,6 +7,7 @@
 )]
 
 mod amsterdam_tests;
+mod block_generator;
 mod blockchain_tests;
 mod build_tests;
 mod chain;
@@ -15,7 +16,6 @@ mod contracts;
 mod crypto_tests;
 mod difficulty_tests;
 mod fixtures;
-mod generator;
 mod mainnet_tests;
 mod options_tests;
 mod parallel_tests;

@@ -3,9 +3,11 @@
 
 use crate::{
     amsterdam_tests,
+    block_generator::{
+        ConflictBlockGenerator, WORKLOAD_FAMILIES, WorkloadFamily, random_attributes,
+    },
     chain::{InMemoryTestChain, call, hardfork_spec, osaka, sent_by, user},
     contracts::{CONTRACTS, COUNTER, EMPTY_CREATION_CODE, EMPTY_FACTORY, deploy_test_contracts},
-    generator::{ConflictBlockGenerator, WORKLOAD_FAMILIES, WorkloadFamily, random_attributes},
 };
 use alloy_consensus::TxEip1559;
 use alloy_eips::eip6110::MAINNET_DEPOSIT_CONTRACT_ADDRESS;

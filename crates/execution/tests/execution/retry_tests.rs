@@ -1,9 +1,9 @@
 //! Stale transactions run again on any worker, and long ones start early.
 
 use crate::{
+    block_generator::{ConflictBlockGenerator, WorkloadFamily},
     chain::{ETHER, InMemoryTestChain, call, osaka, sent_by, user},
     contracts::{CONTRACTS, COUNTER, POOL, deploy_test_contracts},
-    generator::{ConflictBlockGenerator, WorkloadFamily},
     parallel_tests::{check_parallel_execution, options_with_outcomes, round_robin_outcomes},
 };
 use alloy_consensus::TxEip1559;

@@ -1,6 +1,7 @@
 //! Which outcomes are kept when transactions share a sender, a recipient or a precompile.
 
 use crate::{
+    block_generator::{authorization, call_with_address, signer, sponsored_delegation},
     chain::{
         CHAIN_ID, ETHER, FEE_RECIPIENT, GWEI, InMemoryTestChain, call, hardfork_spec, osaka,
         sent_by, user,
@@ -9,7 +10,6 @@ use crate::{
         BALANCE_READER, CONTRACTS, COUNTER, FACTORY, FORWARDER, OWN_BALANCE_READER, PAYER,
         REVERTER, deploy_test_contracts,
     },
-    generator::{authorization, call_with_address, signer, sponsored_delegation},
     parallel_tests::{options_with_outcomes, remote_outcomes_for, round_robin_outcomes},
 };
 use alloy_consensus::{TxEip1559, TxEip4844};

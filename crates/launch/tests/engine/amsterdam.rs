@@ -3,7 +3,7 @@
 
 use crate::{
     client::{forkchoice_state, valid_status},
-    world::{EngineCluster, genesis_with_config, payload_attributes, raw_transfer},
+    harness::{EngineCluster, genesis_with_config, payload_attributes, raw_transfer},
 };
 use alloy_primitives::{Address, B256};
 use serde_json::json;

@@ -3,7 +3,7 @@
 
 use crate::{
     client::{ConsensusClient, NewPayloadArgs, forkchoice_state, valid_status},
-    world::{EngineCluster, osaka_genesis, payload_attributes, raw_transfer},
+    harness::{EngineCluster, osaka_genesis, payload_attributes, raw_transfer},
 };
 use alloy_primitives::{Address, B256};
 use serde_json::json;
@@ -100,7 +100,7 @@ async fn consensus_client_can_use_any_member_despite_crashes() {
     wait_for_head(&cluster.consensus_client(first_leader), (3, three.hash())).await;
     let nonces = cluster
         .consensus_client(first_leader)
-        .call("eth_getTransactionCount", json!([crate::world::alice().address(), "latest"]))
+        .call("eth_getTransactionCount", json!([crate::harness::alice().address(), "latest"]))
         .await;
     assert_eq!(nonces, "0x2");
     cluster.stop().await;

@@ -5,11 +5,11 @@
 #![expect(clippy::disallowed_methods, reason = "tokens have an age, and waiting has an end")]
 
 mod amsterdam;
-mod chain;
 mod client;
 mod cluster;
-mod invalid;
+mod harness;
+mod invalid_payloads;
 mod merge;
+mod public_suites;
 mod reorg;
-mod suites;
-mod world;
+mod single_node;

@@ -3,8 +3,8 @@
 
 use crate::{
     client::{ConsensusClient, NewPayloadArgs, invalid_status, valid_status},
-    suites::unpack_matching,
-    world::EngineCluster,
+    harness::EngineCluster,
+    public_suites::unpack_matching,
 };
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::eip7685::EMPTY_REQUESTS_HASH;

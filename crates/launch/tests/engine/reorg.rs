@@ -3,7 +3,7 @@
 
 use crate::{
     client::{ConsensusClient, NewPayloadArgs, forkchoice_state, syncing_status, valid_status},
-    world::{BOB, EngineCluster, osaka_genesis, payload_attributes, raw_transfer},
+    harness::{BOB, EngineCluster, osaka_genesis, payload_attributes, raw_transfer},
 };
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::limits::ENGINE_REORG_BLOCK_COUNT_MAX;

@@ -15,7 +15,7 @@ use blockraft_api::ClusterStatus;
 use blockraft_primitives::limits::OPERATOR_REQUEST_BYTES_MAX;
 use blockraft_storage::{
     Store,
-    transfer::{
+    state_transfer::{
         StateTransferError, StateTransferPart, StateTransferRequest, StateTransferSource,
         backup::BackupSource,
     },

@@ -18,7 +18,7 @@ use crate::{
     chain::ReplicatedChain,
     health::faults::{ActiveFaults, ReadinessFault},
     peers::{AdmissionResultsFuture, PeerClient},
-    sharing::senders::{CpuCorePermit, SenderRecoveryService, TransactionDecodeResults},
+    sharing::sender_recovery::{CpuCorePermit, SenderRecoveryService, TransactionDecodeResults},
 };
 use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
 use alloy_primitives::Bytes;

@@ -4,7 +4,7 @@
 use crate::{
     chain::{BlockBuilder, ReplicatedChain},
     clock::BlockTimestampClock,
-    health::fitness::LeaderFitness,
+    health::leader_fitness::LeaderFitness,
     observe::timeline::BlockBuildTimes,
     peers::deadline::PendingWriteGuard,
 };

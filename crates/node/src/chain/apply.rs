@@ -4,8 +4,8 @@
 //! Locks are acquired in one order: the trie, then the pool. Both are held until the store has the
 //! step, so that the three are always at the same head.
 
-use super::{ReplicatedChain, divergence::FailedLogEntry, trie::TrieBlockUpdate};
-use crate::{clock::Stopwatch, error::NodeError, observe::serial::TimedLockGuard};
+use super::{ReplicatedChain, state_divergence::FailedLogEntry, trie::TrieBlockUpdate};
+use crate::{clock::Stopwatch, error::NodeError, observe::pool_lock_timing::TimedLockGuard};
 use alloy_eips::BlockNumHash;
 use blockraft_api::HeadChange;
 use blockraft_primitives::{AppliedPosition, LogEntry, LogPosition, SealedBlock, StateMachineStep};

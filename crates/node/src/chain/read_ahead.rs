@@ -7,7 +7,7 @@
 //! The slots of a call are found by trial runs when it is admitted. Their gas budget grows with the
 //! pages read from disk, so a node whose state is in memory makes no trial runs.
 
-mod trial;
+mod trial_run;
 
 use crate::clock::Stopwatch;
 use alloy_consensus::Transaction as _;
@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 use tokio::runtime::Handle;
-use trial::TrialRunMode;
+use trial_run::TrialRunMode;
 
 /// Maximum number of reader threads, and thus of concurrent disk reads.
 const READ_AHEAD_THREAD_COUNT_MAX: usize = 16;
@@ -174,7 +174,7 @@ fn run_read_ahead_job(
             if detector.lock().credit_trial_gas(page_count) > 0
                 || mode == TrialRunMode::ReadStoredSlots
             {
-                let (jobs, gas) = trial::execute_trial_run(store, &tx, mode);
+                let (jobs, gas) = trial_run::execute_trial_run(store, &tx, mode);
                 detector.lock().charge_trial_gas(gas);
                 return jobs;
             }
@@ -196,7 +196,7 @@ impl ReadAheadWorkers {
         transactions: &[Transaction],
     ) {
         let is_call = |tx: &&Transaction| {
-            (VALUE_TRANSFER_GAS + 1..=trial::TRIAL_RUN_GAS_LIMIT_MAX).contains(&tx.gas_limit())
+            (VALUE_TRANSFER_GAS + 1..=trial_run::TRIAL_RUN_GAS_LIMIT_MAX).contains(&tx.gas_limit())
                 && tx.to().is_some()
         };
         let mut queue = self.queue.lock();
@@ -360,12 +360,12 @@ mod tests {
     #[test]
     fn cache_prewarming_spends_gas_only_in_proportion_to_pages_read_from_disk() {
         let dir = tempfile::tempdir().unwrap();
-        let store = trial::tests::store_with_contract(&dir);
+        let store = trial_run::tests::store_with_contract(&dir);
         let detector = Mutex::new(ColdPageCacheDetector::new(0));
         let calls_run = |page_count: fn() -> u64| {
             let runs = |_: &u32| {
                 let mut jobs = vec![ReadAheadJob::TrialRun(
-                    trial::tests::contract_call(3, 100_000),
+                    trial_run::tests::contract_call(3, 100_000),
                     TrialRunMode::AssumeZeroSlots,
                 )];
                 let mut count = 0;
@@ -384,8 +384,8 @@ mod tests {
 
     #[tokio::test]
     async fn cache_prewarming_queues_a_bounded_number_of_contract_calls_only_after_disk_reads() {
-        let call = |gas_limit| trial::tests::contract_call(3, gas_limit);
-        let others = [call(VALUE_TRANSFER_GAS), call(trial::TRIAL_RUN_GAS_LIMIT_MAX + 1)];
+        let call = |gas_limit| trial_run::tests::contract_call(3, gas_limit);
+        let others = [call(VALUE_TRANSFER_GAS), call(trial_run::TRIAL_RUN_GAS_LIMIT_MAX + 1)];
         let calls = std::iter::repeat_n(call(50_000), TRIAL_RUN_QUEUE_LEN_MAX + 1);
         let transactions = others.into_iter().chain(calls).collect();
         let entry = LogEntry::Admit(AdmissionBatch { transactions });

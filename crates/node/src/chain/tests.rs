@@ -20,11 +20,11 @@ use blockraft_txpool::InFlightNonces;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
+mod block_limits;
 mod development;
-mod instant;
+mod instant_blocks;
 mod large_blocks;
-mod long_blocks;
-mod refused;
+mod rejected_entries;
 mod witness;
 
 const BLOCK_COUNT: u64 = 200;

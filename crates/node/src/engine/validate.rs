@@ -1,6 +1,6 @@
 //! Validation of a payload by the rules of its hardfork.
 
-use super::{PayloadBranchState, PayloadInput, recovery::PayloadSenderRecovery};
+use super::{PayloadBranchState, PayloadInput, sender_recovery::PayloadSenderRecovery};
 use crate::{
     chain::{BlockBuilder, ParentStateAvailability, ReplicatedChain},
     clock::Stopwatch,

@@ -2,13 +2,13 @@
 //! the entry that names its last block.
 
 use super::{
-    decode,
+    block_decoding,
     error::OnlineTakeOverError,
-    kept::{settings_dropped_by_take_over, settings_retained_by_take_over},
     messages::{FollowLeaderRequest, FollowLeaderResponse, TakeOverReport, UPSTREAM_READ_TIMEOUT},
     service::FollowService,
-    source::UpstreamSource,
-    standstill::TakeOverChecks,
+    standstill_check::TakeOverChecks,
+    take_over_settings::{settings_dropped_by_take_over, settings_retained_by_take_over},
+    upstream_source::UpstreamSource,
 };
 use crate::peers::LeaderRequestError;
 use alloy_eips::{BlockNumHash, eip2718::Encodable2718};
@@ -206,7 +206,7 @@ impl FollowService {
         let mut refused = Vec::new();
         for json in pooled {
             let hash = B256::deserialize(&json["hash"]).unwrap_or_default();
-            match decode::decode_json_transaction(json) {
+            match block_decoding::decode_json_transaction(json) {
                 None => refused.push(format!("{hash}: it cannot be read")),
                 Some(tx) if tx.is_eip4844() => {
                     refused.push(format!("{hash}: txpool_content does not have its blobs"));

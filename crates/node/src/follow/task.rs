@@ -1,11 +1,11 @@
 //! The task that runs the [`UpstreamFollower`] state machine while this member leads.
 
 use super::{
-    import::UpstreamBlockImporter,
+    importer::UpstreamBlockImporter,
     service::FollowService,
-    source::{UpstreamSource, warn_of_unused_follow_flag},
+    upstream_source::{UpstreamSource, warn_of_unused_follow_flag},
 };
-use crate::{clock::Stopwatch, engine::EngineApiTask, health::fitness::LeaderFitness};
+use crate::{clock::Stopwatch, engine::EngineApiTask, health::leader_fitness::LeaderFitness};
 use blockraft_api::ChainFollowStatus;
 use blockraft_primitives::{
     BlockSourceChange, MonotonicMillis, limits::ENGINE_REORG_BLOCK_COUNT_MAX,

@@ -3,7 +3,7 @@
 //! A feature is a name: the key of a setting or of a hardfork, or a cluster version. This program's
 //! names come from the types that it decodes, so a new setting is covered without a change here.
 
-use crate::compat::previous;
+use crate::compat::previous_release;
 use blockraft_primitives::{
     Allowlists, BlockSourceChange, ClusterOptions, ClusterVersion, SettingsChange,
     SettingsEntryContent, SettingsRecord, schedulable_hardfork_keys,
@@ -106,7 +106,7 @@ impl ReleaseCapabilities {
     /// Returns this set plus the features that it implies: a supported release that knows settings
     /// entries has every feature of the previous release.
     pub(crate) fn with_implied_features(&self) -> Self {
-        let previous = previous::PREVIOUS_RELEASE_FEATURES
+        let previous = previous_release::PREVIOUS_RELEASE_FEATURES
             .split(',')
             .filter(|_| self.has_feature(SETTINGS_FEATURE));
         Self(self.0.iter().cloned().chain(previous.map(str::to_owned)).collect())

@@ -1,11 +1,11 @@
 //! The table of peers: everything that this member has learned about the others by probing them.
 //!
-//! The table is plain data, which [`super::monitor`] fills. This file derives the excluded members
-//! and the inputs of fitness from it; [`super::comparison`] compares chains, and
+//! The table is plain data, which [`super::peer_monitor`] fills. This file derives the excluded members
+//! and the inputs of fitness from it; [`super::chain_comparison`] compares chains, and
 //! [`super::query_node_status`] derives readiness.
 
 use super::{capabilities::ReleaseCapabilities, sync_state::LeaderSyncState};
-use crate::compat::unsupported;
+use crate::compat::unsupported_release;
 use blockraft_api::ChainFollowStatus;
 use blockraft_membership::{ChainDivergenceDetector, PeerClockSamples};
 use blockraft_primitives::{NodeId, node_number};
@@ -95,7 +95,7 @@ impl PeerTable {
     pub(crate) fn compute_exclusions(&self) -> BTreeMap<NodeId, String> {
         let reason = |id: NodeId, row: &PeerTableRow| {
             match row.release.as_ref()? {
-            PeerRelease::Unsupported => Some(unsupported::unsupported_release_message(id)),
+            PeerRelease::Unsupported => Some(unsupported_release::unsupported_release_message(id)),
             PeerRelease::Supported(features) => features.missing_features(&self.required_features.1).map(|missing| {
                 format!(
                     "node {} runs a program without {missing}, which this chain needs: it gets no vote and no entries until a \
@@ -120,7 +120,7 @@ impl PeerTable {
             .keys()
             .find(|id| self.is_unsupported(**id))
             .copied()
-            .map(unsupported::unsupported_release_message)
+            .map(unsupported_release::unsupported_release_message)
     }
 
     /// Returns the fit voter with the longest replicated log.

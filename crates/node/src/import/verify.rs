@@ -2,9 +2,9 @@
 
 use super::{
     BlockImportError,
-    prepare::{ExecutedImportBlock, PreparedImportBlock},
-    rules::{BlockImportRules, ImportBranchTip},
-    shares::{self, ImportParallelism},
+    chain_rules::{BlockImportRules, ImportBranchTip},
+    multi_executor::{self, ImportParallelism},
+    prepared_block::{ExecutedImportBlock, PreparedImportBlock},
 };
 use crate::clock::Stopwatch;
 use alloy_consensus::Header;
@@ -59,7 +59,12 @@ pub(super) fn validate_and_execute(
             pushed.map_err(trie_error)?;
             executed?
         }
-        None => shares::execute_on_executors(&input, state, workers, block.access_list.as_ref())?,
+        None => multi_executor::execute_on_executors(
+            &input,
+            state,
+            workers,
+            block.access_list.as_ref(),
+        )?,
     };
     Ok(ExecutedImportBlock {
         header: header.clone(),

@@ -4,7 +4,7 @@
 //! number.
 
 use crate::{
-    health::status::cluster_status_from_raft,
+    health::cluster_status::cluster_status_from_raft,
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
         TypedPeerRequest, wire,

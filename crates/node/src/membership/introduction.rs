@@ -2,7 +2,7 @@
 //! lost their log, were restored or have moved, and the leader that admits them.
 
 use crate::{
-    health::{monitor::PeerMonitor, probe::HealthProbe},
+    health::{peer_monitor::PeerMonitor, probe::HealthProbe},
     peers::{MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest, wire},
 };
 use blockraft_membership::{ClientUsageStatus, NodeIntroduction};

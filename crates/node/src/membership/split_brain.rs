@@ -116,7 +116,7 @@ impl SplitBrainDetector {
         self.publish_usage();
         match self.unused_at {
             Some(unused_at) => {
-                crate::health::retirement::wait_until_chain_can_retire(
+                crate::health::chain_retirement::wait_until_chain_can_retire(
                     &self.store,
                     &self.faults,
                     &diagnosis,

@@ -1,7 +1,7 @@
 //! The process's metrics: their registry, their help texts, and the page that Prometheus
 //! reads.
 
-use super::serial;
+use super::pool_lock_timing;
 use crate::{clock, error::NodeError};
 use blockraft_execution::CodeCache;
 use blockraft_storage::Store;
@@ -194,8 +194,8 @@ pub(crate) fn render_metrics_page(
     metrics::gauge!("blockraft_storage_retired_generations")
         .set(store.retired_generation_names().len() as f64);
     let mut page = registry.render();
-    let stages =
-        serial::lock_seconds_by_stage().map(|(stage, sum)| (format!("{{stage=\"{stage}\"}}"), sum));
+    let stages = pool_lock_timing::lock_seconds_by_stage()
+        .map(|(stage, sum)| (format!("{{stage=\"{stage}\"}}"), sum));
     write_metric(&mut page, "blockraft_serial_seconds_total", "counter", &stages);
     write_process_metrics(&mut page, &collect());
     page

@@ -8,7 +8,7 @@ mod report;
 
 use crate::{
     clock::MicrosecondClock,
-    observe::dispatch::{BlockExecutionRecord, PlannedPartitionMap},
+    observe::block_execution::{BlockExecutionRecord, PlannedPartitionMap},
 };
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_api::{BuilderExecutionReason, TxStageTimes, TxTimeline};

@@ -1,8 +1,8 @@
 //! Resets a data directory whose chain is being abandoned.
 
-use super::heal::retry_while_locked;
+use super::auto_repair::retry_while_locked;
 use crate::{
-    NodeError, membership::split_brain::advance_mark_if_unused, worker::run_blocking_task,
+    NodeError, blocking_task::run_blocking_task, membership::split_brain::advance_mark_if_unused,
 };
 use blockraft_membership::ClientActivityCounters;
 use blockraft_storage::Store;

@@ -14,7 +14,7 @@ use blockraft_primitives::{ClusterGenesis, NodeId};
 use blockraft_raft::{MemberAddresses, applied_members, force_single_member_cluster};
 use blockraft_storage::{
     MarkerFile, NodeIdentity, StagingDataDir, StorageError, Store, datadir_has_chain,
-    transfer::{
+    state_transfer::{
         StateTransferProgress,
         backup::{BackupReader, ensure_same_chain_rules},
     },

@@ -7,7 +7,7 @@ use super::{
     restore_from_backup, scrub_state,
 };
 use crate::chain::{
-    donor::StateTransferDonorService,
+    state_transfer_donor::StateTransferDonorService,
     tests::{ChainTestHarness, open_test_chain},
 };
 use alloy_consensus::{Header, Sealed};
@@ -17,7 +17,7 @@ use blockraft_raft::{
     MemberAddresses, PeerHandlerError, PeerRequestHandler, PeerTransport, PeerTransportConfig,
     TaskSpawner, TrafficPlane, TransportSecurity,
 };
-use blockraft_storage::{NodeIdentity, Store, transfer::backup};
+use blockraft_storage::{NodeIdentity, Store, state_transfer::backup};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use std::{

@@ -1,13 +1,13 @@
 //! Dispatches the requests of other members to the services that respond to them.
 
 use crate::{
-    admin::reporter::ClusterReporter,
-    blocks::{executor::WorkUnitExecutorHandle, producer::BlockProducerHandle},
+    admin::cluster_report::ClusterReporter,
+    blocks::{producer::BlockProducerHandle, work_unit_executor::WorkUnitExecutorHandle},
     chain::{BlockBuilder, ReplicatedChain},
-    compat::previous,
-    development::{DevelopmentService, fork, replay},
+    compat::previous_release,
+    development::{DevelopmentService, fork_base, replay},
     follow::FollowService,
-    health::fitness::LeaderFitness,
+    health::leader_fitness::LeaderFitness,
     maintenance::blocks,
     membership::{changes, introduction::NodeIntroducer},
     observe::shared_work::SharedWorkTotals,
@@ -17,7 +17,7 @@ use crate::{
         serve_proposal, serve_read_barrier,
     },
     settings::SettingsService,
-    sharing::senders::recover_senders,
+    sharing::sender_recovery::recover_senders,
 };
 use blockraft_api::{ClusterStatus, RequestDeadline};
 use blockraft_primitives::{AdmissionBatch, NodeId, node_number};
@@ -120,10 +120,11 @@ impl PeerServices {
                 async move { self.development.respond(&payload).await }.boxed()
             }
             PeerMessageKind::BaseValues => {
-                async move { fork::respond_to_base_values(&self.raft, &payload).await }.boxed()
+                async move { fork_base::respond_to_base_values(&self.raft, &payload).await }.boxed()
             }
             PeerMessageKind::Upstream => {
-                async move { fork::respond_to_relayed_calls(&self.chain, &payload).await }.boxed()
+                async move { fork_base::respond_to_relayed_calls(&self.chain, &payload).await }
+                    .boxed()
             }
             PeerMessageKind::Follow => async move { self.follow.respond(&payload).await }.boxed(),
             PeerMessageKind::Deadline => match DeadlineMessage::decode(payload) {
@@ -167,7 +168,7 @@ impl PeerServices {
                 PeerResponse::RecoveredSenders(senders.map_err(handler_error)?)
             }
             PeerRequest::Status => {
-                previous::respond_to_status(&self.chain.store, &self.cluster_status())
+                previous_release::respond_to_status(&self.chain.store, &self.cluster_status())
             }
             PeerRequest::ReadIndex => self.serve_barrier().await,
             PeerRequest::FetchPayload(hash) => {

@@ -3,12 +3,12 @@
 use crate::{
     NodeServicesConfig,
     chain::{
-        ReplicatedChain, application::ChainRaftApplication, donor::StateTransferDonorService,
-        gap::SkippedEntryTracker, persister::PersistenceService,
+        ReplicatedChain, persister::PersistenceService, raft_application::ChainRaftApplication,
+        skipped_entries::SkippedEntryTracker, state_transfer_donor::StateTransferDonorService,
     },
     error::NodeError,
-    health::monitor::PeerMonitor,
-    membership::gate::PeerReleaseGate,
+    health::peer_monitor::PeerMonitor,
+    membership::release_gate::PeerReleaseGate,
     peers::PeerClient,
 };
 use blockraft_primitives::limits::RAFT_LOG_BYTES_MAX;

@@ -6,7 +6,7 @@ use crate::{
     chain::{
         self, BlockBuilder, BlockBuilderOptions, ChainMode, persister::PersistenceService, trie,
     },
-    development::fork::ForkBaseTask,
+    development::fork_base::ForkBaseTask,
     error::NodeError,
     membership::bootstrap::{check_configured_members, renew_raft_id_if_needed},
 };

@@ -9,14 +9,14 @@ use crate::{
     NodeServicesConfig,
     admin::{
         backup::BackupService,
+        cluster_report::ClusterReporter,
         operator::{self, OperatorRequestHandler},
-        reporter::ClusterReporter,
     },
     blocks::{
-        executor::{WorkUnitExecutor, WorkUnitExecutorHandle},
         gateway::TransactionGateway,
         producer::{BlockProducerHandle, BlockProducerOptions, BlockProducerTask},
         trusted_setup,
+        work_unit_executor::{WorkUnitExecutor, WorkUnitExecutorHandle},
     },
     chain::{BlockBuilder, ChainMode, ReplicatedChain, persister::PersistenceService, read_only},
     development::{DevelopmentService, replay::BlockReplayService},
@@ -24,27 +24,29 @@ use crate::{
     error::NodeError,
     follow::{FollowService, UpstreamFollowTask, UpstreamSources},
     health::{
-        faults::ActiveFaults, fitness::LeaderFitness, monitor::PeerMonitor,
-        status::ClusterStatusTask,
+        cluster_status::ClusterStatusTask, faults::ActiveFaults, leader_fitness::LeaderFitness,
+        peer_monitor::PeerMonitor,
     },
     maintenance::{
         blocks::BlockMaintenanceTask,
-        scrub::{StateScrubTask, StateScrubThrottle},
+        state_scrub::{StateScrubTask, StateScrubThrottle},
     },
     membership::{
         bootstrap::BootstrapTask,
-        cut_off::LeaderDiscoveryTask,
         introduction::NodeIntroducer,
+        leader_discovery::LeaderDiscoveryTask,
         reconcile::MembershipReconciler,
         split_brain::{SplitBrainDetector, is_cluster_built_chain},
     },
     peers::PeerClient,
     settings::SettingsService,
     sharing::{
-        distributor::ExecutionDistributor, senders::SenderRecoveryService, watcher::ClusterWatcher,
+        cluster_watcher::ClusterWatcher, distributor::ExecutionDistributor,
+        sender_recovery::SenderRecoveryService,
     },
     state_sync::{
-        leadership::record_leaderships, outvoted::MinorityChainTask, transfer::StateTransferTask,
+        leadership_recorder::record_leaderships, minority_chain::MinorityChainTask,
+        transfer::StateTransferTask,
     },
 };
 use blockraft_api::{ClusterStatus, TxSubmission};

@@ -3,11 +3,11 @@
 
 use crate::{
     clock::{Stopwatch, measure_run_time},
-    observe::dispatch::{BlockExecutionRecord, PlannedPartitionMap},
+    observe::block_execution::{BlockExecutionRecord, PlannedPartitionMap},
     peers::PeerClient,
     sharing::{
+        cluster_watcher::ClusterWatcher,
         job_runner::{ExecutionJobRunner, RemoteShareResult},
-        watcher::ClusterWatcher,
     },
 };
 use blockraft_api::{BuilderExecutionReason, DisagreeingMemberResult, ExecutionDisagreement};

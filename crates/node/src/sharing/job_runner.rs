@@ -1,7 +1,7 @@
 //! The shell around a [`JobTracker`]: it sends work units to members, passes their responses to the
 //! tracker, and holds results until the thread that builds the block takes them.
 
-use crate::{clock::MonotonicClock, peers::PeerClient, sharing::watcher::ClusterWatcher};
+use crate::{clock::MonotonicClock, peers::PeerClient, sharing::cluster_watcher::ClusterWatcher};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::TaskSpawner;
 use blockraft_scheduler::{

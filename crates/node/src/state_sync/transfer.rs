@@ -7,16 +7,16 @@ mod progress_meter;
 
 use crate::{
     chain::{
-        application::{ChainRaftApplication, StateReplacement},
+        raft_application::{ChainRaftApplication, StateReplacement},
         trie,
     },
     error::NodeError,
     health::{
+        chain_retirement::retirement_blocked_message,
         faults::{ActiveFaults, ReadinessFault},
-        monitor::PeerMonitor,
-        retirement::retirement_blocked_message,
+        peer_monitor::PeerMonitor,
     },
-    peers::pull::{PeerStateSource, fetch_transfer_part},
+    peers::state_download::{PeerStateSource, fetch_transfer_part},
 };
 use attempts::TransferAttemptHistory;
 use blockraft_api::ClusterStatus;
@@ -27,7 +27,7 @@ use blockraft_raft::{
 };
 use blockraft_storage::{
     StorageError, Store,
-    transfer::{
+    state_transfer::{
         LocalDataReuse, SourceChainSummary, StagedGeneration, StateDownload, StateDownloadPlan,
         StateTransferError, StateTransferPart, StateTransferRequest, StateTransferSource,
     },

@@ -205,10 +205,10 @@ impl DevelopmentControls {
             }
             DevelopmentControlChange::GasLimit(gas_limit) => updated.gas_limit = Some(gas_limit),
             DevelopmentControlChange::Impersonation(address, true) => {
-                drop(updated.impersonated.insert(address))
+                updated.impersonated.insert(address);
             }
             DevelopmentControlChange::Impersonation(address, false) => {
-                drop(updated.impersonated.remove(&address))
+                updated.impersonated.remove(&address);
             }
             DevelopmentControlChange::ImpersonateAll(all) => updated.impersonates_all = all,
             DevelopmentControlChange::OrderByTip(by_tip) => updated.orders_by_tip = by_tip,

@@ -121,7 +121,7 @@ impl LogCache {
     pub(super) fn mark_durable_below(&mut self, next: u64) {
         self.next_durable_index = self.next_durable_index.max(next);
         self.evict();
-        crate::metric::record_log_cache_bytes(self.cached_bytes);
+        crate::telemetry::record_log_cache_bytes(self.cached_bytes);
     }
 
     fn evict(&mut self) {

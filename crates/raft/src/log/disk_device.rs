@@ -1,6 +1,6 @@
 //! The production [`LogDevice`]: the storage crate's [`RaftLog`] on disk.
 
-use super::{device::LogDevice, discarded::read_application_entries};
+use super::{device::LogDevice, discarded_entries::read_application_entries};
 use blockraft_storage::{RaftLog, RaftLogBounds, RaftLogRecord, StorageError};
 use std::ops::Range;
 

@@ -10,9 +10,9 @@ use crate::{
     RaftApplication, TaskSpawner,
     codec::{corruption_error, decode_entry, decode_postcard, encode_entry, encode_postcard},
     config::LOG_WRITE_QUEUE_LEN_MAX,
-    metric,
     node::FatalErrorSlot,
     runtime::{self, Instant, WorkerActivity},
+    telemetry,
     types::{EntryData, EntryPayload, LogId, RaftEntry, TypeConfig, Vote},
 };
 use blockraft_primitives::NodeId;
@@ -142,7 +142,7 @@ impl LogStore {
             Err(error) if error.is_out_of_space() => return Ok(false),
             written => written?,
         }
-        metric::record_log_append(started_at.elapsed(), records.len(), bytes);
+        telemetry::record_log_append(started_at.elapsed(), records.len(), bytes);
         self.cache.lock().mark_durable_below(last.index + 1);
         Ok(true)
     }
@@ -294,7 +294,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let committed = self.unsaved_committed.take();
         match self.try_write_inline(&records, committed) {
             Ok(false) => {
-                return self.enqueue(LogWriterAction::Append { records, committed, callback }).await;
+                return self
+                    .enqueue(LogWriterAction::Append { records, committed, callback })
+                    .await;
             }
             Ok(true) => callback.io_completed(Ok(())),
             Err(error) => callback.io_completed(Err(io::Error::other(report_write_failure(
@@ -316,7 +318,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        crate::metric::record_purge_index(log_id.index);
+        crate::telemetry::record_purge_index(log_id.index);
         if !self.cache.lock().purge(log_id) {
             return Ok(());
         }

@@ -6,9 +6,9 @@ use crate::{
     codec::encode_postcard,
     config::LOG_WRITE_BYTES_MAX,
     error::RaftError,
-    metric,
     node::FatalErrorSlot,
     runtime::Instant,
+    telemetry,
     types::{LogId, TypeConfig},
 };
 use blockraft_storage::{RaftLogRecord, StorageError};
@@ -67,7 +67,7 @@ impl LogWriterThread {
             self.fail_pending_writes(error, batch, actions);
             return ControlFlow::Break(());
         }
-        metric::record_log_queue_len(actions.len());
+        telemetry::record_log_queue_len(actions.len());
         ControlFlow::Continue(())
     }
 
@@ -127,7 +127,7 @@ impl LogWriterThread {
             let next = last.index + 1;
             let started_at = Instant::now();
             self.write_retrying_while_full(|log| log.append(&batch.records))?;
-            metric::record_log_append(started_at.elapsed(), batch.records.len(), batch.bytes);
+            telemetry::record_log_append(started_at.elapsed(), batch.records.len(), batch.bytes);
             self.cache.lock().mark_durable_below(next);
         }
         batch.records.clear();

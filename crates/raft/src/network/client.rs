@@ -1,7 +1,7 @@
 //! The sending side of Raft's network, called by openraft's core and replication tasks.
 
 use super::{
-    commit::{CommitAnnouncer, CommitDeferralFilter},
+    commit_deferral::{CommitAnnouncer, CommitDeferralFilter},
     message::{
         APPEND_REQUEST_KIND, LEADERSHIP_TRANSFER_KIND, PRE_VOTE_REQUEST_KIND, VOTE_REQUEST_KIND,
         encode_append_request,
@@ -15,8 +15,8 @@ use crate::{
     state_machine::SnapshotData,
     state_transfer::{
         StateTransferRegistry,
-        offer::{self, SnapshotOffer, SnapshotOfferError},
-        retention::LogRetentionHolds,
+        log_retention::LogRetentionHolds,
+        snapshot_offer::{self, SnapshotOffer, SnapshotOfferError},
     },
     types::{Snapshot, TypeConfig, Vote},
 };
@@ -318,7 +318,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = offer::offer_snapshot_until_installed(transport, log_holds, state_transfers, self.target, offer) => match sent {
+            sent = snapshot_offer::offer_snapshot_until_installed(transport, log_holds, state_transfers, self.target, offer) => match sent {
                 Ok(response) => Ok(response),
                 Err(SnapshotOfferError::Transport(error)) => {
                     let action = RPCTypes::InstallSnapshot;

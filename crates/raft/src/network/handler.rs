@@ -16,7 +16,7 @@ use crate::{
     quarantine::{SharedQuarantine, quarantine_error},
     runtime,
     state_machine::StateMachineAdapter,
-    state_transfer::{offer::SnapshotOffer, retention::LogRetentionHolds},
+    state_transfer::{log_retention::LogRetentionHolds, snapshot_offer::SnapshotOffer},
     types::{SnapshotMeta, TypeConfig, Vote},
 };
 use blockraft_membership::{LeaderMessageHandling, RaftEntryId};

@@ -23,7 +23,7 @@ pub(crate) const LOG_COMPARISON_KIND: u8 = 17;
 // Message kinds on the snapshot plane. 1 to 4 are reserved: releases 850412d and 86d84a7 sent
 // snapshot files with them.
 /// A leader's snapshot offer. The request is an
-/// [`SnapshotOffer`](crate::state_transfer::offer::SnapshotOffer).
+/// [`SnapshotOffer`](crate::state_transfer::snapshot_offer::SnapshotOffer).
 pub(crate) const SNAPSHOT_OFFER_KIND: u8 = 5;
 /// A log hold. The request is the position after which the sender needs the log retained.
 pub(crate) const LOG_HOLD_KIND: u8 = 6;

@@ -6,9 +6,10 @@
 
 use super::RaftNode;
 use crate::{
-    RaftStatus, WorkerStall, metric,
+    RaftStatus, WorkerStall,
     network::HealthProbeResponse,
     runtime::{WorkerActivity, sleep, timeout},
+    telemetry,
 };
 use blockraft_primitives::{NodeId, node_number};
 use futures::future::{join, join_all};
@@ -111,7 +112,7 @@ impl RaftHealthTask {
                 _ => None,
             };
             self.node.prober.set_local_health(stall, status.applied_index);
-            metric::record_stalled(stall.is_some());
+            telemetry::record_stalled(stall.is_some());
             unreachable_checks =
                 if self.is_unreachable_leader(&status) { unreachable_checks + 1 } else { 0 };
             let unreached = (unreachable_checks >= UNREACHABLE_LEADER_CHECK_COUNT)

@@ -2,7 +2,7 @@
 
 use super::RaftNode;
 use crate::{
-    ApplyResponse, ProposeError, ReadBarrierError, metric,
+    ApplyResponse, ProposeError, ReadBarrierError, telemetry,
     types::{EntryData, TypeConfig},
 };
 use blockraft_primitives::NodeId;
@@ -74,7 +74,7 @@ impl RaftNode {
                 // Raft stopped while the proposal was pending.
                 Err(_) => Err(ProposeError::OutcomeUnknown),
             };
-            metric::record_proposal_outcome(outcome.is_ok());
+            telemetry::record_proposal_outcome(outcome.is_ok());
             outcome
         };
         Ok(PendingProposal { outcome: outcome.boxed() })

@@ -3,7 +3,7 @@
 
 use super::{
     RaftStateTransferStatus, StateTransferRegistry,
-    offer::{SnapshotOffer, SnapshotOfferResponse},
+    snapshot_offer::{SnapshotOffer, SnapshotOfferResponse},
 };
 use crate::{
     PeerHandlerError, PeerTransport, PeerTransportError, RaftApplication, StateMachineError,

@@ -1,6 +1,6 @@
 //! Members of a cluster in one process: real log, real sockets, an application in memory.
 
-use super::memory::MemoryApplication;
+use super::in_memory::MemoryApplication;
 use crate::{
     MemberAddresses, MemberLogSummary, PeerHandlerError, PeerRequestHandler, PeerTransport,
     PeerTransportConfig, RaftApplication as _, RaftConfig, RaftNode, RaftStatus, TaskSpawner,

@@ -1,10 +1,10 @@
 //! Test replacements for [`system`]: simulated on a simulator's thread, and the real runtime on any
 //! other.
 
-mod streams;
+mod tcp;
 mod time;
 
-pub(crate) use streams::{TcpListener, TcpStream, configure_peer_socket};
+pub(crate) use tcp::{TcpListener, TcpStream, configure_peer_socket};
 pub(crate) use time::{Instant, sleep, timeout, timeout_at};
 
 use super::sim::{

@@ -7,7 +7,7 @@
 
 mod application;
 mod cluster;
-mod commits;
+mod commit_deferral;
 pub(super) mod disk;
 pub(super) mod executor;
 mod failover;
@@ -21,7 +21,7 @@ mod process;
 mod regressions;
 pub(super) mod rng;
 mod seeds;
-mod transfer;
+mod state_transfer;
 
 use std::{
     cell::Cell, collections::BTreeMap, ops::RangeInclusive, panic::catch_unwind, rc::Rc, thread,

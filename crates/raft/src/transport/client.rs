@@ -4,15 +4,15 @@ use super::{
     HandshakeRejection, PeerRequestHandler, PeerTransportConfig, PeerTransportError, TaskSpawner,
     TrafficPlane,
     frame::FRAME_PAYLOAD_BYTES_MAX,
+    handshake,
     handshake_error::PeerHandshakeError,
-    hello,
-    link::{self, QueuedPeerRequest},
-    outages::PeerOutageTracker,
+    outbound_link::{self, QueuedPeerRequest},
+    peer_outages::PeerOutageTracker,
     server::{self, InboundPeerTracker},
 };
 use crate::{
-    metric,
     runtime::{self, Instant, TcpListener, timeout, timeout_at},
+    telemetry,
 };
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_storage::NodeIdentity;
@@ -173,7 +173,7 @@ impl PeerTransport {
         let handshake = |address| async move {
             let attempt = async {
                 let mut stream = config.security.dial(address).await?;
-                hello::initiate_handshake(&mut stream, *identity, TrafficPlane::Data).await
+                handshake::initiate_handshake(&mut stream, *identity, TrafficPlane::Data).await
             };
             match timeout(config.handshake_timeout, attempt).await {
                 Ok(Err(PeerHandshakeError::Rejected(HandshakeRejection::SameNodeId(id)))) => Ok(id),
@@ -230,7 +230,7 @@ impl PeerTransport {
         }
         match timeout_at(deadline, response).await {
             Ok(Ok(result)) => {
-                metric::record_peer_round_trip(peer, started_at.elapsed());
+                telemetry::record_peer_round_trip(peer, started_at.elapsed());
                 result
             }
             Ok(Err(_)) => Err(PeerTransportError::Disconnected { peer }),
@@ -273,7 +273,7 @@ impl PeerTransport {
             return Ok(link.requests.clone());
         }
         let (requests, queue) = mpsc::channel(LINK_QUEUE_LEN_MAX);
-        let task = link::OutboundLinkTask {
+        let task = outbound_link::OutboundLinkTask {
             identity: *identity,
             peer,
             plane,

@@ -1,6 +1,6 @@
 //! Configuration of the transport between members.
 
-use super::{resolver::CachingDnsResolver, secure::TransportSecurity};
+use super::{dns_resolver::CachingDnsResolver, tls::TransportSecurity};
 use blockraft_primitives::limits;
 use std::time::Duration;
 

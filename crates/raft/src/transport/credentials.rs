@@ -6,10 +6,10 @@
 //! certificate to keep: the member logs the error and runs, since the files or the clock may be
 //! fixed later.
 
-use super::authority::{
+use super::certificate_verifier::{
     ClusterCaVerifier, describe_certificate_error, is_issued_for_member, member_certificate_name,
 };
-use crate::metric;
+use crate::telemetry;
 use blockraft_primitives::decode_text;
 use parking_lot::Mutex;
 use std::{
@@ -175,7 +175,7 @@ impl TlsCredentialReloader {
         let cert = self.options.cert.display();
         let checked = self.validate_unless_recent(&current, number, now);
         let expires = current.expires_at;
-        metric::record_certificate_status(expires.timestamp(), checked.is_ok());
+        telemetry::record_certificate_status(expires.timestamp(), checked.is_ok());
         let mut logged = self.logged.lock();
         let days_left = current.days_left(now);
         match checked {

@@ -60,7 +60,7 @@ pub(super) async fn write_frame<W: AsyncWrite + Unpin>(
     header[..4].copy_from_slice(&(length as u32).to_be_bytes());
     header[4..12].copy_from_slice(&frame.request_id.to_be_bytes());
     header[12] = frame.kind;
-    crate::metric::record_sent_bytes(4 + length);
+    crate::telemetry::record_sent_bytes(4 + length);
     write.write_all(&header).await?;
     write.write_all(&frame.payload).await
 }

@@ -1,6 +1,6 @@
 //! Errors of the connection handshake, and their descriptions for operators.
 
-use super::authority::describe_tls_error;
+use super::certificate_verifier::describe_tls_error;
 use alloy_primitives::B256;
 use blockraft_primitives::{NodeId, node_number};
 use std::{io, time::Duration};

@@ -5,8 +5,9 @@ use super::{
     frame::{
         FRAME_PAYLOAD_BYTES_MAX, FrameResponseStatus, PeerMessageFrame, read_frames, write_frame,
     },
+    handshake,
     handshake_error::PeerHandshakeError,
-    hello, secure,
+    tls,
 };
 use crate::runtime::{self, Instant, TcpListener, TcpStream, sleep, timeout};
 use blockraft_primitives::{NodeId, node_number};
@@ -220,7 +221,7 @@ impl PeerTransportServer {
     async fn handshake(
         &self,
         stream: TcpStream,
-    ) -> Result<(secure::MaybeTlsStream, NodeId, TrafficPlane), PeerHandshakeError> {
+    ) -> Result<(tls::MaybeTlsStream, NodeId, TrafficPlane), PeerHandshakeError> {
         let handshake_timeout = self.config.handshake_timeout;
         let mut stream = match timeout(handshake_timeout, self.config.security.accept(stream)).await
         {
@@ -232,13 +233,13 @@ impl PeerTransportServer {
             }
         };
         let (peer, plane) =
-            hello::accept_handshake(&mut stream, self.identity, handshake_timeout).await?;
+            handshake::accept_handshake(&mut stream, self.identity, handshake_timeout).await?;
         Ok((stream, peer, plane))
     }
 
     async fn serve_connection(
         &self,
-        stream: secure::MaybeTlsStream,
+        stream: tls::MaybeTlsStream,
         peer: NodeId,
         plane: TrafficPlane,
     ) -> io::Result<()> {

@@ -2,4 +2,4 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 
-mod scripts;
+mod leader_scenarios;

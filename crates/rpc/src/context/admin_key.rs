@@ -1,6 +1,6 @@
 //! The key that the `perm_` methods require.
 
-use super::guests::{ACCESS_KEY_LEN_MIN, TestKey};
+use super::test_key::{ACCESS_KEY_LEN_MIN, TestKey};
 use std::str::FromStr;
 
 tokio::task_local! {

@@ -4,10 +4,10 @@ use crate::{
     config::RpcConfig,
     context::{
         caches::RpcCaches,
+        event_relay::{EventRelay, WatchRelay},
         head_event::HeadEvent,
-        pending::PendingBlock,
-        relay::{EventRelay, WatchRelay},
-        rules::RpcRules,
+        pending_block::PendingBlock,
+        rpc_rules::RpcRules,
         wallet::DevelopmentWallet,
         workers::RpcWorkers,
     },

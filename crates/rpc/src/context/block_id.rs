@@ -6,7 +6,7 @@
 //! stored, so the functions that read only the store resolve it to the head.
 
 use crate::{
-    context::{api::RpcApi, fork::attach_current_trial},
+    context::{api::RpcApi, fork_reads::attach_current_trial},
     error::{RpcError, RpcErrorKind, RpcResult},
 };
 use alloy_consensus::{Header, Sealed};

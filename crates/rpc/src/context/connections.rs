@@ -75,7 +75,7 @@ pub(crate) struct ClientConnection {
     /// Whether the last request, or the handshake of a WebSocket, had the admin key.
     pub(crate) has_admin_key: AtomicBool,
     /// Whether its WebSocket handshake has agreed on the protocol of
-    /// [`super::session::resumption`].
+    /// [`super::websocket_session::resumption`].
     pub(crate) is_resumable: AtomicBool,
     /// The pending upgrade, after a WebSocket handshake.
     pub(crate) upgrade: Mutex<Option<OnUpgrade>>,

@@ -1,6 +1,6 @@
 //! Head change events, with derived values that are computed once for all subscribers.
 
-use super::relay::EventRelay;
+use super::event_relay::EventRelay;
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_api::{HeadChange, HeadHistory, HeadHistoryCursor, HeadUpdate};
 use blockraft_primitives::SealedBlock;

@@ -1,6 +1,6 @@
 //! Marks the calls of a request that a proxy sends again because it lost the response.
 
-pub(crate) mod stamp;
+pub(crate) mod request_stamp;
 
 use http::HeaderName;
 

@@ -2,9 +2,9 @@
 //! async threads.
 
 mod permits;
-mod pool;
+mod thread_pool;
 
-pub(crate) use pool::{CancelToken, read_timeout_error};
+pub(crate) use thread_pool::{CancelToken, read_timeout_error};
 
 use crate::error::{RpcError, RpcResult};
 use blockraft_primitives::limits::{
@@ -12,12 +12,12 @@ use blockraft_primitives::limits::{
     RPC_WORKER_QUEUE_TIMEOUT_MS,
 };
 use permits::TrackedSemaphore;
-use pool::{WorkerPool, panic_error};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
     time::Duration,
 };
+use thread_pool::{WorkerPool, panic_error};
 use tokio::{
     runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore},

@@ -1,8 +1,8 @@
 //! Middleware that runs a batch in its order, within its limits of time and size.
 
 use super::{
-    InnerRpcService, RequestEntry, ids::into_response_text, invalid_request_response,
-    notification_to_call, routes::MethodRoutes,
+    InnerRpcService, RequestEntry, invalid_request_response, method_routes::MethodRoutes,
+    notification_to_call, request_ids::into_response_text,
 };
 use crate::{
     context::{
@@ -12,7 +12,7 @@ use crate::{
     error::{RESPONSE_TOO_LARGE_CODE, RpcError, RpcResult},
     methods::{
         declaration::{MethodAccess, MethodEffect},
-        eth::submit::SEND_RAW_TRANSACTION_METHOD,
+        eth::submission::SEND_RAW_TRANSACTION_METHOD,
     },
 };
 use blockraft_primitives::limits::RPC_BUFFERED_BYTES_MAX;

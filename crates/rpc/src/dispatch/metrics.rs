@@ -1,6 +1,6 @@
 //! Middleware that counts and times calls by method.
 
-use super::{InnerRpcService, notification_to_call, routes::MethodRoutes};
+use super::{InnerRpcService, method_routes::MethodRoutes, notification_to_call};
 use alloy_primitives::map::HashMap;
 use futures::FutureExt;
 use jsonrpsee::{

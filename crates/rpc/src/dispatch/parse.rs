@@ -1,9 +1,9 @@
 //! Reads the text of a request into jsonrpsee's types. Unlike the library's parser, it stops at the
 //! limit of a batch and has geth's errors.
 
-use super::{RequestEntry, ids};
+use super::{RequestEntry, request_ids};
 use crate::{
-    context::{rules::NormalizeParamsFn, session::MessageContext},
+    context::{rpc_rules::NormalizeParamsFn, websocket_session::MessageContext},
     error::{INVALID_REQUEST_CODE, PARSE_ERROR_CODE, RpcError},
 };
 use blockraft_primitives::limits::RPC_BATCH_LEN_MAX;
@@ -113,7 +113,7 @@ fn parse_entry<'a>(text: &'a [u8], message: Option<&Arc<MessageContext>>) -> Req
             return Err(parse_error());
         }
         return Err(invalid_request_error(
-            id.and_then(|field| ids::parse_request_id(field.id.get())),
+            id.and_then(|field| request_ids::parse_request_id(field.id.get())),
             "invalid request",
         ));
     };
@@ -123,7 +123,7 @@ fn parse_entry<'a>(text: &'a [u8], message: Option<&Arc<MessageContext>>) -> Req
     if let Some(message) = message {
         extensions.insert(message.clone());
     }
-    match id.map(|id| ids::parse_request_id(id.get())) {
+    match id.map(|id| request_ids::parse_request_id(id.get())) {
         Some(Some(id)) => Ok(BatchEntry::Call(Request { jsonrpc, id, method, params, extensions })),
         Some(None) => Err(invalid_request_error(None, "invalid request")),
         None => Ok(BatchEntry::Notification(Notification { jsonrpc, method, params, extensions })),

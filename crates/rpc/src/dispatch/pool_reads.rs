@@ -4,7 +4,7 @@
 //! Without this wait, a wallet behind a load balancer would get a stale `pending` nonce directly
 //! after a send.
 
-use super::{parse::ParsedRequest, routes::MethodRoutes};
+use super::{method_routes::MethodRoutes, parse::ParsedRequest};
 use crate::{
     context::api::RpcApi,
     methods::{declaration::PoolReadCondition, params},

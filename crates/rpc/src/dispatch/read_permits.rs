@@ -1,8 +1,8 @@
 //! Middleware that makes reads over a WebSocket wait for a permit. A client can send many calls
 //! without reading a response, so the permits bound the memory that it holds.
 
-use super::{InnerRpcService, notification_to_call, routes::MethodRoutes};
-use crate::context::session::MessageContext;
+use super::{InnerRpcService, method_routes::MethodRoutes, notification_to_call};
+use crate::context::websocket_session::MessageContext;
 use futures::{FutureExt, future::Either};
 use jsonrpsee::{
     MethodResponse,

@@ -5,7 +5,7 @@ use crate::{
     context::api::RpcApi,
     methods::{
         declaration::LOCAL_READ,
-        module::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use blockraft_api::MemberStatus;

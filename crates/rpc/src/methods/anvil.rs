@@ -4,14 +4,14 @@
 //! the other methods. The differences that remain are listed in `docs/use/anvil-differences.md`.
 
 mod blobs;
+mod block_wall_time;
 mod bundle;
+mod debug_methods;
 mod errors;
 mod estimate;
-mod inspect;
-mod requests;
-mod responses;
+mod param_rewrites;
+mod response_rewrites;
 mod rules;
-mod wall_time;
 mod wallet;
 
 pub(crate) use blobs::RecentBlobCache;
@@ -26,18 +26,18 @@ use crate::{
             AnvilMiningInterval, mine_at_intervals, node_info, reset_chain, set_rpc_url,
         },
         eth::logs::{LogFilter, is_small_log_search},
-        module::{DeclarationSource::Replacement, MethodRegistry, MethodRunMode},
         params::{FreeFormParam, IgnoredParam},
+        registry::{DeclarationSource::Replacement, MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{B256, U256};
+use block_wall_time::HeadWallTimeRecorder;
 use blockraft_api::Quantity;
 use blockraft_primitives::{DevelopmentCommand as Command, DevelopmentControlChange};
 use rules::anvil_options;
 use serde_json::Value;
 use std::sync::Arc;
-use wall_time::HeadWallTimeRecorder;
 
 /// The lowest suggested tip, and the default for a request without one: 1 gwei.
 const DEFAULT_TIP_WEI: u128 = 1_000_000_000;
@@ -57,7 +57,7 @@ pub(crate) fn install(module: &mut MethodRegistry) -> Option<AnvilRecorders> {
     if api.has_test_methods() {
         register_test_methods(module);
     }
-    module.wrap_callbacks(responses::with_anvil_responses);
+    module.wrap_callbacks(response_rewrites::with_anvil_responses);
     Some((blobs, wall_time))
 }
 
@@ -65,8 +65,8 @@ pub(crate) fn install(module: &mut MethodRegistry) -> Option<AnvilRecorders> {
 pub(super) fn register_public_methods(module: &mut MethodRegistry) {
     blobs::register(module);
     bundle::register(module);
-    inspect::register(module);
-    wall_time::register(module);
+    debug_methods::register(module);
+    block_wall_time::register(module);
     wallet::register_public_methods(module);
     module.add(MethodRunMode::ShortRead, "eth_gasPrice", Replacement, |api, ()| {
         suggested_gas_price(api).map(U256::from)

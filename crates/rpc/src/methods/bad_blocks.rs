@@ -1,10 +1,10 @@
 //! `debug_getBadBlocks`: payloads that this member checked and found invalid.
 
 use crate::{
-    context::{convert, senders},
+    context::{convert, sender_recovery},
     methods::{
         declaration::LOCAL_READ,
-        module::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::{Block, TxEnvelope};
@@ -35,11 +35,11 @@ impl BadBlock {
     fn new(spec: &ChainSpec, block: &Block<TxEnvelope>) -> Self {
         // The block may be bad because of an invalid signature. In that case geth shows the zero
         // address as the sender.
-        let signers = senders::recover_senders(&block.body.transactions);
+        let signers = sender_recovery::recover_senders(&block.body.transactions);
         let signers = signers.into_iter().map(Option::unwrap_or_default);
         let sealed = SealedBlock {
             header: spec.seal_header(block.header.clone()),
-            transactions: senders::attach_senders(&block.body.transactions, signers),
+            transactions: sender_recovery::attach_senders(&block.body.transactions, signers),
             receipts: Vec::new(),
             ommers: block.body.ommers.clone(),
             withdrawals: block.body.withdrawals.clone(),

@@ -2,8 +2,8 @@
 
 use super::{
     declaration::{LOCAL_READ, MethodDeclaration, PoolReadCondition},
-    module::MethodRegistry,
     params::{self, FromParams},
+    registry::MethodRegistry,
 };
 use crate::{context::api::RpcApi, error::RpcResult};
 use alloy_primitives::B256;

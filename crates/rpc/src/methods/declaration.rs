@@ -4,7 +4,7 @@
 //! No property has a default. A registration names one of the kinds below, each of which states
 //! every property, and replaces the properties in which its method differs.
 
-use super::lists::ParamListLimit;
+use super::list_limits::ParamListLimit;
 
 /// The properties of a method, apart from the thread on which it runs.
 #[derive(Clone, Copy, Debug)]

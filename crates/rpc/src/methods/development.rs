@@ -1,28 +1,28 @@
 //! Test methods that set up chain state (`evm_…`, `anvil_…`, `hardhat_…`). Only development chains
 //! have them. Parameters and results follow anvil. Where Hardhat's differ, both forms are accepted.
 
-mod dump;
-mod fork;
-mod load;
-mod node;
+mod erc20_tokens;
+mod fork_reset;
+mod node_metadata;
 mod saved_state;
+mod state_dump;
 pub(crate) mod state_files;
 pub(crate) mod state_index;
+mod state_load;
 mod tenderly;
-mod tokens;
 
-pub(super) use fork::{reset_chain, set_rpc_url};
-pub(super) use node::node_info;
+pub(super) use fork_reset::{reset_chain, set_rpc_url};
+pub(super) use node_metadata::node_info;
 
 use crate::{
-    context::{api::RpcApi, convert, retry::stamp::current_unknown_outcome_advice},
+    context::{api::RpcApi, convert, retry::request_stamp::current_unknown_outcome_advice},
     error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE},
     methods::{
         declaration::{NODE_SIGNED_SUBMISSION, TEST_COMMAND, TEST_READ},
         eth::state::parse_storage_slot,
-        module::{MethodNames, MethodRegistry, MethodRunMode},
         params::{FreeFormParam, FreeTextParam, FromParams, IgnoredParam, RpcParam},
-        request::TransactionArgs,
+        registry::{MethodNames, MethodRegistry, MethodRunMode},
+        transaction_args::TransactionArgs,
     },
 };
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
@@ -40,16 +40,20 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     register_block_methods(module);
     register_time_methods(module);
     register_pool_methods(module);
-    node::register(module);
+    node_metadata::register(module);
     module.add(
         MethodRunMode::Scan,
         ["anvil_dumpState", "hardhat_dumpState"],
         TEST_READ,
-        |api, _: (IgnoredParam,)| dump::dump_state(api),
+        |api, _: (IgnoredParam,)| state_dump::dump_state(api),
     );
-    module.add_async(["anvil_loadState", "hardhat_loadState"], TEST_COMMAND, load::load_state);
+    module.add_async(
+        ["anvil_loadState", "hardhat_loadState"],
+        TEST_COMMAND,
+        state_load::load_state,
+    );
     tenderly::register(module);
-    tokens::register(module);
+    erc20_tokens::register(module);
     register_replay_methods(module);
 }
 
@@ -227,7 +231,7 @@ fn register_block_methods(module: &mut MethodRegistry) {
         },
     );
     module.add_async(["anvil_reorg", "hardhat_reorg"], TEST_COMMAND, reorg);
-    fork::register(module);
+    fork_reset::register(module);
     module.add_control_setter("blockraft_orderByTip", |(enabled,): (bool,)| {
         DevelopmentControlChange::OrderByTip(enabled)
     });

@@ -8,14 +8,14 @@
 //! selection of the head, safe and finalized blocks.
 
 mod blobs;
-mod bodies;
 mod errors;
 mod hardfork;
 mod methods;
 mod payload;
-mod reth;
-mod rules;
+mod payload_bodies;
+mod reth_extensions;
 mod task_handle;
+mod version_rules;
 
 pub(crate) use methods::{register, register_methods};
 pub(crate) use payload::encode_payload_in_newest_version;

@@ -2,17 +2,19 @@
 //! when they are not polled; `failover.rs` serves them at every member, and continues them when
 //! their owner fails.
 
-mod arrivals;
 mod checkpoint;
-mod cluster;
-mod deliveries;
+mod delivery_tracking;
+mod failover;
+mod pending_tx_queue;
 mod progress;
 mod records;
 
-pub(crate) use cluster::ClusterFilters;
+pub(crate) use failover::ClusterFilters;
 
 use crate::{
-    context::{api::RpcApi, convert, retry::stamp::ForwardedRequestId, workers::CancelToken},
+    context::{
+        api::RpcApi, convert, retry::request_stamp::ForwardedRequestId, workers::CancelToken,
+    },
     error::{RpcError, RpcResult},
     methods::{
         declaration::{
@@ -20,18 +22,18 @@ use crate::{
             ResponseSizeLimit, read_with_block_param,
         },
         eth::logs::LogFilter,
-        module::{MethodRegistry, to_raw_json},
+        registry::{MethodRegistry, to_raw_json},
     },
 };
 use alloy_primitives::{B128, U128};
-use arrivals::PendingTxQueue;
 use blockraft_primitives::{
     Transaction,
     limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS, RPC_RESPONSE_BYTES_MAX},
 };
 use checkpoint::FilterCheckpoint;
-use deliveries::PollDeliveryRecord;
+use delivery_tracking::PollDeliveryRecord;
 use parking_lot::Mutex;
+use pending_tx_queue::PendingTxQueue;
 use progress::FilterProgress;
 use records::{FilterRecord, MemberProcessId};
 use serde::{Deserialize, Serialize};

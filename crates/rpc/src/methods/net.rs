@@ -2,7 +2,7 @@
 
 use crate::methods::{
     declaration::LOCAL_READ,
-    module::{MethodRegistry, MethodRunMode},
+    registry::{MethodRegistry, MethodRunMode},
 };
 use alloy_primitives::{Bytes, U64, keccak256};
 use serde_json::value::RawValue;

@@ -3,7 +3,7 @@
 //! The tuple's length is the method's arity. An `Option` may be absent or `null`; any other type is
 //! required.
 
-use super::lists::JsonMemoryWeights;
+use super::list_limits::JsonMemoryWeights;
 use crate::{
     context::api::RpcApi,
     error::{RpcError, RpcResult},

@@ -9,16 +9,16 @@ use crate::{
     context::{
         api::RpcApi,
         convert,
+        event_relay::next_event,
         head_event::{HeadEvent, LogFilterValues},
-        relay::next_event,
-        session::{MessageContext, SubscriptionEndReason, SubscriptionSender},
+        websocket_session::{MessageContext, SubscriptionEndReason, SubscriptionSender},
     },
     error::{METHOD_NOT_FOUND_CODE, RpcError, RpcResult},
     methods::{
         declaration::LOCAL_READ,
-        eth::{chain::SyncProgress, logs::LogFilter},
-        module::{MethodRegistry, ResponseEncoder},
+        eth::{chain_info::SyncProgress, logs::LogFilter},
         params::{self, IgnoredParam},
+        registry::{MethodRegistry, ResponseEncoder},
     },
 };
 use alloy_eips::eip2718::Encodable2718;

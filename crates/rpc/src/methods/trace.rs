@@ -2,26 +2,26 @@
 //! OpenEthereum-style ([`parity`]).
 
 mod blocks;
-mod creations;
+mod call_frames;
+mod contract_creations;
 mod erc7562;
-mod events;
-mod frames;
 mod geth;
-mod hooks;
+mod geth_hooks;
+mod in_flight_state;
 mod instruction;
-mod live_state;
+mod missing_events;
 mod options;
 mod parity;
 mod prestate;
-mod ranges;
 mod script;
-mod senders;
+mod sender_scan;
+mod state_ranges;
 mod struct_logs;
 mod timeout;
 
 pub use script::{SCRIPT_CPU_SECONDS_ENV_VAR, run_script_host};
 
-pub(crate) use creations::call_traces_with_created_addresses;
+pub(crate) use contract_creations::call_traces_with_created_addresses;
 pub(crate) use parity::{
     block_call_traces, block_reward_amounts, trace_call, transaction_call_traces,
 };
@@ -31,10 +31,12 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         eth::{
-            evm::{CachedCallState, CallSimulation, DynInspector},
-            replay::{state_before_block, state_before_transaction, state_inside_block, tx_env_of},
+            call_simulation::{CachedCallState, CallSimulation, DynInspector},
+            reexecution::{
+                state_before_block, state_before_transaction, state_inside_block, tx_env_of,
+            },
         },
-        module::MethodRegistry,
+        registry::MethodRegistry,
     },
 };
 use alloy_evm::eth::EthEvmContext;
@@ -42,7 +44,7 @@ use blockraft_primitives::{
     SealedBlock,
     limits::{RPC_RESPONSE_BYTES_MAX, RPC_TRACE_BYTES_MAX, RPC_TRACE_STEP_COUNT_MAX},
 };
-use events::MissingEventInspector;
+use missing_events::MissingEventInspector;
 use revm::{
     DatabaseCommit, Inspector,
     context::{
@@ -57,7 +59,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     blocks::register(module);
     geth::register(module);
     parity::register(module);
-    ranges::register(module);
+    state_ranges::register(module);
 }
 
 /// Re-executes a block's transactions, each with its own tracer, and passes on their results.

@@ -4,7 +4,7 @@ use crate::{
     context::convert,
     methods::{
         declaration::POOL_READ,
-        module::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::Transaction as _;

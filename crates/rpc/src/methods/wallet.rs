@@ -2,20 +2,22 @@
 //! to the node, as Hardhat does.
 
 use crate::{
-    context::{api::RpcApi, retry::stamp::current_unknown_outcome_advice, workers::CancelToken},
+    context::{
+        api::RpcApi, retry::request_stamp::current_unknown_outcome_advice, workers::CancelToken,
+    },
     error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE},
     methods::{
         declaration::{
             MethodDeclaration, NODE_SIGNED_SUBMISSION, POOL_READ, PoolReadCondition, TEST_READ,
         },
         eth::{
-            estimate::estimate_gas,
-            submit::{receipt_timeout_ms, wait_for_receipt_with_timeout},
+            gas_estimation::estimate_gas,
+            submission::{receipt_timeout_ms, wait_for_receipt_with_timeout},
         },
-        lists::JsonMemoryWeights,
-        module::{MethodRegistry, MethodRunMode},
+        list_limits::JsonMemoryWeights,
         params::{FreeTextParam, IgnoredParam, RpcParam},
-        request::{TransactionArgs, check_compatible_fields},
+        registry::{MethodRegistry, MethodRunMode},
+        transaction_args::{TransactionArgs, check_compatible_fields},
     },
 };
 use alloy_consensus::{SignableTransaction, Transaction as _, TxEnvelope};

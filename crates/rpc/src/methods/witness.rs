@@ -6,7 +6,7 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         declaration::proof_read_at_param,
-        module::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_eips::BlockId;

@@ -1,7 +1,7 @@
 //! The paths of the Beacon API that anvil serves, from which rollups fetch blobs. A block's number
 //! stands for its slot.
 
-use super::response::{HttpResponse, new_http_response};
+use super::http_response::{HttpResponse, new_http_response};
 use crate::{context::api::RpcApi, methods::anvil::RecentBlobCache};
 use alloy_consensus::Transaction as _;
 use alloy_eips::BlockId;

@@ -4,7 +4,7 @@
 
 use crate::{
     context::api::RpcApi,
-    pages::response::{HttpResponse, HttpResponseBody, accepts_gzip, gzip, new_http_response},
+    pages::http_response::{HttpResponse, HttpResponseBody, accepts_gzip, gzip, new_http_response},
 };
 use alloy_primitives::{hex, keccak256};
 use blockraft_primitives::limits::LIVE_PAGE_CLIENT_COUNT_MAX;

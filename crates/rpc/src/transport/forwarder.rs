@@ -5,22 +5,22 @@
 //! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder
 //! buffers requests and responses in order to retry, within the limits of a member's port.
 
-mod bridge;
-mod headers;
-mod identity;
-mod members;
-mod probes;
-mod relay;
+mod cluster_identity;
+mod health_probes;
+mod http_relay;
+mod member_connections;
+mod member_websocket;
+mod proxy_headers;
 mod routing;
-mod stamps;
+mod stamp_issuer;
 mod subscriptions;
-mod upstream;
+mod websocket_bridge;
 
-pub(super) use identity::{MEMBERSHIP_HEADER, membership_header};
+pub(super) use cluster_identity::{MEMBERSHIP_HEADER, membership_header};
 
 use super::{
+    client_stream::{ClientStream, MaybeTlsSocket},
     port::{ACCEPT_ERROR_BACKOFF, CONNECTION_LIMIT_RESPONSE},
-    stream::{ClientStream, MaybeTlsSocket},
 };
 use crate::{
     config::RpcTimeouts,
@@ -28,10 +28,10 @@ use crate::{
 };
 use blockraft_primitives::limits::{FORWARDER_RETRY_TIMEOUT_MS, RPC_CONNECTION_COUNT_MAX};
 use futures::{FutureExt, future::BoxFuture};
+use http_relay::HttpRelay;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use members::ForwarderMembers;
-use relay::HttpRelay;
+use member_connections::ForwarderMembers;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;

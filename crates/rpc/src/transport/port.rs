@@ -1,27 +1,28 @@
 //! Serves one RPC port: accepts connections and responds to their HTTP requests.
 
 use super::{
-    auth::EngineJwtAuth,
-    body::{BodyReadError, HttpRequest, RequestBuffer},
-    filter::HttpFilter,
+    client_stream::{ClientStream, MaybeTlsSocket},
+    engine_auth::EngineJwtAuth,
     freshness::FreshnessRequirement,
-    placement::{AssignedSocket, RuntimeSelector},
-    stream::{ClientStream, MaybeTlsSocket},
+    http_filter::HttpFilter,
+    request_body::{BodyReadError, HttpRequest, RequestBuffer},
+    runtime_selection::{AssignedSocket, RuntimeSelector},
     tls::ReloadingTlsAcceptor,
     websocket,
 };
 use crate::{
     config::RpcTimeouts,
     context::{
-        abandonment,
+        abandoned_reads,
         admin_key::{AdminKey, run_as_admin},
         connections::{ClientConnection, ConnectionPermit, LARGE_BUFFER_BYTES, PortConnections},
-        guests::TestKeyAuth,
         retry::{
-            RETRY_HEADER, run_as_retry,
-            stamp::{STAMP_HEADER, from_json_header},
+            RETRY_HEADER,
+            request_stamp::{STAMP_HEADER, from_json_header},
+            run_as_retry,
         },
-        session::MessageContext,
+        test_key::TestKeyAuth,
+        websocket_session::MessageContext,
         workers::ReadCostClass,
     },
     dispatch::{RpcDispatcher, null_id_error_response},
@@ -29,7 +30,7 @@ use crate::{
     methods::anvil::RecentBlobCache,
     pages::{
         beacon::{self, BeaconApiError},
-        response::{
+        http_response::{
             HttpResponse, HttpResponseBody, accepts_gzip, gzip, new_http_response,
             with_connection_close,
         },
@@ -371,7 +372,7 @@ async fn handle_rpc_request(
         }
         None => port.respond(&text.bytes, connection, None).right_future(),
     };
-    let calls = || abandonment::run_with_abandonment_check(connection.clone(), respond());
+    let calls = || abandoned_reads::run_with_abandonment_check(connection.clone(), respond());
     let response = if is_retry { Box::pin(run_as_retry(calls())).await } else { calls().await };
     let response = response.unwrap_or_default();
     drop(text);

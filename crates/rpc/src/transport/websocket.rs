@@ -2,20 +2,22 @@
 //! client keeps reading their responses.
 
 use super::{
-    body::{HttpRequest, RequestBuffer},
-    forwarded,
-    frames::{IncomingWebSocketMessage, WebSocketReadError, WebSocketReader},
+    forwarded_requests,
     port::RpcPort,
+    request_body::{HttpRequest, RequestBuffer},
+    websocket_frames::{IncomingWebSocketMessage, WebSocketReadError, WebSocketReader},
 };
 use crate::{
     context::{
         connections::ClientConnection,
-        session::resumption::{CONTROL_LINE_BYTES_MAX, RESUMABLE_HEADER},
-        session::{CAPACITY_POLL_INTERVAL, MessageContext, OutgoingFrame, WebSocketSession},
+        websocket_session::{
+            CAPACITY_POLL_INTERVAL, MessageContext, OutgoingFrame, WebSocketSession,
+            resumption::{CONTROL_LINE_BYTES_MAX, RESUMABLE_HEADER},
+        },
     },
     dispatch::null_id_error_response,
     error::RpcError,
-    pages::response::{HttpResponse, HttpResponseBody, new_http_response},
+    pages::http_response::{HttpResponse, HttpResponseBody, new_http_response},
 };
 use blockraft_primitives::limits::RPC_WEBSOCKET_MESSAGE_COUNT_MAX;
 use futures::FutureExt;
@@ -104,7 +106,7 @@ pub(crate) async fn serve_websocket(
         port.shutdown.websockets.cancelled().map(|()| CloseFrame::new(CLOSE_SERVICE_RESTART, ""));
     let on_message = |text| {
         if is_resumable {
-            forwarded::accept_forwarder_message(&port, &session, text).left_future()
+            forwarded_requests::accept_forwarder_message(&port, &session, text).left_future()
         } else {
             respond_to_message(port.clone(), session.clone(), text).right_future()
         }

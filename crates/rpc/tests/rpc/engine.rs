@@ -3,7 +3,7 @@
 
 use crate::{
     fixture::{TestNode, start_node_with_config},
-    http::{HttpResponse, RawHttpClient},
+    http_client::{HttpResponse, RawHttpClient},
 };
 use alloy_consensus::Header;
 use alloy_eips::{

@@ -1,6 +1,6 @@
 //! A test node without Raft: a store with a few blocks, a pool, and a gateway that admits at once.
 
-use crate::http::RawHttpClient;
+use crate::http_client::RawHttpClient;
 use alloy_consensus::{
     SignableTransaction, TxEip1559, TxEip4844, TxEip4844Variant, TxEnvelope, transaction::Recovered,
 };

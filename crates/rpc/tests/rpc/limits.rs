@@ -3,7 +3,7 @@
 
 use crate::{
     fixture::{SLOW_TX_HASH, TestNode, high_gas_call, start_node, start_node_with_config},
-    guards::{connect_tcp, open_websocket, request_chain_id},
+    port_protection::{connect_tcp, open_websocket, request_chain_id},
 };
 use blockraft_primitives::limits::{
     RPC_LOGS_COUNT_MAX, RPC_REQUEST_BYTES_MAX, RPC_RESPONSE_BYTES_MAX, RPC_SUBSCRIPTION_COUNT_MAX,

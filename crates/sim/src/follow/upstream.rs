@@ -3,7 +3,7 @@
 use crate::{
     chain::FatalNodeError,
     rng::SeededRng,
-    store::{InMemoryLedger, SimulatedDisk, SimulatedStorageWrite},
+    simulated_storage::{InMemoryLedger, SimulatedDisk, SimulatedStorageWrite},
     workload::TransactionGenerator,
 };
 use alloy_consensus::{Header, Sealed};

@@ -2,8 +2,8 @@
 //! `docs/internals/simulators.md` lists them.
 
 use super::{
-    FaultOutsideRaftModel, machine::RecoveryRunMachine, rounds::ClusterRecoveryDecision,
-    world::ClusterRecoverySimulation,
+    FaultOutsideRaftModel, machine::RecoveryRunMachine, probe_rounds::ClusterRecoveryDecision,
+    simulation_loop::ClusterRecoverySimulation,
 };
 use alloy_primitives::B256;
 use blockraft_membership::PeerStateRelation;

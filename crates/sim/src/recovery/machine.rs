@@ -5,12 +5,12 @@ use super::{
     environment::RecoveryRunEnvironment,
     messages::RecoveryRunPacket,
     mutants::{PresumedChainSupporters, mutate_head_history},
-    rounds::MembershipProbeRound,
+    probe_rounds::MembershipProbeRound,
 };
 use crate::{
     chain::{FatalNodeError, SimulatedChain, SimulatedChainConfig},
     raft::{SimulatedRaft, SimulatedRaftMessage, SimulatedRaftOutput},
-    store::SimulatedDisk,
+    simulated_storage::SimulatedDisk,
 };
 use blockraft_membership::{
     AppliedHeadHistory, ChainDivergenceDetector, ClientActivityCounters, HeadAtLogIndex,

@@ -1,6 +1,8 @@
 //! The messages that the machines of a recovery run exchange.
 
-use crate::{members::Members, raft::SimulatedRaftMessage, store::SimulatedDisk};
+use crate::{
+    raft::SimulatedRaftMessage, raft_membership::Members, simulated_storage::SimulatedDisk,
+};
 use blockraft_membership::{
     ChainProbeContext, HeadAtLogIndex, NodeIntroduction, PeerChainReport, RaftEntryId,
     RaftLogComparison,

@@ -4,15 +4,15 @@
 //! reader gets an error.
 
 use super::{
+    block_record::{self, BlockPart, BlockRecord, EncodedBlockParts},
+    block_slices::SlicedBlock,
     cache::BoundedCache,
     catalog::{self, BlockExtent, HEAD_HEADER_KEY},
     index::{BlockIndex, IndexRun},
-    keys::{self, IndexKey},
+    index_keys::{self, IndexKey},
+    index_run::IndexPosting,
     maintenance_state::BlockMaintenanceState,
-    record::{self, BlockPart, BlockRecord, EncodedBlockParts},
-    run::IndexPosting,
     segment::SegmentReader,
-    slices::SlicedBlock,
 };
 use crate::{
     StorageError,
@@ -133,12 +133,12 @@ impl BlockStore {
     /// [`StorageError::BlockPruned`] if the block is below the first stored one. The other block
     /// reads fail in the same way.
     pub(crate) fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StorageError> {
-        self.read_header(number, record::decode_header)
+        self.read_header(number, block_record::decode_header)
     }
 
     /// Returns a block's hash, without decoding its header.
     pub(crate) fn block_hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
-        self.read_header(number, record::decode_block_hash)
+        self.read_header(number, block_record::decode_block_hash)
     }
 
     pub(crate) fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StorageError> {
@@ -149,7 +149,7 @@ impl BlockStore {
         self.read_block_with(number, |tx, location| {
             let values = self.read_parts(tx, &self.segments, location, number)?;
             let bytes: usize = values.iter().map(|value| value.len()).sum();
-            let block = Arc::new(record::decode_block_parts(number, &values)?.0);
+            let block = Arc::new(block_record::decode_block_parts(number, &values)?.0);
             self.decoded_blocks.insert(key, block.clone(), DECODED_SIZE_FACTOR * bytes);
             Ok(block)
         })
@@ -160,7 +160,10 @@ impl BlockStore {
         let list = self.read_block_with(number, |tx, location| {
             let Some(list) = stored_access_list(tx, number)? else { return Ok(None) };
             let header = self.read_part(tx, &self.segments, location, number, BlockPart::Header)?;
-            record::verify_access_list(record::decode_header(number, &header)?.inner(), &list)?;
+            block_record::verify_access_list(
+                block_record::decode_header(number, &header)?.inner(),
+                &list,
+            )?;
             Ok(Some(list))
         });
         list.map(Option::flatten)
@@ -200,7 +203,7 @@ impl BlockStore {
         if let Some(genesis) = verify_candidate(self.genesis_number()?)? {
             return Ok(Some(genesis));
         }
-        self.index.lookup(keys::block_hash_key(hash), verify_candidate)
+        self.index.lookup(index_keys::block_hash_key(hash), verify_candidate)
     }
 
     /// Returns the name and the estimated bytes of each cache.
@@ -224,7 +227,7 @@ impl BlockStore {
     ) -> Result<(), StorageError> {
         blocks.first().map_or(Ok(()), |first| set_genesis_if_empty(tx, first.block.number()))?;
         for (index, CommittedBlock { block, diff, access_list }) in blocks.iter().enumerate() {
-            let (values, keys) = record::encode_block_parts(block, diff);
+            let (values, keys) = block_record::encode_block_parts(block, diff);
             self.put_block(tx, block.number(), &values, &keys, access_list.as_ref())?;
             if index + 1 == blocks.len() {
                 set_head(tx, block.number(), &values[0])?;
@@ -292,7 +295,7 @@ impl BlockStore {
     ) -> Result<(), StorageError> {
         put_block_parts(tx, number, values)?;
         let mut encoded = Vec::new();
-        keys::encode_index_keys(keys, &mut encoded);
+        index_keys::encode_index_keys(keys, &mut encoded);
         tx.put(
             BLOCKS,
             &BlockPart::IndexKeys.table_key(number),
@@ -344,10 +347,10 @@ impl BlockStore {
         let row =
             self.read_part(tx, &self.segments, BlockLocation::Table, number, BlockPart::IndexKeys)?;
         if let Ok(bytes) = BlockPart::IndexKeys.verify_checksum(number, &row) {
-            return Ok(keys::decode_index_keys(bytes));
+            return Ok(index_keys::decode_index_keys(bytes));
         }
         self.mark_damaged(number);
-        Ok(record::derive_index_keys(
+        Ok(block_record::derive_index_keys(
             number,
             &self.read_parts(tx, &self.segments, BlockLocation::Table, number)?,
         ))

@@ -8,8 +8,8 @@
 use super::{
     cache::BoundedCache,
     catalog::{BlockExtent, CatalogEntry},
-    keys::{self, IndexKey, UNINDEXED_KEY},
-    run::{IndexPosting, IndexRunReader},
+    index_keys::{self, IndexKey, UNINDEXED_KEY},
+    index_run::{IndexPosting, IndexRunReader},
 };
 use crate::{SearchOrder, StorageError};
 use alloy_primitives::B256;
@@ -84,7 +84,7 @@ impl IndexRun {
         // The result is recorded in `damage`.
         let _ = self.read(|run| {
             let found = run.find(
-                keys::block_hash_key(hash),
+                index_keys::block_hash_key(hash),
                 &(number..number + 1),
                 SearchOrder::Ascending,
             )?;

@@ -6,14 +6,14 @@
 //! step after a start deletes those, except for a segment whose id will be issued again.
 
 use super::{
+    block_record::{self, BlockRecord, EncodedBlockParts},
     blocks::{BlockLocation, BlockStore, set_genesis_if_empty, set_head},
     catalog::{self, BlockExtent, CatalogEntry},
     index::IndexRun,
-    keys::{IndexKey, UNINDEXED_KEY},
+    index_keys::{IndexKey, UNINDEXED_KEY},
+    index_merge::{self, IndexRunMerge},
+    index_run::{IndexPosting, IndexRunWriter},
     maintenance_state::{BlockMaintenanceState, remove_unlisted_file},
-    merge::{self, IndexRunMerge},
-    record::{self, BlockRecord, EncodedBlockParts},
-    run::{IndexPosting, IndexRunWriter},
     segment::SegmentWriter,
 };
 use crate::{
@@ -78,7 +78,7 @@ impl BlockStore {
             let tx = self.env.begin_write()?;
             set_genesis_if_empty(&tx, first.number())?;
             for record in records {
-                let keys = record::derive_index_keys(record.number(), &record.parts);
+                let keys = block_record::derive_index_keys(record.number(), &record.parts);
                 self.put_block(
                     &tx,
                     record.number(),
@@ -211,7 +211,8 @@ impl BlockStore {
     ) -> Result<u64, StorageError> {
         self.with_maintenance_lock(|state| {
             let end = self.seal_range(state, self.sealed_end()?..limit, |number| {
-                read(number).map(|values| (record::derive_index_keys(number, &values), values))
+                read(number)
+                    .map(|values| (block_record::derive_index_keys(number, &values), values))
             })?;
             while self.drop_damaged_runs(state)?
                 || self.rebuild_missing_run(state)?
@@ -364,7 +365,7 @@ impl BlockStore {
         let mut postings = Vec::new();
         for number in blocks.clone() {
             let keys = match self.read_record(&self.segments, number) {
-                Ok(Some(record)) => record::derive_index_keys(number, &record.parts),
+                Ok(Some(record)) => block_record::derive_index_keys(number, &record.parts),
                 Ok(None) | Err(_) => vec![UNINDEXED_KEY],
             };
             postings.extend(keys.into_iter().map(|key| (key, number)));
@@ -380,7 +381,7 @@ impl BlockStore {
         let Some(merge) = &mut state.merge else {
             let catalog_entries: Vec<&CatalogEntry> =
                 runs.iter().map(|run| &run.catalog_entry).collect();
-            let Some(group) = merge::choose_runs_to_merge(&catalog_entries) else {
+            let Some(group) = index_merge::choose_runs_to_merge(&catalog_entries) else {
                 return Ok(false);
             };
             self.require_free_space(
@@ -483,7 +484,9 @@ pub(super) fn put_access_lists(
 fn record_postings(records: &[BlockRecord]) -> Vec<IndexPosting> {
     let postings_for = |record: &BlockRecord| {
         let number = record.number();
-        record::derive_index_keys(number, &record.parts).into_iter().map(move |key| (key, number))
+        block_record::derive_index_keys(number, &record.parts)
+            .into_iter()
+            .map(move |key| (key, number))
     };
     records.iter().flat_map(postings_for).collect()
 }

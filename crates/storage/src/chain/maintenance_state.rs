@@ -1,6 +1,6 @@
 //! The state that is shared by all work that adds or deletes segment files and index runs.
 
-use super::merge::IndexRunMerge;
+use super::index_merge::IndexRunMerge;
 use crate::datadir;
 use std::path::Path;
 

@@ -2,12 +2,12 @@
 //! member's.
 
 use super::{
+    block_record::{self, BlockPart, BlockRecord},
     blocks::{self, BlockLocation, BlockStore},
     catalog::{self, BlockExtent},
     index::IndexRun,
-    keys::UNINDEXED_KEY,
+    index_keys::UNINDEXED_KEY,
     maintenance::put_access_lists,
-    record::{self, BlockPart, BlockRecord},
     segment::SegmentReader,
 };
 use crate::{
@@ -334,7 +334,7 @@ impl BlockStore {
                     &tx,
                     number,
                     values,
-                    &record::derive_index_keys(number, values),
+                    &block_record::derive_index_keys(number, values),
                     None,
                 )?;
                 self.index.remove(&[(UNINDEXED_KEY, number)]);

@@ -14,11 +14,11 @@
 //! them. A segment without a large block is written in format 1.
 
 use super::{
+    block_record::{BlockPart, EncodedBlockParts},
+    block_slices::{BlockOutline, SLICE_TARGET_BYTES, SlicedBlock},
     cache::BoundedCache,
     checksum,
-    file::{ImmutableFileReader, ImmutableFileWriter},
-    record::{BlockPart, EncodedBlockParts},
-    slices::{BlockOutline, SLICE_TARGET_BYTES, SlicedBlock},
+    immutable_file::{ImmutableFileReader, ImmutableFileWriter},
 };
 use crate::StorageError;
 use alloy_primitives::Bytes;

@@ -13,9 +13,9 @@ use crate::{
     StorageError,
     chain::{
         ChainDatabase,
+        block_record::{self, BlockPart, EncodedBlockParts},
         blocks::{put_block_parts, set_head},
         catalog::BlockExtent,
-        record::{self, BlockPart, EncodedBlockParts},
     },
     datadir::disk,
     mdbx::env::{MdbxEnv, MdbxReadTx},
@@ -169,7 +169,7 @@ pub(super) fn read_legacy_block(
 ) -> Result<EncodedBlockParts, StorageError> {
     let [_, body, receipts] = read_unverified_block(tx, number)?;
     let mut values = [read_legacy_header(tx, number)?, body, receipts];
-    let block = record::decode_block_parts(number, &values).ok().map(|(block, _)| block);
+    let block = block_record::decode_block_parts(number, &values).ok().map(|(block, _)| block);
     let intact =
         [is_body_intact, are_receipts_intact].map(|check| block.as_ref().is_some_and(check));
     for (value, _) in values[1..].iter_mut().zip(intact).filter(|(_, is_intact)| !is_intact) {

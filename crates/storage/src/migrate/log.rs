@@ -10,7 +10,7 @@ use crate::{
     datadir::{DataDirLock, disk},
     log::{
         files::{FIRST_FILE_NUMBER, LogFileAppender, RaftLogFolder},
-        format,
+        format_version,
         frame::{LogEntryInfo, LogFilePosition, LogFrame, LogFrameAction, RaftLogMetadata},
         new_log_folder, recovery,
     },
@@ -45,7 +45,7 @@ pub(crate) fn with_log_migration<T>(
     }
     let folder = new_log_folder(path, options);
     {
-        let env = format::open_format_env(&folder, path, options.map_bytes_max)?;
+        let env = format_version::open_format_env(&folder, path, options.map_bytes_max)?;
         let tx = env.begin_read()?;
         let needed = tx.table_size(LOG_ENTRIES)?.bytes + STARTUP_FREE_DISK_BYTES_MIN;
         folder.remove_files_below(u32::MAX)?;
@@ -53,7 +53,7 @@ pub(crate) fn with_log_migration<T>(
             .and_then(|()| copy_legacy_log(&tx, &folder))
             .map_err(|error| explain_full_disk(error, needed))?;
     }
-    format::write_format(&folder)?;
+    format_version::write_format(&folder)?;
     open()
 }
 

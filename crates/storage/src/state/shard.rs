@@ -3,25 +3,19 @@
 //! **Invariant:** the marker always matches the data. Both are written in one MDBX transaction, and
 //! every read checks the marker of the snapshot that it reads from.
 
-pub(crate) mod diffs;
+pub(crate) mod block_diffs;
 mod history;
 mod history_scan;
-mod scan;
+mod integrity_scan;
+mod range_reads;
 #[cfg(test)]
 mod tests;
-mod trie;
-mod walk;
+mod trie_table;
 mod write;
 
-pub(crate) use self::trie::TrieRecord;
 use self::{
     history::{StateHistoryReader, prune_history, unwind_state, visit_keys_changed_after},
-    walk::StorageSlotCursor,
     write::StateShardWriter,
-};
-pub use self::{
-    scan::StateRecordCounts,
-    trie::{StaleTrieKeys, TrieTableWrite, TrieWriteKind},
 };
 use crate::{
     StorageError, StoreOptions,
@@ -33,9 +27,13 @@ use crate::{
 };
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256, map::B256Set};
 use blockraft_primitives::{Account, AccountDiff, StateReadError};
+pub use integrity_scan::StateRecordCounts;
 use parking_lot::Mutex;
+use range_reads::StorageSlotCursor;
 use signet_libmdbx::SyncMode;
 use std::path::Path;
+pub(crate) use trie_table::TrieRecord;
+pub use trie_table::{StaleTrieKeys, TrieTableWrite, TrieWriteKind};
 
 const MARKER_KEY: &[u8] = b"marker";
 /// The genesis block number. This block is never unwound, and the state before it is never read.

@@ -4,12 +4,12 @@
 use super::{
     Store,
     database::GenerationDatabase,
-    transfer::{StateTransferPart, backup::BackupPartSequence},
+    state_transfer::{StateTransferPart, backup::BackupPartSequence},
 };
 use crate::{
     BlockExcerpt, BlockRecord, BlockRecordFetcher, BlockScrubCursor, BlockSearch, DamageReport,
     EventLogQuery, MaintenanceStore, SearchOrder, SegmentSealPolicy, StorageError,
-    TransactionSelector, chain::search::BlockSearchCriteria,
+    TransactionSelector, chain::block_search::BlockSearchCriteria,
 };
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::SealedBlock;

@@ -4,13 +4,13 @@
 use crate::{
     PagePrefetcher, PersistBacklog, RaftLog, StateMachineStep, StorageError, StoreOptions,
     TransactionLocation,
-    chain::{ChainDatabase, ChainMeta, recent::RecentBlocks},
+    chain::{ChainDatabase, ChainMeta, recent_blocks::RecentBlocks},
     datadir::{DataDirLock, DatabaseGeneration, MDBX_DATA_FILE, describe_missing_or_empty},
     state::{
         overlay::StateOverlay,
         shard::{
             StateShard,
-            diffs::{BlockStateDiff, DiffDirection, read_block_diffs},
+            block_diffs::{BlockStateDiff, DiffDirection, read_block_diffs},
             hash_address, shard_index_of,
         },
     },

@@ -4,8 +4,8 @@
 //! each problem with its location. It rebuilds shards next to the old ones, from another member, a
 //! backup or the genesis plus the later blocks, and then swaps them in.
 
-mod pull;
-mod replay;
+mod rebuild_by_execution;
+mod rebuild_from_parts;
 
 use crate::{
     DamageReport, NodeIdentity, PagePrefetcher, RaftLog, StateRecordCounts, StorageError,
@@ -21,8 +21,8 @@ use crate::{
     store::{
         database::open_shard,
         genesis,
-        opening::ensure_chain_not_outdated,
-        transfer::{backup::BackupPartSequence, download::write_block_diffs},
+        startup_checks::ensure_chain_not_outdated,
+        state_transfer::{backup::BackupPartSequence, download::write_block_diffs},
     },
     tables::{ALL_SHARD_TABLES, CHAIN_TABLES, LOG_ENTRIES, TableDefinition, TableStats},
 };

@@ -13,9 +13,9 @@ use crate::{
     datadir::{
         self, DataDir, DataDirLock, DatabaseGeneration, FolderLayout, RETIRED_INFO_FILE, disk,
         layout::{MDBX_FILES, ManagedDirEntry},
-        retired::move_retired_entry,
+        retired_generations::move_retired_entry,
     },
-    log::format,
+    log::format_version,
     store::database::GenerationDatabase,
 };
 use alloy_primitives::B256;
@@ -246,12 +246,12 @@ pub(super) fn update_downgrade_fence(
     let is_safe = retired.is_ok_and(|entries| {
         entries.iter().all(|entry| matches!(entry.has_data_on_other_volumes(), Ok(false)))
     });
-    format::set_downgrade_fence(&dir.log_folder(), options, !is_safe)
+    format_version::set_downgrade_fence(&dir.log_folder(), options, !is_safe)
 }
 
 impl PendingChainRetirement {
     fn begin(&self, dir: &DataDir, options: StoreOptions) -> Result<(), StorageError> {
-        format::set_downgrade_fence(&dir.log_folder(), options, true)?;
+        format_version::set_downgrade_fence(&dir.log_folder(), options, true)?;
         write_json(&dir.root().join(RETIRING_FILE_NAME), self)
     }
 

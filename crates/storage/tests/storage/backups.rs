@@ -5,7 +5,7 @@ use alloy_primitives::B256;
 use blockraft_primitives::{FinalityHashes, StateDiff};
 use blockraft_storage::{
     SegmentSealPolicy, StorageError, Store, StoreOptions,
-    transfer::{
+    state_transfer::{
         StateTransferDonor, StateTransferError, StateTransferPart, StateTransferRequest,
         StateTransferSource,
         backup::{

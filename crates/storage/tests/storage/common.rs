@@ -17,7 +17,7 @@ use blockraft_primitives::{
 };
 use blockraft_storage::{
     NodeIdentity, StateMachineStep, StorageError, Store, StoreOptions, init_datadir,
-    transfer::{StagedGeneration, backup::BackupReader},
+    state_transfer::{StagedGeneration, backup::BackupReader},
 };
 use blockraft_trie::{StreamingRootBuilder, assemble_state_root};
 use rand::{Rng, SeedableRng, rngs::SmallRng};

@@ -6,7 +6,7 @@
 use crate::common::{ModelChain, options, stage_backup_at};
 use blockraft_primitives::AppliedPosition;
 use blockraft_storage::{
-    RaftLogRecord, StorageError, Store, transfer::backup::save_backup_to_file,
+    RaftLogRecord, StorageError, Store, state_transfer::backup::save_backup_to_file,
 };
 use blockraft_test_support::PowerLossDisk;
 use bytes::Bytes;

@@ -3,7 +3,7 @@
 use crate::common::{IDENTITY, ModelChain, options};
 use blockraft_primitives::ClusterGenesis;
 use blockraft_storage::{
-    MaintenanceStore, Store, init_datadir, transfer::backup::save_backup_to_file,
+    MaintenanceStore, Store, init_datadir, state_transfer::backup::save_backup_to_file,
 };
 use serde_json::{Value, json};
 use std::{fs, path::Path, time::Duration};

@@ -4,7 +4,7 @@
 use crate::common::{ModelChain, stage_backup_at};
 use blockraft_storage::{
     MaintenanceStore, MdbxBaselineTables, RaftLogRecord, StorageError, Store, StoreOptions,
-    transfer::backup::save_backup_to_file,
+    state_transfer::backup::save_backup_to_file,
 };
 use blockraft_test_support::report_skipped_test;
 use std::{fs, path::Path, process::Command};

@@ -3,7 +3,7 @@
 
 use crate::common::{IDENTITY, ModelChain, options, stage_backup_at};
 use blockraft_storage::{
-    MaintenanceStore, StagingDataDir, Store, transfer::backup::save_backup_to_file,
+    MaintenanceStore, StagingDataDir, Store, state_transfer::backup::save_backup_to_file,
 };
 use blockraft_test_support::ForeignFileCanaries;
 use std::{

@@ -4,7 +4,8 @@
 use crate::common::{IDENTITY, ModelChain, options, passes_in_own_process, stage_backup_at};
 use blockraft_storage::{
     RaftLogRecord, SegmentSealPolicy, StagingDataDir, StorageError, Store,
-    list_retired_generations, remove_retired_generation, transfer::backup::save_backup_to_file,
+    list_retired_generations, remove_retired_generation,
+    state_transfer::backup::save_backup_to_file,
 };
 use blockraft_test_support::ForeignFileCanaries;
 use std::{

@@ -3,8 +3,8 @@
 use super::{Subtrie, SubtrieTopNode};
 use crate::{
     arena::{NodeHandle, NodeKind},
-    encode::{self, NodeRef},
     leaf::TrieLeaf,
+    node_rlp::{self, NodeRef},
 };
 use blockraft_keccak::KeccakBatcher;
 
@@ -69,7 +69,7 @@ impl<L: TrieLeaf> Subtrie<L> {
             let subtrie = &mut subtries[dirty_node.subtrie_index as usize];
             let leaf = &subtrie.arena.leaves[dirty_node.node as usize];
             leaf.encode_value(&subtrie.side_table, value);
-            encode::encode_leaf(leaf.key(), usize::from(dirty_node.start), value, rlp);
+            node_rlp::encode_leaf(leaf.key(), usize::from(dirty_node.start), value, rlp);
             if rlp.len() < 32 {
                 subtrie.store_ref(dirty_node, &NodeRef::from_inline_rlp(rlp));
             } else {
@@ -140,8 +140,10 @@ impl<L: TrieLeaf> Subtrie<L> {
                 NodeKind::Branch(root) => {
                     subtrie.encode_branch(root, rlp);
                     let depth = usize::from(subtrie.arena.branches[root as usize].depth);
-                    let key =
-                        encode::truncate_key(subtrie.any_key_below(NodeKind::Branch(root)), depth);
+                    let key = node_rlp::truncate_key(
+                        subtrie.any_key_below(NodeKind::Branch(root)),
+                        depth,
+                    );
                     // A placeholder, unless the root is short.
                     let node = NodeRef::from_inline_rlp(&rlp[..rlp.len().min(31)]);
                     tops[index] = SubtrieTopNode::Branch { key, depth, node };
@@ -205,7 +207,7 @@ impl<L: TrieLeaf> Subtrie<L> {
             self.store_ref(dirty_node, &node);
         } else {
             let key = self.any_key_below(NodeKind::Branch(dirty_node.node));
-            encode::encode_extension(key, start, depth, &node, rlp);
+            node_rlp::encode_extension(key, start, depth, &node, rlp);
             self.store_ref(dirty_node, &NodeRef::from_rlp(rlp));
         }
     }
@@ -214,11 +216,11 @@ impl<L: TrieLeaf> Subtrie<L> {
         let branch = &self.arena.branches[index as usize];
         let refs = &self.arena.child_refs[branch.run_start as usize..][..branch.child_count()];
         if branch.inline_mask == 0 {
-            encode::encode_hashed_branch(branch.child_mask, refs, rlp);
+            node_rlp::encode_hashed_branch(branch.child_mask, refs, rlp);
             return;
         }
         let child = |digit| branch.has_child(digit).then(|| self.arena.child_ref(branch, digit));
-        encode::encode_branch(child, rlp);
+        node_rlp::encode_branch(child, rlp);
     }
 }
 

@@ -9,8 +9,8 @@ use super::{Subtrie, TrieWalk};
 use crate::{
     TrieError,
     arena::{NodeHandle, NodeKind, NodeStub},
-    encode::{self, NodeRef},
     leaf::TrieLeaf,
+    node_rlp::{self, NodeRef},
     tick::TrieTick,
 };
 use alloy_primitives::B256;
@@ -79,7 +79,7 @@ impl<L: TrieLeaf> Subtrie<L> {
         if branch.child_count() > 2 {
             return Ok(());
         }
-        let digit = encode::nibble_at(key, usize::from(branch.depth));
+        let digit = node_rlp::nibble_at(key, usize::from(branch.depth));
         let sibling = (branch.child_mask & !(1 << digit)).trailing_zeros() as usize;
         match self.arena.children[branch.child_position(sibling)].kind() {
             NodeKind::Stub(stub) => self.reload_stub(walk.path(), stub, context),
@@ -98,7 +98,7 @@ impl<L: TrieLeaf> Subtrie<L> {
         let parent = self.arena.branches[*path.last().expect("a root is not evicted") as usize];
         let stub = self.arena.stubs[index as usize];
         let depth = usize::from(parent.depth);
-        let expected = self.arena.child_ref(&parent, encode::nibble_at(&stub.key, depth));
+        let expected = self.arena.child_ref(&parent, node_rlp::nibble_at(&stub.key, depth));
         let mut loaded = context.load_stub(&stub, depth + 1, expected)?;
         self.arena.remove_stub(index);
         let node = loaded.move_node(loaded.root, self, None);

@@ -16,7 +16,7 @@ use blockraft_test_support::{
 };
 
 mod model;
-mod wallets;
+mod wallet_patterns;
 
 const LARGE_BALANCE: u64 = 1_000_000_000_000;
 

@@ -1,6 +1,6 @@
 //! The replay report: per-block results and the summary.
 
-use super::{blocks::BlockWithPreState, pre_state::BlockPreState};
+use super::{pack_reader::BlockWithPreState, pre_state::BlockPreState};
 use alloy_primitives::B256;
 use blockraft_execution::{ExecutionError, HeaderMismatch};
 use serde::Serialize;

@@ -7,14 +7,14 @@ use crate::{
     commands::{
         certificates::{self, MemberTlsFiles},
         engine_api, init,
-        last_run::LastRunSettings,
+        last_run_settings::LastRunSettings,
         load,
         node::warn_of_shared_chain_id,
     },
     development::{
         dev::allowed_virtual_hosts,
         fork::PersistentForkSetup,
-        reopen::{self, OpenedDevChain},
+        open_chain::{self, OpenedDevChain},
     },
     system::{
         datadir::devnet_node_dirs,
@@ -105,7 +105,7 @@ impl DevnetLaunchPlan {
         let first_datadir =
             existing.first().map_or_else(|| root_dir.join("node-1"), |(_, path)| path.clone());
         let OpenedDevChain { genesis, mut accounts, mnemonic, mut last_run } =
-            reopen::open_or_create_chain(
+            open_chain::open_or_create_chain(
                 &root_dir,
                 &first_datadir,
                 &args.chain,
@@ -256,7 +256,7 @@ impl DevnetLaunchPlan {
         let recorded =
             datadir_has_chain(&node.datadir).then(|| init::read_cluster_name(&node.datadir));
         let name = recorded.as_ref().unwrap_or(&self.cluster_name);
-        reopen::prepare_dev_datadir(&node.datadir, &self.genesis, node.id, name)
+        open_chain::prepare_dev_datadir(&node.datadir, &self.genesis, node.id, name)
     }
 
     fn ensure_certificates(&self, ids: &[NodeId]) -> anyhow::Result<Vec<MemberTlsFiles>> {

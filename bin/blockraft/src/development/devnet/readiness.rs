@@ -3,8 +3,8 @@
 use super::plan::DevnetLaunchPlan;
 use crate::{
     commands::status,
-    development::reopen,
-    system::{client::RpcEndpoint, output, ports::locally_reachable_address},
+    development::open_chain,
+    system::{output, ports::locally_reachable_address, rpc_client::RpcEndpoint},
 };
 use anyhow::ensure;
 use blockraft_api::{BlockraftApiClient, ClusterStatus};
@@ -115,7 +115,7 @@ async fn check_block_time_and_await_partitions(
     let client =
         RpcEndpoint::new(&node.rpc_url(), None)?.rpc_client(PARTITION_ASSIGNMENT_TIMEOUT)?;
     if let Some(given_ms) = plan.block_time_ms.filter(|_| plan.warns_if_block_time_ignored) {
-        reopen::warn_if_block_time_ignored(
+        open_chain::warn_if_block_time_ignored(
             given_ms,
             client.cluster_report(None).await?.block_time_ms,
         );

@@ -11,7 +11,7 @@ use crate::{
             self, AttachResponse, DEVNET_SOCKET_NAME, DevnetRequest, MemberCommandLine,
         },
     },
-    development::activity,
+    development::activity_printer,
     system::{output, ports::locally_reachable_address},
 };
 use anyhow::{Context, ensure};
@@ -166,7 +166,7 @@ impl<'a> DevnetSupervisor<'a> {
     /// Reports each node that stops. Completes when all have stopped and none was started again.
     pub(super) async fn watch_until_all_stopped(&mut self) -> anyhow::Error {
         if self.prints_activity
-            && let Some(printer) = activity::spawn_terminal_printer()
+            && let Some(printer) = activity_printer::spawn_terminal_printer()
         {
             self.terminal_printer.get_or_init(|| printer);
         }

@@ -3,7 +3,7 @@
 
 use super::{
     ForkedChain,
-    rules::{ARB_SYS_ADDRESS, ARB_SYS_STUB_CODE, UpstreamChainFamily},
+    upstream_rules::{ARB_SYS_ADDRESS, ARB_SYS_STUB_CODE, UpstreamChainFamily},
 };
 use crate::{
     accounts::{self, DevAccount},

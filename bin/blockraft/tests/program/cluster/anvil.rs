@@ -1,10 +1,10 @@
 //! Tests of `blockraft anvil`: flags, test methods, JavaScript tracers and saved state.
 
+mod cached_reads;
 mod defaults;
 mod dialect;
 mod flags;
-mod reads;
-mod suites;
+mod test_methods;
 
 use crate::cluster::harness::{
     blockraft_command, http_client, http_client_with_timeout, parse_quantity, reserve_ports,

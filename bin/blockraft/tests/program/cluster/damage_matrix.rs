@@ -6,11 +6,11 @@
 //! foreign files, which must stay intact. `BLOCKRAFT_DAMAGE_CASES=TEXT` runs only the cases whose
 //! name contains the text.
 
-mod files;
+mod damage_cases;
 mod fixture;
 
 use blockraft_test_support::ForeignFileCanaries;
-use files::{DamageCase, DamageKind, copy_tree, link_to_volume, list_files};
+use damage_cases::{DamageCase, DamageKind, copy_tree, link_to_volume, list_files};
 use fixture::{DamageFixture, FixtureNode, restore_backup, run_command_on_path};
 use std::{
     path::Path,

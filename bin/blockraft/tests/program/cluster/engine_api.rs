@@ -2,7 +2,7 @@
 //! only when a consensus client requests them.
 
 use crate::cluster::{
-    distributed::{
+    distributed_execution::{
         INDEPENDENT_CODE, WORK_UNIT_RESPONSES_METRIC, call_data, init_code_for, read_metric,
         sign_load_transaction, wait_for_agreed_leader,
     },

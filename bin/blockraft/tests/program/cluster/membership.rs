@@ -2,7 +2,7 @@
 //! one node continues alone after the others are lost (`blockraft recover`).
 
 use crate::cluster::{
-    distributed::wait_for_agreed_leader,
+    distributed_execution::wait_for_agreed_leader,
     harness::{
         Devnet, DevnetNode, assert_same_chain, blockraft_command, eventually, latest_block_number,
         rpc_call, run_on_datadir, signed_transfer, wait_for_receipt,

@@ -1,12 +1,12 @@
 //! Tests of state transfers that would replace a member's blocks.
 
 use crate::cluster::{
-    distributed::read_metric,
+    distributed_execution::read_metric,
     harness::{
         Devnet, DevnetNode, assert_same_chain, eventually, rpc_call, run_on_datadir,
         signed_transfer, wait_for_receipt,
     },
-    two_chains::{copy_while_running, kill_and_wait, send_first_transfer},
+    split_brain::{copy_while_running, kill_and_wait, send_first_transfer},
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::RETIRED_GENERATION_COUNT_MAX;

@@ -28,7 +28,7 @@ fn start_forked_devnet(upstream: &ProxiedUpstream, env_vars: &[(&str, &str)]) ->
 }
 
 fn read_metric(client: &NodeClient, name: &str) -> u64 {
-    crate::cluster::distributed::read_metric(&format!("127.0.0.1:{}", client.port), name)
+    crate::cluster::distributed_execution::read_metric(&format!("127.0.0.1:{}", client.port), name)
 }
 
 /// Mines blocks until all `members` have cut their current log, so that a new member needs a state

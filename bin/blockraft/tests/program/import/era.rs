@@ -1,6 +1,6 @@
 //! Tests importing era1 files, which the test encodes as other clients do.
 
-use crate::import::files::{
+use crate::import::harness::{
     all_hardforks_chain, exported_blocks, last_stdout_line, split_rlp_items, stderr_text,
 };
 use alloy_consensus::Header;

@@ -1,6 +1,6 @@
 //! Follows a chain file through `tests/clients/follow/`, which serves it as raw blocks and as JSON.
 
-use crate::import::files::all_hardforks_chain;
+use crate::import::harness::all_hardforks_chain;
 use std::{path::Path, process::Command};
 
 /// Asserts that a node follows the chain of a folder's `genesis.json` and `chain.rlp`.

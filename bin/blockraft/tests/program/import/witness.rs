@@ -1,8 +1,8 @@
 //! Tests execution witnesses on the public test chain that passes through every hardfork.
 
 use crate::import::{
-    files::{all_hardforks_chain, stderr_text},
-    server::ServingNode,
+    harness::{all_hardforks_chain, stderr_text},
+    serving_node::ServingNode,
 };
 use blockraft_api::ExecutionWitness;
 use blockraft_execution::execute_block;

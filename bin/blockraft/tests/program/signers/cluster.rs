@@ -8,7 +8,7 @@ use crate::{
         CHAIN_ID, blockraft_command, eventually, http_client, reserve_ports, rpc_call,
         wait_for_receipt,
     },
-    import::files::exported_blocks,
+    import::harness::exported_blocks,
 };
 use alloy_consensus::{SignableTransaction, TxEip7702, TxEnvelope, TxLegacy};
 use alloy_eips::{eip2718::Encodable2718, eip7702::Authorization};

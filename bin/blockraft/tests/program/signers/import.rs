@@ -2,7 +2,7 @@
 //! of a stopped node's directory.
 
 use super::generator::{PoaChain, run_json_command, write_beside_datadir};
-use crate::import::files::exported_blocks;
+use crate::import::harness::exported_blocks;
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::PoaEngine::{Clique, Ibft1, Ibft2, Qbft};

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     cluster::harness::{CHAIN_ID, eventually},
-    import::files::exported_blocks,
+    import::harness::exported_blocks,
 };
 use alloy_primitives::Address;
 use blockraft_primitives::PoaEngine::{Clique, Qbft};

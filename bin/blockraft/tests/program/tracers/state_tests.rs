@@ -9,7 +9,7 @@ use alloy_consensus::TxLegacy;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_primitives::Hardfork;
-use blockraft_test_support::packs;
+use blockraft_test_support::suite_packs;
 use rand::{Rng, rngs::SmallRng, seq::IteratorRandom};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -42,7 +42,9 @@ fn tracers_agree_on_public_state_tests_on_every_hardfork() {
         let is_drawn = keccak256(format!("{salt}{name}"))[0].is_multiple_of(SAMPLE_INTERVAL);
         name.contains("/state_tests/") && name.ends_with(".json") && is_drawn
     };
-    let Some(files) = packs::stream_suite_files("eest-state.tar.zst", is_sampled) else { return };
+    let Some(files) = suite_packs::stream_suite_files("eest-state.tar.zst", is_sampled) else {
+        return;
+    };
     let files = files.filter(|(_, content)| content.len() <= FILE_BYTES_MAX);
     let mut cases: Vec<_> = files
         .filter_map(|(name, content)| StateTestCase::choose_from_file(name, &content, &mut rng))

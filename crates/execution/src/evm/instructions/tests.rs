@@ -5,9 +5,9 @@ use super::new_instrumented_evm;
 use crate::{
     evm::{
         block_instructions::new_base_evm, database::ParentBlock,
-        tx_database::ReadRecordingDatabase, watchdog::TxTimer,
+        recording_database::ReadRecordingDatabase, watchdog::TxTimer,
     },
-    state::block_state::CachedBlockState,
+    state::cached_state::CachedBlockState,
 };
 use alloy_consensus::Header;
 use alloy_evm::{Evm, EvmEnv};

@@ -1,8 +1,8 @@
 //! The block's changes so far, stored in the list that becomes its state diff.
 
-mod undo;
+mod undo_log;
 
-use super::index::{HashIndexProbe, PositionHashIndex};
+use super::position_index::{HashIndexProbe, PositionHashIndex};
 use crate::rwset::{FIBONACCI_HASH_MULTIPLIER, packed::PackedAccountRecord};
 use alloy_primitives::{
     Address, U256,
@@ -11,7 +11,7 @@ use alloy_primitives::{
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange};
 use revm::state::Bytecode;
 use std::hash::BuildHasher;
-use undo::TxUndoLog;
+use undo_log::TxUndoLog;
 
 /// Maximum number of an account's slots that are searched linearly. An account with more is indexed
 /// on its first search, so slots that only one transaction writes are never indexed.

@@ -2,8 +2,8 @@
 
 use super::{CommittedBlockState, changes::BlockStateChanges, read_parent_slot};
 use crate::{
-    evm::{codes::load_bytecode, database::DatabaseError},
-    state::sort::sort_account_diffs,
+    evm::{code_cache::load_bytecode, database::DatabaseError},
+    state::diff_sorting::sort_account_diffs,
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{Account, AccountChange, AccountDiff, StateDiff, StateReader};

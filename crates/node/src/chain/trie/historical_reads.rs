@@ -1,7 +1,10 @@
 //! Runs cancellable reads on the trie of a historical block. They use their own threads, so block
 //! production does not wait for them.
 
-use super::{head::HeadStateTrie, past::HistoricalTrie, source::request_cancelled_error};
+use super::{
+    head_trie::HeadStateTrie, historical_trie::HistoricalTrie,
+    stored_source::request_cancelled_error,
+};
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use blockraft_primitives::StateReadError;

@@ -5,7 +5,7 @@
 //! a crash has half a round to catch up on. Above seven eighths of the limit, partitions are
 //! evicted round-robin. The caller waits for the disk only if that is not enough.
 
-use super::source::to_trie_table_write;
+use super::stored_source::to_trie_table_write;
 use crate::error::NodeError;
 use alloy_primitives::B256;
 use blockraft_storage::{StorageError, Store, TrieStore, TrieWriteKind};

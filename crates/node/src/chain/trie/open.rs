@@ -3,7 +3,7 @@
 
 use super::{
     maintenance::TrieMaintenance,
-    source::{StoredTrieSource, TrieRecordWriter},
+    stored_source::{StoredTrieSource, TrieRecordWriter},
 };
 use crate::{clock::Stopwatch, error::NodeError};
 use alloy_consensus::{Header, Sealed};

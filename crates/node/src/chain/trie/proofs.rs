@@ -1,7 +1,7 @@
 //! Proofs at the head and at earlier blocks, and state roots of simulated blocks.
 
 use super::{
-    head::HeadStateTrie,
+    head_trie::HeadStateTrie,
     historical_reads::CancellationCheck,
     undo::{account_diff_wipes_storage, compute_undo_diff},
 };

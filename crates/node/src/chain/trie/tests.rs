@@ -1,7 +1,7 @@
 //! Compares the head's trie on a real store with a complete in-memory trie, across evictions,
 //! flushes, unwinds, crashes and damage. Costs are counted in records read.
 
-use super::{HeadStateTrie, TrieBlockUpdate, source::StoredTrieSource};
+use super::{HeadStateTrie, TrieBlockUpdate, stored_source::StoredTrieSource};
 use alloy_consensus::{Header, Sealable};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{

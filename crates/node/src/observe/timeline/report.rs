@@ -2,7 +2,7 @@
 //! at each leader change.
 
 use super::{BlockTimeline, TimelineMicros, TimelineRecorder, TxArrival};
-use crate::observe::dispatch::{BlockExecutionRecord, PlannedPartitionMap};
+use crate::observe::block_execution::{BlockExecutionRecord, PlannedPartitionMap};
 use alloy_primitives::B256;
 use blockraft_api::{
     BlockBuildReport, BlockReport, ElectionReport, PartitionMapReport, StageLatencyReport,

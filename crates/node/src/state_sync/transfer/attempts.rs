@@ -2,7 +2,7 @@
 //! local data.
 
 use blockraft_primitives::NodeId;
-use blockraft_storage::transfer::{LocalDataReuse, SourceChainSummary};
+use blockraft_storage::state_transfer::{LocalDataReuse, SourceChainSummary};
 use std::collections::BTreeMap;
 
 /// Number of refusals after which a donor is skipped. A donor of release 0.2.0 responds even while

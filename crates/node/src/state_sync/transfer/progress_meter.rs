@@ -1,7 +1,7 @@
 //! Measures the progress of a state transfer.
 
 use blockraft_raft::RaftStateTransferStatus;
-use blockraft_storage::transfer::StateTransferProgress;
+use blockraft_storage::state_transfer::StateTransferProgress;
 use std::time::Duration;
 use tokio::time::Instant;
 

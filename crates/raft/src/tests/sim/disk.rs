@@ -6,7 +6,7 @@ use super::{
     executor::{self, now},
     history, rng,
 };
-use crate::{LogDevice, tests::memory};
+use crate::{LogDevice, tests::in_memory};
 use blockraft_storage::{RaftLogBounds, RaftLogRecord, StorageError};
 use parking_lot::Mutex;
 use std::{
@@ -215,11 +215,11 @@ impl LogDevice for SimLogDevice {
     }
 
     fn size_bytes(&self) -> u64 {
-        memory::total_record_bytes(&self.0.lock().content.records)
+        in_memory::total_record_bytes(&self.0.lock().content.records)
     }
 
     fn first_index_within_bytes(&self, bytes: u64) -> Option<u64> {
-        memory::first_index_within_bytes(&self.0.lock().content.records, bytes)
+        in_memory::first_index_within_bytes(&self.0.lock().content.records, bytes)
     }
 
     fn last_purged_id(&self) -> Option<Vec<u8>> {

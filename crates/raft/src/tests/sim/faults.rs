@@ -6,7 +6,7 @@ use super::{
     cluster::RaftSimCluster,
     disk::{self, RaftWorkerKind},
     executor::{self, SimTimer, now},
-    history, network, rng, transfer,
+    history, network, rng, state_transfer,
 };
 use crate::{RaftConfig, runtime::sleep};
 use std::{rc::Rc, time::Duration};
@@ -59,7 +59,7 @@ pub(super) async fn run_fault_schedule(mutant: Option<RaftMutant>) {
         log_hold_lifetime_ms: 1500,
         ..RaftConfig::default()
     };
-    transfer::set_verification_time(Duration::from_millis(rng::pick(&[0, 200, 3000])));
+    state_transfer::set_verification_time(Duration::from_millis(rng::pick(&[0, 200, 3000])));
     network::set_latency(rng::pick(&[1, 4, 12]));
     let sizes: &[u64] = match mutant {
         // With a single initial member, this mutant would be detected through the bug of

@@ -6,7 +6,7 @@ use super::{
     application::SimStateMachine,
     cluster::{RaftSimCluster, member_addresses},
     disk, executor, history, rng,
-    transfer::SimStateReceiver,
+    state_transfer::SimStateReceiver,
 };
 use crate::{
     MembershipChangeError, PeerHandlerError, PeerRequestHandler, PeerStateRelation, PeerTransport,

@@ -1,7 +1,7 @@
 //! Explicit scenarios for bugs that long simulations have found. A seed cannot preserve them,
 //! because every code change alters its run.
 
-use super::{cluster::RaftSimCluster, network, rng, run_simulation, transfer};
+use super::{cluster::RaftSimCluster, network, rng, run_simulation, state_transfer};
 use crate::{RaftConfig, runtime::sleep};
 use bytes::Bytes;
 use std::{rc::Rc, time::Duration};
@@ -16,7 +16,7 @@ fn check<F: Future<Output = ()> + 'static>(scenario: fn() -> F) {
 /// A cluster with a short log, whose member 3 has begun to pull the state.
 async fn cluster_in_state_transfer(check_time: Duration) -> Rc<RaftSimCluster> {
     network::set_latency(1);
-    transfer::set_verification_time(check_time);
+    state_transfer::set_verification_time(check_time);
     let config = RaftConfig {
         snapshot_entry_interval: 5,
         log_entries_retained: 0,

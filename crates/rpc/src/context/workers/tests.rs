@@ -1,4 +1,4 @@
-use super::{pool::TIME_SLICE, *};
+use super::{thread_pool::TIME_SLICE, *};
 use crate::error::INTERNAL_ERROR_CODE;
 use parking_lot::Mutex;
 use std::{

@@ -6,7 +6,7 @@ use crate::{
     error::RpcResult,
     methods::{
         declaration::LOCAL_READ,
-        module::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::Transaction as _;

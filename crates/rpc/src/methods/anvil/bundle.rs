@@ -6,10 +6,10 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         declaration::{BlockParamLocation, ForkRoute, MethodDeclaration, read_with_block_param},
-        eth::evm::CallSimulation,
-        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
-        module::{MethodRegistry, MethodRunMode},
+        eth::call_simulation::CallSimulation,
+        list_limits::{JsonPathStep, ListLimitScope, ParamListLimit},
         params::decode_transaction,
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::{Header, Transaction as _};

@@ -7,7 +7,7 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::eth::{
         self,
-        evm::{CallSimulation, EthCallParams, request_fee_cap},
+        call_simulation::{CallSimulation, EthCallParams, request_fee_cap},
     },
 };
 use alloy_eips::BlockId;
@@ -44,7 +44,7 @@ pub(super) fn estimate_gas(
         // From Amsterdam on, even a value transfer has no fixed gas cost.
         drop(simulation);
         let block = if block.is_latest() { BlockId::pending() } else { block };
-        return eth::estimate::estimate_gas(
+        return eth::gas_estimation::estimate_gas(
             api,
             (request.into(), Some(block), state, block_overrides),
             cancel,

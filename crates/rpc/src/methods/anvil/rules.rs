@@ -1,7 +1,7 @@
 //! Selects the rules of a server's responses by the dialect of its chain.
 
-use super::{requests, wallet};
-use crate::context::rules::{CallRules, RpcRules};
+use super::{param_rewrites, wallet};
+use crate::context::rpc_rules::{CallRules, RpcRules};
 use blockraft_primitives::{
     AnvilOptions, ClientDialect,
     limits::{DEVELOPMENT_CALL_GAS_MAX, DEVELOPMENT_MESSAGE_BYTES_MAX},
@@ -21,7 +21,7 @@ const ANVIL_RPC_RULES: RpcRules = RpcRules {
     request_bytes_max: DEVELOPMENT_MESSAGE_BYTES_MAX,
     response_bytes_max: DEVELOPMENT_MESSAGE_BYTES_MAX,
     requires_hex_prefix: false,
-    normalize_params: Some(requests::normalize_params),
+    normalize_params: Some(param_rewrites::normalize_params),
     fill_transaction: Some(wallet::fill_anvil_defaults),
     refuses_known_transactions: true,
     absent_account_is_empty: true,

@@ -6,14 +6,16 @@ use crate::{
     error::{RESOURCE_NOT_FOUND_CODE, RpcError, RpcErrorKind, RpcResult},
     methods::{
         declaration::{NODE_SIGNED_SUBMISSION, TX_SUBMISSION},
-        eth::evm::AMSTERDAM_TX_GAS_LIMIT_MAX,
-        eth::submit::{
-            SEND_RAW_TRANSACTION_METHOD, SEND_RAW_TRANSACTION_SYNC_METHOD,
-            wait_for_receipt_with_timeout,
+        eth::{
+            call_simulation::AMSTERDAM_TX_GAS_LIMIT_MAX,
+            submission::{
+                SEND_RAW_TRANSACTION_METHOD, SEND_RAW_TRANSACTION_SYNC_METHOD,
+                wait_for_receipt_with_timeout,
+            },
         },
-        module::{DeclarationSource::Replacement, MethodRegistry, MethodRunMode},
         params::IgnoredParam,
-        request::TransactionArgs,
+        registry::{DeclarationSource::Replacement, MethodRegistry, MethodRunMode},
+        transaction_args::TransactionArgs,
         wallet::{refuse_known_transaction, sign_transaction},
     },
 };

@@ -1,6 +1,6 @@
 //! Saving and loading for the program's own state files, which have no limit of size or time.
 
-use super::{dump, load, state_index::IndexedStateDump};
+use super::{state_dump, state_index::IndexedStateDump, state_load};
 use crate::context::api::RpcApi;
 use futures::future::BoxFuture;
 use std::{
@@ -26,12 +26,14 @@ impl StateFileHandle {
     /// Writes the state's JSON, one block at a time. Fails if blocks are unwound meanwhile.
     /// Blocking.
     pub fn save(&self, out: &mut dyn Write) -> io::Result<()> {
-        dump::write_state_json(&self.0, out)
+        state_dump::write_state_json(&self.0, out)
     }
 
     /// Loads a saved state into the chain. Returns whether the chain now has all of its history.
     pub fn load(&self, state: IndexedStateDump) -> BoxFuture<'_, io::Result<bool>> {
-        Box::pin(async { load::apply_saved_state(&self.0, state).await.map_err(io::Error::other) })
+        Box::pin(async {
+            state_load::apply_saved_state(&self.0, state).await.map_err(io::Error::other)
+        })
     }
 }
 

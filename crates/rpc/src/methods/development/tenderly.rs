@@ -10,11 +10,11 @@ use crate::{
         },
         eth::{
             call::invalid_call_error,
-            evm::{CallSimulation, EthCallParams},
+            call_simulation::{CallSimulation, EthCallParams},
         },
-        module::{MethodRegistry, MethodRunMode},
-        ots,
+        otterscan,
         params::FreeTextParam,
+        registry::{MethodRegistry, MethodRunMode},
         trace::trace_call,
     },
 };
@@ -226,7 +226,7 @@ fn call_frame_json(call: TransactionTrace) -> Option<Value> {
         Action::Selfdestruct(_) | Action::Reward(_) => return None,
     };
     let gas_used = call.result.as_ref().map_or(gas, |result| result.gas_used());
-    let entry = ots::to_trace_entry(call.clone())?;
+    let entry = otterscan::to_trace_entry(call.clone())?;
     let mut frame = json!({
         "type": entry.r#type,
         "from": entry.from,

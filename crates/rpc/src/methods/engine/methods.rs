@@ -1,12 +1,12 @@
 //! The methods of the `engine` namespace.
 
 use super::{
-    blobs, bodies,
+    blobs,
     hardfork::EngineHardfork,
     payload::{NewPayloadExtraParams, PayloadParam, decode_access_list, encode_payload},
-    reth,
-    rules::{check_get_payload, check_new_payload, check_payload_attributes},
+    payload_bodies, reth_extensions,
     task_handle::EngineTaskHandle,
+    version_rules::{check_get_payload, check_new_payload, check_payload_attributes},
 };
 use crate::{
     config::EngineConfig,
@@ -14,8 +14,8 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         declaration::{ENGINE_COMMAND, ENGINE_READ},
-        module::{MethodRegistry, MethodRunMode},
         params::{DeferredParams, IgnoredParam},
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_eips::eip7594::BlobCellMask;
@@ -121,14 +121,14 @@ pub(crate) fn register_methods(module: &mut MethodRegistry) {
         },
     );
     let names = ["engine_getPayloadBodiesByHashV1", "engine_getPayloadBodiesByRangeV1"];
-    register_body_methods(module, names, bodies::payload_body_v1);
+    register_body_methods(module, names, payload_bodies::payload_body_v1);
     let names = ["engine_getPayloadBodiesByHashV2", "engine_getPayloadBodiesByRangeV2"];
-    register_body_methods(module, names, bodies::payload_body_v2);
+    register_body_methods(module, names, payload_bodies::payload_body_v2);
 }
 
 /// Adds the methods that the node's engine task executes.
 fn register_engine_task_methods(module: &mut MethodRegistry) {
-    reth::register(module);
+    reth_extensions::register(module);
     for (version, name) in method_versions("engine_newPayloadV") {
         module.add_async_with_service(name, ENGINE_COMMAND, move |api, engine, params| {
             new_payload(api, engine, version, params)
@@ -166,14 +166,14 @@ fn register_body_methods<T: Serialize + 'static>(
     to_body: fn(&RpcApi, &SealedBlock) -> RpcResult<T>,
 ) {
     module.add(MethodRunMode::Read, by_hash, ENGINE_READ, move |api, (hashes,): (Vec<B256>,)| {
-        bodies::bodies_by_hash(api, &hashes, to_body)
+        payload_bodies::bodies_by_hash(api, &hashes, to_body)
     });
     module.add(
         MethodRunMode::Read,
         by_range,
         ENGINE_READ,
         move |api, (start, count): (Quantity, Quantity)| {
-            bodies::bodies_by_range(api, start.0, count.0, to_body)
+            payload_bodies::bodies_by_range(api, start.0, count.0, to_body)
         },
     );
 }

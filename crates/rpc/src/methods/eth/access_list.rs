@@ -7,9 +7,9 @@ use crate::{
         declaration::state_read_at_param,
         eth::{
             call::invalid_call_error,
-            evm::{CallSimulation, DynInspector, EthCallParams},
+            call_simulation::{CallSimulation, DynInspector, EthCallParams},
         },
-        module::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_primitives::U256;

@@ -5,7 +5,7 @@ use crate::{
     error::{PRUNED_HISTORY_CODE, RESOURCE_NOT_FOUND_CODE, RpcError, RpcResult},
     methods::{
         declaration::block_read_at_param,
-        module::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_eips::{

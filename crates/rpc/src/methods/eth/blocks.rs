@@ -5,8 +5,8 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         declaration::{MethodDeclaration, ResponseSizeLimit, block_read_at_param},
-        module::{MethodRegistry, MethodRunMode, to_raw_json},
-        params::{self},
+        params,
+        registry::{MethodRegistry, MethodRunMode, to_raw_json},
     },
 };
 use alloy_eips::{BlockId, BlockNumberOrTag, eip2718::Encodable2718};

@@ -1,13 +1,13 @@
 //! `eth_call`: executes a call on the state of a block, without creating a transaction.
 
 use crate::{
-    context::{api::RpcApi, fork, workers::CancelToken},
+    context::{api::RpcApi, fork_reads, workers::CancelToken},
     error::{RpcError, RpcErrorKind, RpcResult},
     methods::{
         console::{ConsoleLogInspector, format_reverted_call},
         declaration::state_read_at_param,
-        eth::evm::{CallSimulation, EthCallParams},
-        module::{MethodRegistry, MethodRunMode},
+        eth::call_simulation::{CallSimulation, EthCallParams},
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_primitives::Bytes;
@@ -38,7 +38,7 @@ fn eth_call(
     } else {
         simulation.run(tx.clone())
     };
-    if api.activity_sender.is_some() && !fork::has_guessed_base_value() {
+    if api.activity_sender.is_some() && !fork_reads::has_guessed_base_value() {
         api.print_console_logs(inspectors.0.into_lines());
         if let Ok(Ok(ExecutionResult::Revert { output, .. })) = &outcome {
             let text = format_reverted_call("eth_call", &tx, output);

@@ -6,11 +6,14 @@ use crate::{
     error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult, revert_message},
     methods::{
         declaration::{BlockParamLocation, ForkRoute, MethodDeclaration, read_with_block_param},
-        eth::{evm::CallSimulation, overrides::StateOverrides, replay::state_inside_block},
-        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
-        module::{MethodRegistry, MethodRunMode},
+        eth::{
+            call_simulation::CallSimulation, reexecution::state_inside_block,
+            state_overrides::StateOverrides,
+        },
+        list_limits::{JsonPathStep, ListLimitScope, ParamListLimit},
         params::{IgnoredParam, LazyParamList},
-        request::TransactionArgs,
+        registry::{MethodRegistry, MethodRunMode},
+        transaction_args::TransactionArgs,
     },
 };
 use alloy_rpc_types_eth::{

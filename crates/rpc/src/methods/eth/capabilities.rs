@@ -5,7 +5,7 @@ use crate::{
     error::RpcResult,
     methods::{
         declaration::LOCAL_READ,
-        module::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_primitives::{B256, U64};

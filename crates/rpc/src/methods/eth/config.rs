@@ -4,7 +4,7 @@ use crate::{
     context::api::RpcApi,
     methods::{
         declaration::LOCAL_READ,
-        module::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::Header;

@@ -11,9 +11,9 @@ use crate::{
             BlockParamLocation, BlockRangeQuery, FollowerRoute, ForkRoute, LOCAL_READ,
             MethodDeclaration, read_with_block_param,
         },
-        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
-        module::{MethodRegistry, MethodRunMode},
+        list_limits::{JsonPathStep, ListLimitScope, ParamListLimit},
         params,
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};

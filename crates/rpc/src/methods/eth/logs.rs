@@ -14,8 +14,8 @@ use crate::{
             BlockParamLocation, BlockRangeQuery, ForkRoute, MethodDeclaration, ResponseSizeLimit,
             read_with_block_param,
         },
-        module::{MethodRegistry, MethodRunMode},
         params,
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_eips::BlockNumberOrTag;

@@ -6,9 +6,9 @@ use crate::{
     methods::{
         declaration::{MethodDeclaration, proof_read_at_param},
         eth::state::parse_storage_slot,
-        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
-        module::{MethodRegistry, MethodRunMode},
+        list_limits::{JsonPathStep, ListLimitScope, ParamListLimit},
         params::FreeTextParam,
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_eips::BlockId;

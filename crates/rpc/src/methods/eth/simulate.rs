@@ -1,21 +1,21 @@
 //! `eth_simulateV1`: executes a sequence of hypothetical blocks on top of a block, and discards
 //! their state (ethereum/execution-apis, `src/eth/execute.yaml`).
 
-mod accesses;
-mod changes;
+mod access_recorder;
+mod block_plan;
 mod logs;
-mod plan;
 mod simulator;
+mod state_diff;
 
 use crate::{
     context::{api::RpcApi, workers::CancelToken},
     error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult},
     methods::{
         declaration::{MethodDeclaration, state_read_at_param},
-        eth::{call_many::total_call_count_limit, overrides::StateOverrides},
-        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
-        module::{MethodRegistry, MethodRunMode},
-        request::TransactionArgs,
+        eth::{call_many::total_call_count_limit, state_overrides::StateOverrides},
+        list_limits::{JsonPathStep, ListLimitScope, ParamListLimit},
+        registry::{MethodRegistry, MethodRunMode},
+        transaction_args::TransactionArgs,
     },
 };
 use alloy_eips::{BlockId, eip4895::Withdrawals};
@@ -26,7 +26,7 @@ use blockraft_primitives::limits::{
 use serde::Deserialize;
 use simulator::BlockSimulator;
 
-pub(crate) use changes::cached_state_diff;
+pub(crate) use state_diff::cached_state_diff;
 
 /// The JSON path to the calls of each simulated block.
 const BLOCK_CALLS_PATH: &[JsonPathStep] = &[
@@ -113,7 +113,7 @@ fn simulate_v1(
         return Err(RpcError::invalid_params("empty input"));
     }
     let base = api.state_at(block.unwrap_or_default())?;
-    let blocks = plan::plan_simulated_blocks(&base.header, blocks)?;
+    let blocks = block_plan::plan_simulated_blocks(&base.header, blocks)?;
     let mut simulator = BlockSimulator::new(api, base, options, cancel);
     blocks.into_iter().map(|block| simulator.simulate_block(block)).collect()
 }

@@ -1,13 +1,13 @@
 //! Methods that read balances, nonces, code and storage at a block.
 
 use crate::{
-    context::{api::RpcApi, fork::attach_current_trial, workers::CancelToken},
+    context::{api::RpcApi, fork_reads::attach_current_trial, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         declaration::{FollowerRoute, MethodDeclaration, proof_read_at_param, state_read_at_param},
-        lists::{JsonPathStep, ListLimitScope, ParamListLimit},
-        module::{MethodRegistry, MethodRunMode},
+        list_limits::{JsonPathStep, ListLimitScope, ParamListLimit},
         params::FreeTextParam,
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::TrieAccount;

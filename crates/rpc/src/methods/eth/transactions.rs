@@ -1,15 +1,17 @@
 //! Methods for transactions and receipts. An unknown transaction yields `null`, never an error.
 
 use crate::{
-    context::{api::RpcApi, block_id::SMALL_BLOCK_GAS_MAX, convert, search::LocatedTransaction},
+    context::{
+        api::RpcApi, block_id::SMALL_BLOCK_GAS_MAX, chain_search::LocatedTransaction, convert,
+    },
     error::RpcResult,
     methods::{
         declaration::{
             FollowerRoute, ForkRoute, MINED_TX_READ, MethodDeclaration, POOL_READ,
             PoolReadCondition, ResponseSizeLimit, block_read_at_param,
         },
-        module::{MethodRegistry, MethodRunMode},
-        params::{self},
+        params,
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::Transaction as _;

@@ -2,11 +2,11 @@
 
 use super::{
     checkpoint::{FilterCheckpoint, parent_hash},
-    deliveries::{PollDeliveryRecord, PollDeliveryStatus, PollDeliveryTracker},
+    delivery_tracking::{PollDeliveryRecord, PollDeliveryStatus, PollDeliveryTracker},
     filter_not_found_error,
 };
 use crate::{
-    context::{api::RpcApi, retry::stamp::ForwardedRequestId, workers::CancelToken},
+    context::{api::RpcApi, retry::request_stamp::ForwardedRequestId, workers::CancelToken},
     error::RpcResult,
     methods::eth::logs::LogFilter,
 };

@@ -3,7 +3,7 @@
 
 use super::{
     checkpoint::{FilterCheckpoint, parent_hash},
-    deliveries::PollDeliveryRecord,
+    delivery_tracking::PollDeliveryRecord,
 };
 use crate::{context::api::RpcApi, methods::eth::logs::LogFilter};
 use alloy_primitives::{B64, U128};

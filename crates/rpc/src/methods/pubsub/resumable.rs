@@ -1,4 +1,4 @@
-//! Subscriptions on a [resumable](crate::context::session::resumption) WebSocket, which can
+//! Subscriptions on a [resumable](crate::context::websocket_session::resumption) WebSocket, which can
 //! continue on another member.
 //!
 //! A subscription to heads or logs has a cursor in the member's [`HeadHistory`]. It first sends the
@@ -10,10 +10,12 @@ use super::{
 use crate::{
     context::{
         api::RpcApi,
+        event_relay::next_event,
         head_event::HeadEvent,
-        relay::next_event,
-        session::resumption::ResumableSubscription,
-        session::{MessageContext, SubscriptionEndReason, SubscriptionSender},
+        websocket_session::{
+            MessageContext, SubscriptionEndReason, SubscriptionSender,
+            resumption::ResumableSubscription,
+        },
     },
     error::{RpcError, RpcResult},
 };

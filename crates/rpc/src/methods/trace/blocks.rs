@@ -10,16 +10,16 @@ use crate::{
     context::{
         api::RpcApi,
         block_id::refuse_pending_block,
-        senders,
+        sender_recovery,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcResult},
     methods::{
         declaration::{BlockParamLocation, ForkRoute, block_read_at_param, read_with_block_param},
         eth::simulate::cached_state_diff,
-        lists::check_transaction_count,
-        module::{MethodRegistry, MethodRunMode},
+        list_limits::check_transaction_count,
         params::IgnoredParam,
+        registry::{MethodRegistry, MethodRunMode},
     },
 };
 use alloy_consensus::{Block, TxEnvelope};
@@ -62,9 +62,9 @@ fn trace_raw_block(
     check_transaction_count(0, count, raw.len())?;
     let block = Block::<TxEnvelope>::decode(&mut raw.as_ref()).map_err(|error| invalid(&error))?;
     let signers: Option<Vec<_>> =
-        senders::recover_senders(&block.body.transactions).into_iter().collect();
+        sender_recovery::recover_senders(&block.body.transactions).into_iter().collect();
     let signers = signers.ok_or_else(|| invalid(&"invalid transaction v, r, s values"))?;
-    let transactions = senders::attach_senders(&block.body.transactions, signers);
+    let transactions = sender_recovery::attach_senders(&block.body.transactions, signers);
     let parent = block.header.parent_hash;
     if api
         .store

@@ -3,14 +3,14 @@
 
 use super::{
     TraceBudget,
-    hooks::{CallFrameResult, CallFrameStart, GethHookInspector, GethTracerHooks},
+    geth_hooks::{CallFrameResult, CallFrameStart, GethHookInspector, GethTracerHooks},
+    in_flight_state::{InFlightTxState, copy_memory_padded},
     instruction::TracedInstruction,
-    live_state::{InFlightTxState, copy_memory_padded},
     run_with_tracer,
 };
 use crate::{
     error::{RpcError, RpcResult, revert_reason},
-    methods::{eth::evm::CallSimulation, module::to_raw_json},
+    methods::{eth::call_simulation::CallSimulation, registry::to_raw_json},
 };
 use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::{Address, B256, Bytes, Log, U8, U64, U256};

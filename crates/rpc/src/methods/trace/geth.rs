@@ -1,7 +1,7 @@
 //! The `debug_trace…` methods, which execute transactions and calls under geth's tracers.
 
 use super::{
-    TraceBudget, erc7562, frames,
+    TraceBudget, call_frames, erc7562,
     options::{TracedCallOptions, TracerOptions},
     prestate, run_with_tracer,
     script::{ScriptError, ScriptTracerRunner, TracerScript},
@@ -20,10 +20,10 @@ use crate::{
         },
         eth::{
             call_many::{CALL_BUNDLES_DECLARATION, CallBundleList, CallBundleRunner},
-            evm::CallSimulation,
+            call_simulation::CallSimulation,
         },
-        module::{MethodRegistry, MethodRunMode, to_raw_json},
-        request::TransactionArgs,
+        registry::{MethodRegistry, MethodRunMode, to_raw_json},
+        transaction_args::TransactionArgs,
     },
 };
 use alloy_eips::BlockId;
@@ -350,7 +350,7 @@ fn trace_with_debug_inspector(
         budget.deduct_recorded_bytes(recorder);
     }
     if let DebugInspector::CallTracer(recorder, config) = &mut tracer {
-        frames::retain_receipt_logs(
+        call_frames::retain_receipt_logs(
             recorder.traces_mut().nodes_mut(),
             config,
             position.first_log_index,
@@ -362,7 +362,7 @@ fn trace_with_debug_inspector(
         recorder.set_transaction_gas_used(executed.result.tx_gas_used());
         if flat.include_precompiles != Some(true) {
             let nodes = recorder.traces_mut().nodes_mut();
-            frames::hide_precompile_calls(nodes, simulation.env.cfg_env.spec);
+            call_frames::hide_precompile_calls(nodes, simulation.env.cfg_env.spec);
         }
     }
     let CallSimulation { state, env, .. } = simulation;
@@ -376,7 +376,7 @@ fn trace_with_debug_inspector(
             prestate::PrestateOptions::new(&config)?.to_geth_trace(frame, &executed.state, state)?
         }
         GethTrace::FlatCallTracer(mut calls) if flat.convert_parity_errors != Some(true) => {
-            frames::replace_errors_with_geth_texts(&mut calls, nodes);
+            call_frames::replace_errors_with_geth_texts(&mut calls, nodes);
             GethTrace::FlatCallTracer(calls)
         }
         trace => trace,

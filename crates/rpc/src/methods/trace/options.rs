@@ -3,7 +3,7 @@
 use crate::{
     error::{RpcError, RpcResult},
     methods::{
-        eth::overrides::StateOverrides,
+        eth::state_overrides::StateOverrides,
         params::{FreeFormParam, RpcParam},
     },
 };

@@ -2,13 +2,13 @@
 //! read.
 
 use super::{
-    TraceBudget, run_with_tracer, senders::TraceSenderScan, state_before_block,
+    TraceBudget, run_with_tracer, sender_scan::TraceSenderScan, state_before_block,
     state_before_transaction, tx_env_of,
 };
 use crate::{
     context::{
         api::RpcApi,
-        search::LocatedTransaction,
+        chain_search::LocatedTransaction,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult},
@@ -17,10 +17,13 @@ use crate::{
             BlockParamLocation, BlockRangeQuery, ForkRoute, MINED_TX_READ, block_read_at_param,
             read_with_block_param, state_read_at_param,
         },
-        eth::{evm::CallSimulation, logs::check_block_range, overrides::StateOverrides},
-        module::{MethodRegistry, MethodRunMode, to_raw_json},
+        eth::{
+            call_simulation::CallSimulation, logs::check_block_range,
+            state_overrides::StateOverrides,
+        },
         params::{LazyParamList, decode_transaction},
-        request::TransactionArgs,
+        registry::{MethodRegistry, MethodRunMode, to_raw_json},
+        transaction_args::TransactionArgs,
     },
 };
 use alloy_consensus::{Header, Sealed};

@@ -3,7 +3,7 @@
 
 use crate::{
     error::{RpcError, RpcResult},
-    methods::eth::evm::CachedCallState,
+    methods::eth::call_simulation::CachedCallState,
 };
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, hex};
 use alloy_rpc_types_trace::geth::{AccountState, GethDebugTracerConfig, GethTrace, PreStateFrame};

@@ -3,12 +3,12 @@
 //! the state that it needs from the node.
 
 mod bindings;
+mod execution_view;
 mod host;
 mod node_connection;
 #[cfg(test)]
 mod tests;
 mod tracer;
-mod view;
 
 pub use host::run_script_host;
 
@@ -16,7 +16,7 @@ use super::timeout::{EXECUTION_TIMEOUT, TraceTimeouts};
 use crate::{
     context::{api::RpcApi, workers::RpcWorkers},
     error::{RpcError, RpcResult},
-    methods::eth::evm::CallSimulation,
+    methods::eth::call_simulation::CallSimulation,
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::limits::{JS_TRACER_MEMORY_BYTES_MAX, RPC_RESPONSE_BYTES_MAX};

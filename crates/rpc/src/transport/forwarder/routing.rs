@@ -1,7 +1,7 @@
 //! Chooses the member that the forwarder sends requests to, from the results of probes. It reads no
 //! clock: callers pass the time.
 
-use super::identity::{ClusterIdentity, MembershipReport};
+use super::cluster_identity::{ClusterIdentity, MembershipReport};
 use std::time::Duration;
 use tokio::time::Instant;
 

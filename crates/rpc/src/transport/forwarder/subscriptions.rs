@@ -1,6 +1,6 @@
 //! The forwarder's record of a client's subscriptions, from which another member continues them.
 
-use crate::context::session::resumption::{
+use crate::context::websocket_session::resumption::{
     ForwarderControlLine, ResumableSubscription, SubscriptionChanges,
 };
 use alloy_primitives::U128;

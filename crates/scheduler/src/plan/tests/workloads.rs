@@ -122,7 +122,7 @@ fn check_plan(
         assert!(indices.is_sorted() && !indices.is_empty());
         let transactions = indices.iter().map(|index| &block[*index]);
         let accounts =
-            transactions.flat_map(|tx| hints::referenced_accounts(tx).chain([tx.signer()]));
+            transactions.flat_map(|tx| call_hints::referenced_accounts(tx).chain([tx.signer()]));
         let partitions = Vec::from_iter(accounts.map(PartitionId::of_address));
         for index in indices {
             assert_eq!(share_of[*index].replace(number), None);

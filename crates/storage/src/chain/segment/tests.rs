@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::chain::{
-    items::{RlpTransactionView, rlp_payload},
-    record,
+    block_record,
+    rlp_items::{RlpTransactionView, rlp_payload},
 };
 use alloy_consensus::{
     BlobTransactionSidecar, Header, Receipt, Sealable, SignableTransaction, TxEip1559, TxEip4844,
@@ -39,7 +39,7 @@ fn block(count: u64, account_count: u64, log_bytes: Option<usize>) -> EncodedBlo
     let header = Header { number: 7, ..Header::default() }.seal_slow();
     let block =
         SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals: None };
-    record::encode_block_parts(&block, &StateDiff::default()).0
+    block_record::encode_block_parts(&block, &StateDiff::default()).0
 }
 
 fn write(values: &EncodedBlockParts) -> Vec<u8> {

@@ -11,7 +11,7 @@ use crate::{
     },
     state::{
         history_index::{HistoryIndex, descend_history_index, first_change_after},
-        reverse::{
+        reverse_diff::{
             HashedStateKey, ReverseDiffChunkReader, ReverseDiffCursor, ReverseDiffRecord,
             block_number_of_key,
         },

@@ -6,7 +6,7 @@
 
 use super::{
     DAMAGE_REPORT_COUNT_MAX, StateShard,
-    diffs::{ChangedStateKey, FlatLookupResult, join_with_flat_state},
+    block_diffs::{ChangedStateKey, FlatLookupResult, join_with_flat_state},
     history::StateHistoryReader,
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
     },
     state::{
         history_index::{HistoryIndex, first_change_after},
-        reverse::{HashedStateKey, ReverseDiffChunkReader, block_number_of_key, chunk_key},
+        reverse_diff::{HashedStateKey, ReverseDiffChunkReader, block_number_of_key, chunk_key},
     },
     tables::{ACCOUNTS, REMOVED_KEYS, REVERSE_DIFFS, STORAGE, TableDefinition},
 };

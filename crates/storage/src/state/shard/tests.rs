@@ -3,13 +3,13 @@
 
 use super::{
     ShardMarker, StateShard,
-    diffs::{BlockStateDiff, DiffDirection, read_block_diffs},
+    block_diffs::{BlockStateDiff, DiffDirection, read_block_diffs},
     hash_address, hash_slot, shard_index_of,
 };
 use crate::{
     PagePrefetcher, StoreOptions,
     mdbx::codec::decode_slot,
-    store::transfer::download::write_block_diffs,
+    store::state_transfer::download::write_block_diffs,
     tables::{REVERSE_DIFFS, STORAGE, TableDefinition},
 };
 use alloy_primitives::{Address, B256, U256};

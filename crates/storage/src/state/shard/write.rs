@@ -12,7 +12,7 @@ use crate::{
     },
     state::{
         history_index::HistoryIndex,
-        reverse::{HashedStateKey, ReverseDiffBuilder, chunk_key},
+        reverse_diff::{HashedStateKey, ReverseDiffBuilder, chunk_key},
     },
     tables::{ACCOUNTS, REMOVED_KEYS, STORAGE},
 };

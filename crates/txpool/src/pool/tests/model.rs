@@ -236,11 +236,12 @@ impl ReplicatedPoolModel {
             let next = pool.next_nonce(address).expect("a sender with content");
             assert_eq!(nonces, (nonce..next).collect::<Vec<_>>());
             assert!(live.queued.iter().all(|tx| tx.nonce() > next));
-            let costs = live.executable.iter().map(super::super::sender::max_transaction_cost);
+            let costs = live.executable.iter().map(crate::pool::sender_queue::max_transaction_cost);
             assert_eq!(pool.senders.get(&address).unwrap().executable_cost, costs.sum::<U256>());
             for tx in live.executable.iter().chain(&live.queued) {
                 assert!(
-                    super::super::sender::max_transaction_cost(tx) <= accounts[&address].balance
+                    crate::pool::sender_queue::max_transaction_cost(tx)
+                        <= accounts[&address].balance
                 );
                 assert_eq!(pool.get_by_hash(tx.tx_hash()).map(|(_, found)| found), Some(tx));
             }

@@ -1,7 +1,7 @@
 //! An intact data directory with its backups, older copies of both, and the RPC results that its
 //! node must return.
 
-use super::files::{copy_tree, is_segment, list_files};
+use super::damage_cases::{copy_tree, is_segment, list_files};
 use crate::cluster::harness::{
     blockraft_command, http_client, rpc_call, sign_transaction, wait_for_receipt,
 };

@@ -2,10 +2,10 @@
 
 use super::{
     SimulateOptions,
-    accesses::StateAccessRecorder,
-    changes::cached_state_diff,
+    access_recorder::StateAccessRecorder,
+    block_plan::SimulatedBlockPlan,
     logs::{CallLogInspector, IndexedCallLogs},
-    plan::SimulatedBlockPlan,
+    state_diff::cached_state_diff,
 };
 use crate::{
     context::{api::RpcApi, block_id::StateAtBlock, convert, workers::CancelToken},
@@ -16,8 +16,8 @@ use crate::{
         NONCE_TOO_LOW_CODE, RpcError, RpcResult, VM_ERROR_CODE, revert_message,
     },
     methods::{
-        eth::evm::{CachedCallState, CallSimulation, DynInspector},
-        request::check_compatible_fields,
+        eth::call_simulation::{CachedCallState, CallSimulation, DynInspector},
+        transaction_args::check_compatible_fields,
     },
 };
 use alloy_consensus::{

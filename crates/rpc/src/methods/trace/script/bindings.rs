@@ -1,10 +1,10 @@
 //! The JavaScript objects of geth's tracer API, which read a shared [`ScriptExecutionView`].
 
 use super::{
+    execution_view::ScriptExecutionView,
     node_connection::{NodeConnection, NodeDisconnectedError},
-    view::ScriptExecutionView,
 };
-use crate::methods::trace::{instruction::opcode_name, live_state::InFlightTxState};
+use crate::methods::trace::{in_flight_state::InFlightTxState, instruction::opcode_name};
 use alloy_primitives::{Address, B256, Bytes, U256};
 use revm::{
     bytecode::opcode::{PUSH0, PUSH32},

@@ -4,7 +4,9 @@ use super::{
     ScriptError, ScriptHostMessage, ScriptResult, ScriptTraceJob, memory_error_text,
     node_connection::NodeConnection, tracer::ScriptTracer,
 };
-use crate::methods::{eth::evm::apply_precompile_overrides, trace::hooks::GethHookInspector};
+use crate::methods::{
+    eth::call_simulation::apply_precompile_overrides, trace::geth_hooks::GethHookInspector,
+};
 use alloy_evm::{Evm, EvmEnv, EvmFactory, eth::EthEvmFactory};
 use blockraft_primitives::limits::JS_TRACER_MEMORY_BYTES_MAX;
 use revm::database::CacheDB;

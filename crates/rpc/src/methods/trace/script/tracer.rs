@@ -3,13 +3,13 @@
 use super::{
     ScriptTraceJob,
     bindings::{JsReturnValue, JsTracerBindings},
+    execution_view::ScriptExecutionView,
     node_connection::NodeConnection,
-    view::ScriptExecutionView,
 };
 use crate::methods::trace::{
-    hooks::{CallFrameResult, CallFrameStart, GethTracerHooks},
+    geth_hooks::{CallFrameResult, CallFrameStart, GethTracerHooks},
+    in_flight_state::InFlightTxState,
     instruction::{InstructionFailure, TracedInstruction, step_gas_cost},
-    live_state::InFlightTxState,
 };
 use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::Address;

@@ -1,0 +1,59 @@
+//! Estimates how long each measurement of a run takes, for the display of the remaining time.
+
+use super::{
+    ExperimentPlan, crash_experiment, experiment_session::BlockShape, figure::FigureName,
+    merkle_experiment,
+};
+
+/// Assumed seconds for signing, sending, executing and checking one call on all systems of a
+/// figure, and for each of the call's hashes.
+const ESTIMATED_CALL_SECONDS: f64 = 0.000_5;
+const ESTIMATED_HASH_SECONDS: f64 = 0.000_007;
+/// Assumed seconds for the requests and checks of an empty block, on all systems of a figure.
+const ESTIMATED_EMPTY_BLOCK_SECONDS: f64 = 0.2;
+/// Assumed seconds per account for one repetition of the Merkle tree experiment.
+const ESTIMATED_TRIE_ACCOUNT_SECONDS: f64 = 0.000_008;
+
+/// Returns the assumed seconds of each point of a run, in the order of measurement.
+pub(super) fn estimate_point_seconds(plan: &ExperimentPlan) -> Vec<f64> {
+    let costs = plan.figures.iter().flat_map(|name| estimate_repetition_seconds(plan, *name));
+    costs.map(|seconds| seconds * plan.repeats as f64).collect()
+}
+
+/// Returns the assumed seconds of one repetition of each point of a figure.
+fn estimate_repetition_seconds(plan: &ExperimentPlan, name: FigureName) -> Vec<f64> {
+    let cost = |shape: BlockShape| {
+        ESTIMATED_EMPTY_BLOCK_SECONDS
+            + shape.tx_count as f64
+                * (ESTIMATED_CALL_SECONDS
+                    + ESTIMATED_HASH_SECONDS * shape.variant.hashes_per_call as f64)
+    };
+    let shapes =
+        plan.figure_variants(name).into_iter().map(|variant| plan.default_block_shape(variant));
+    let default_costs: Vec<f64> = shapes.clone().map(cost).collect();
+    match name {
+        // Both figures come from one sweep.
+        FigureName::Stages if plan.figures.contains(&FigureName::Conflicts) => Vec::new(),
+        FigureName::Conflicts | FigureName::Stages => default_costs
+            .into_iter()
+            .flat_map(|seconds| vec![seconds; plan.conflict_percents.len()])
+            .collect(),
+        FigureName::BlockSize => {
+            let sizes = |shape: BlockShape| {
+                plan.block_sizes(shape.variant)
+                    .map(|tx_count| cost(BlockShape { tx_count, ..shape }))
+            };
+            shapes.flat_map(sizes).collect()
+        }
+        FigureName::Threads => default_costs.repeat(plan.thread_counts().len()),
+        FigureName::Members => default_costs.repeat(plan.cluster_sizes.len()),
+        FigureName::Crashes => vec![
+            cost(plan.default_block_shape(plan.heaviest_variant()));
+            crash_experiment::crash_point_count(plan)
+        ],
+        FigureName::Merkle => vec![
+            plan.merkle_operations as f64 * ESTIMATED_TRIE_ACCOUNT_SECONDS;
+            merkle_experiment::merkle_point_count(plan)
+        ],
+    }
+}

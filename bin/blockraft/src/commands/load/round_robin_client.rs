@@ -1,0 +1,139 @@
+//! The load generator's JSON-RPC client, which uses the members round-robin and avoids unresponsive
+//! ones.
+
+use crate::system::rpc_client::{RpcEndpoint, with_connection_advice};
+use alloy_primitives::{B256, Bytes};
+use anyhow::anyhow;
+use jsonrpsee::{
+    core::{ClientError, client::ClientT, params::BatchRequestBuilder, traits::ToRpcParams},
+    http_client::HttpClient,
+};
+use serde::de::DeserializeOwned;
+use std::{path::Path, time::Duration};
+use tokio::time::Instant;
+
+/// How long a member may take to respond.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member that has failed is avoided.
+const FAILED_MEMBER_BACKOFF: Duration = Duration::from_secs(10);
+/// Timeout for the first response from any member. After that response, requests are retried
+/// indefinitely.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a failed request is retried at the next member.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Maximum number of transactions in one batch request.
+const BATCH_LEN_MAX: usize = 100;
+/// The JSON-RPC error code after which a request may be repeated, such as `no leader`.
+const UNAVAILABLE_ERROR_CODE: i32 = -32002;
+
+/// A JSON-RPC client that rotates through a cluster's members, and fails over between them.
+pub(crate) struct RoundRobinClient {
+    /// The HTTP client of each member, with the time of its last failure.
+    clients: Vec<(HttpClient, Option<Instant>)>,
+    current_index: usize,
+    /// The deadline for the first response; `None` once a member has responded.
+    first_response_deadline: Option<Instant>,
+}
+
+impl RoundRobinClient {
+    /// Creates a client for each URL. `urls` must not be empty.
+    pub(crate) fn new(urls: &[String], ca_file: Option<&Path>) -> anyhow::Result<Self> {
+        let client =
+            |url: &String| Ok((RpcEndpoint::new(url, ca_file)?.rpc_client(REQUEST_TIMEOUT)?, None));
+        let clients = urls.iter().map(client).collect::<anyhow::Result<_>>()?;
+        Ok(Self {
+            clients,
+            current_index: 0,
+            first_response_deadline: Some(Instant::now() + FIRST_RESPONSE_TIMEOUT),
+        })
+    }
+
+    /// Moves to the next member that has not failed recently, or else to the next one.
+    pub(super) fn rotate_to_next_member(&mut self) {
+        let count = self.clients.len();
+        let mut next = (1..=count).map(|step| (self.current_index + step) % count);
+        let healthy = next.find(|index| {
+            self.clients[*index]
+                .1
+                .is_none_or(|failed_at| failed_at.elapsed() > FAILED_MEMBER_BACKOFF)
+        });
+        self.current_index = healthy.unwrap_or((self.current_index + 1) % count);
+    }
+
+    /// Calls a JSON-RPC method, and retries at other members while one is unavailable. Fails if a
+    /// member refuses the call.
+    pub(super) async fn call<T: DeserializeOwned>(
+        &mut self,
+        method: &str,
+        params: impl ToRpcParams + Clone + Send,
+    ) -> anyhow::Result<T> {
+        loop {
+            let response = self.clients[self.current_index].0.request(method, params.clone()).await;
+            if let Some(result) = self.handle_response(method, response).await? {
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Sends signed transactions in order, and returns once all are acknowledged. Fails if one is
+    /// refused.
+    pub(super) async fn send_transactions(&mut self, transactions: &[Bytes]) -> anyhow::Result<()> {
+        const METHOD: &str = "eth_sendRawTransaction";
+        for transactions in transactions.chunks(BATCH_LEN_MAX) {
+            let mut batch = BatchRequestBuilder::new();
+            for raw in transactions {
+                batch.insert(METHOD, [raw])?;
+            }
+            // A transaction that is sent twice is acknowledged twice.
+            loop {
+                let client = &self.clients[self.current_index].0;
+                let response = client.batch_request::<B256>(batch.clone()).await.and_then(|all| {
+                    let refusal = all.into_iter().find_map(Result::err);
+                    refusal.map_or(Ok(()), |error| Err(ClientError::Call(error.into_owned())))
+                });
+                if self.handle_response(METHOD, response).await?.is_some() {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the result of a request, or rotates to another member and returns `None` if the
+    /// request must be retried.
+    async fn handle_response<T>(
+        &mut self,
+        method: &str,
+        response: Result<T, ClientError>,
+    ) -> anyhow::Result<Option<T>> {
+        match response {
+            Ok(result) => {
+                self.first_response_deadline = None;
+                Ok(Some(result))
+            }
+            Err(ClientError::Call(error)) if error.code() != UNAVAILABLE_ERROR_CODE => {
+                Err(anyhow!(
+                    "the node rejected the load generator's {method} request: {}",
+                    error.message()
+                ))
+            }
+            Err(ClientError::ParseError(error)) => {
+                Err(anyhow!("the response to {method} is malformed: {error}"))
+            }
+            Err(error)
+                if self
+                    .first_response_deadline
+                    .is_some_and(|deadline| Instant::now() >= deadline) =>
+            {
+                let advice = "no member responds: specify running nodes with --rpc";
+                Err(with_connection_advice(error.into(), advice.to_owned()))
+            }
+            Err(_) => {
+                self.clients[self.current_index].1 = Some(Instant::now());
+                self.rotate_to_next_member();
+                tokio::time::sleep(RETRY_DELAY).await;
+                Ok(None)
+            }
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! How the flags of `dev` and `devnet` apply to a data directory.
+//!
+//! The directory alone is enough to start. It keeps its genesis and its accounts, and a flag that
+//! differs from them is named in a warning or refused with a remedy. All other flags apply to the
+//! run that gives them.
+
+use crate::{
+    accounts::{self, DEV_ACCOUNT_COUNT, DEV_MNEMONIC, DevAccount},
+    cli::{DevChainArgs, TestKeyArg},
+    commands::{init, last_run_settings::LastRunSettings},
+    system::output,
+};
+use alloy_primitives::utils::format_ether;
+use blockraft_primitives::{ClusterGenesis, NodeId};
+use blockraft_storage::StorageError;
+use std::path::Path;
+
+/// The new or existing chain that `dev` or `devnet` serves.
+pub(super) struct OpenedDevChain {
+    pub(super) genesis: ClusterGenesis,
+    /// The accounts to unlock.
+    pub(super) accounts: Vec<DevAccount>,
+    /// The accounts' mnemonic; empty if only their keys are known.
+    pub(super) mnemonic: String,
+    /// The settings to record once the directory is prepared.
+    pub(super) last_run: LastRunSettings,
+}
+
+/// Returns the chain in `datadir`, or a new one with the genesis that `create` makes for its
+/// accounts. `root` is `--datadir`, which for a devnet is the parent of `datadir`.
+pub(super) fn open_or_create_chain(
+    root: &Path,
+    datadir: &Path,
+    args: &DevChainArgs,
+    key: &TestKeyArg,
+    create: impl FnOnce(&[DevAccount]) -> anyhow::Result<ClusterGenesis>,
+) -> anyhow::Result<OpenedDevChain> {
+    let stored = blockraft_storage::read_stored_genesis(datadir)?;
+    let mut last_run =
+        if stored.is_some() { LastRunSettings::read(root) } else { LastRunSettings::default() };
+    let has_test_key = key.test_key.is_some();
+    if last_run.had_test_key && !has_test_key {
+        output::print_warning(
+            "an earlier run had --test-key: without it, test methods are open to every client",
+        );
+    }
+    let mut accounts = requested_accounts(args, &last_run, has_test_key)?;
+    let genesis = match stored {
+        None => create(&accounts)?,
+        Some(stored) => {
+            if args.genesis.is_none() {
+                drop_unknown_accounts(args, &stored, &last_run, &mut accounts);
+            }
+            for conflict in ignored_flag_warnings(args, &stored, &accounts) {
+                output::print_warning(&conflict);
+            }
+            match args.genesis {
+                Some(_) => reconcile_genesis_file(create(&accounts)?, stored),
+                None => stored,
+            }
+        }
+    };
+    let keys: Vec<_> = accounts.iter().map(|account| account.private_key).collect();
+    // If no account was unlocked, the recorded keys still require a test key.
+    last_run.had_test_key = has_test_key || (last_run.had_test_key && keys.is_empty());
+    last_run.unlocked_count = keys.len();
+    if !last_run.keys.starts_with(&keys) {
+        last_run.keys = keys;
+    }
+    let public = accounts::are_public_test_accounts(&accounts).then_some(DEV_MNEMONIC);
+    let mnemonic = args.mnemonic.as_deref().or(public).unwrap_or_default().to_owned();
+    Ok(OpenedDevChain { genesis, accounts, mnemonic, last_run })
+}
+
+/// Prepares a node's data directory. If it holds another chain, the error suggests remedies that
+/// apply to `dev` and `devnet`.
+pub(super) fn prepare_dev_datadir(
+    datadir: &Path,
+    genesis: &ClusterGenesis,
+    id: NodeId,
+    cluster_name: &str,
+) -> anyhow::Result<()> {
+    init::prepare_datadir(datadir, genesis, id, cluster_name).map_err(|error| match error.downcast_ref() {
+        Some(StorageError::GenesisMismatch { .. } | StorageError::ClusterMismatch { .. }) => anyhow::anyhow!(
+            "{}\nthe data directory holds another chain: remove --genesis to continue that chain, or use a new --datadir",
+            error.to_string().trim_end()
+        ),
+        _ => error,
+    })
+}
+
+/// Warns if a replicated setting overrides `--block-time`.
+pub(super) fn warn_if_block_time_ignored(given_ms: u64, effective_ms: u64) {
+    if given_ms != effective_ms {
+        output::print_warning(&format!(
+            "--block-time is ignored: the chain's settings have {effective_ms} ms; change them with `blockraft settings set --block-time`"
+        ));
+    }
+}
+
+/// Returns the accounts that the flags name, or else the recorded ones.
+fn requested_accounts(
+    args: &DevChainArgs,
+    last_run: &LastRunSettings,
+    has_test_key: bool,
+) -> anyhow::Result<Vec<DevAccount>> {
+    let recorded_count = Some(last_run.keys.len() as u32).filter(|count| *count > 0);
+    let count = args.accounts.or(recorded_count).unwrap_or(DEV_ACCOUNT_COUNT);
+    if args.mnemonic.is_none() && recorded_count.is_some() {
+        let mut recorded = last_run.accessible_accounts(has_test_key);
+        if !accounts::are_public_test_accounts(&recorded) {
+            if count as usize > last_run.keys.len() {
+                output::print_warning(&format!(
+                    "--accounts {count} is ignored: the chain has {} accounts",
+                    last_run.keys.len()
+                ));
+            }
+            recorded.truncate(count as usize);
+            return Ok(recorded);
+        }
+    }
+    accounts::derive_accounts(
+        args.mnemonic.as_deref().unwrap_or(DEV_MNEMONIC),
+        accounts::DEV_DERIVATION_PATH,
+        count,
+    )
+}
+
+/// Removes the accounts that the chain neither funded nor unlocked before.
+fn drop_unknown_accounts(
+    args: &DevChainArgs,
+    stored: &ClusterGenesis,
+    last_run: &LastRunSettings,
+    accounts: &mut Vec<DevAccount>,
+) {
+    let count = accounts.len();
+    accounts.retain(|it| {
+        last_run.keys.contains(&it.private_key) || stored.accounts.get(it.address).is_some()
+    });
+    let flags = match (&args.mnemonic, args.accounts) {
+        (Some(_), Some(_)) => "--mnemonic and --accounts",
+        (Some(_), None) => "--mnemonic",
+        (None, Some(_)) => "--accounts",
+        (None, None) => return,
+    };
+    if accounts.len() < count {
+        output::print_warning(&format!(
+            "{flags}: the existing chain has {} of these {count} accounts, and the others are left out; give a new --datadir to fund them",
+            accounts.len()
+        ));
+    }
+}
+
+/// Returns a warning for each flag that differs from the stored genesis.
+fn ignored_flag_warnings(
+    args: &DevChainArgs,
+    stored: &ClusterGenesis,
+    accounts: &[DevAccount],
+) -> Vec<String> {
+    // There is no `..`, so that a new flag must be considered here.
+    let DevChainArgs {
+        hardfork,
+        chain_id,
+        balance,
+        gas_limit,
+        genesis: _,
+        accounts: _,
+        mnemonic: _,
+        block_time: _,
+        datadir: _,
+        history: _,
+        blocks: _,
+    } = args;
+    let stored_hardfork = format!("{:?}", stored.spec.active_hardfork(&stored.header));
+    let first = accounts.first().and_then(|account| stored.accounts.get(account.address));
+    let funds = first.map(|account| account.balance).unwrap_or_default();
+    let ether = |wei| format_ether(wei).trim_end_matches('0').trim_end_matches('.').to_owned();
+    let number = |number: u64| number.to_string();
+    let rows = [
+        ("--chain-id", chain_id.map(number), number(stored.spec.chain_id), ""),
+        (
+            "--hardfork",
+            hardfork.map(|it| format!("{it:?}")),
+            stored_hardfork,
+            ", or schedule a later fork with `blockraft settings set --hardfork`",
+        ),
+        (
+            "--gas-limit",
+            gas_limit.map(number),
+            number(stored.header.gas_limit),
+            ", or run `blockraft settings set --gas-limit`",
+        ),
+        ("--balance", balance.map(ether), ether(funds), ", or call anvil_setBalance"),
+    ];
+    let warnings = rows.into_iter().filter_map(|(flag, given, stored_value, remedy)| {
+        let given = given.filter(|given| *given != stored_value)?;
+        Some(format!("{flag} {given} is ignored: the existing chain began with {stored_value}; give a new --datadir{remedy}"))
+    });
+    warnings.collect()
+}
+
+/// Warns about the parts of `--genesis` that an existing chain ignores, and returns the genesis for
+/// [`prepare`], which refuses that of another chain.
+fn reconcile_genesis_file(given: ClusterGenesis, stored: ClusterGenesis) -> ClusterGenesis {
+    let is_same = init::genesis_identity_hashes(&given) == init::genesis_identity_hashes(&stored);
+    if stored.options.fork.is_some() && !is_same {
+        output::print_warning(
+            "--genesis is not applied again: the existing fork keeps its genesis",
+        );
+        return stored;
+    }
+    if is_same {
+        let differences = stored.differences(&given).into_iter();
+        // The block time applies to each run.
+        for difference in differences.filter(|it| it.key != "config.blockraft.blockTimeMs") {
+            output::print_warning(&format!(
+                "--genesis differs: the existing chain keeps {difference}"
+            ));
+        }
+    }
+    given
+}

@@ -1,0 +1,580 @@
+//! Builds and executes blocks: those that a leader makes from the pool, and payloads of a consensus
+//! client.
+
+use super::{
+    ReplicatedChain,
+    account_prefetch::PrefetchedStateReader,
+    block_capacity::BlockCapacityEstimator,
+    staged_block::{DeferredReplayFeedback, StagedReplayBlock},
+};
+use crate::{
+    clock::{Stopwatch, measure_run_time},
+    error::NodeError,
+    observe::{block_execution::BlockExecutionRecord, timeline::BlockBuildTimes},
+    sharing::distributor::{ExecutionCostSamples, ExecutionDistributor},
+};
+use alloy_consensus::{Header, Sealed, Transaction as _};
+use alloy_primitives::U256;
+use blockraft_api::{BuilderExecutionReason, ExecutionDisagreement};
+use blockraft_execution::{
+    BlockAttributes, BlockBuildInput, BlockExecutionInput, BuiltBlock, CodeCache, ExecutedBlock,
+    ExecutionDeadline, ExecutionError, ExecutionOptions, ParallelBlockResult,
+    RingBufferSkippingState, SpeculativeTxOutcome, TxTimeoutWatchdog, build_block_parallel,
+    execute_block_parallel, execute_block_share, next_block_header,
+};
+use blockraft_primitives::{
+    ChainSpec, StateReader, Transaction, TransactionDropReason,
+    limits::{ENGINE_PAYLOAD_BUILD_MS_MAX, TX_EXECUTION_SECONDS_MAX},
+};
+use blockraft_replica::{
+    BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, LocalBlockOptions,
+    TxSelectionLimit, state_after_unapplied,
+};
+use blockraft_scheduler::{
+    BlockToExecute, ExecutionFeedback, ExecutionTime, JobBlockSource, LocalExecutionPlan,
+    PoolBlockParams,
+};
+use parking_lot::Mutex;
+use rayon::ThreadPool;
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+/// Options of this node for building blocks.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BlockBuilderOptions {
+    /// The block time and the fee recipient, unless they are set for all members.
+    pub(crate) local: LocalBlockOptions,
+    /// Number of block-building threads. Defaults to the number of cores.
+    pub(crate) threads: Option<usize>,
+}
+
+/// Builds and executes blocks on the chain's state.
+pub(crate) struct BlockBuilder {
+    pub(crate) chain: Arc<ReplicatedChain>,
+    /// Caches the chain spec for payloads, paired with the chain spec that it was derived from.
+    payload_spec: Mutex<Option<(Arc<ChainSpec>, Arc<ChainSpec>)>>,
+    pub(super) capacity: Mutex<BlockCapacityEstimator>,
+    /// The block-building threads. Sender recovery uses a different pool, so that neither queues
+    /// behind the other.
+    pub(super) workers: Arc<ThreadPool>,
+    /// Cache of the contract bytecode that recent blocks have executed.
+    pub(crate) code_cache: CodeCache,
+    /// A block that exceeds these limits is built again with fewer transactions.
+    pub(super) limits: BlockSizeLimits,
+    /// Aborts transactions that run for too long while a block is built; the node ticks it every
+    /// second.
+    pub(crate) watchdog: TxTimeoutWatchdog,
+    /// The block of another chain that is being replayed.
+    pub(super) staged_replay_block: Mutex<Option<Arc<StagedReplayBlock>>>,
+    pub(super) replay_feedback: Mutex<Option<DeferredReplayFeedback>>,
+    /// Set once the node can reach other members.
+    distributor: OnceLock<ExecutionDistributor>,
+}
+
+impl fmt::Debug for BlockBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BlockBuilder").field("chain", &self.chain).finish_non_exhaustive()
+    }
+}
+
+/// Which members have the state of a payload's parent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ParentStateAvailability {
+    /// The parent is a canonical block, so every member has its state.
+    AllMembers,
+    /// The parent is a non-canonical payload, so only this node has its state.
+    LocalOnly,
+}
+
+/// A callback that describes a block to the members that help to execute it. Its argument is the
+/// number of leading candidates that are distributed.
+type JobBlockSourceFn<'a> = &'a dyn Fn(usize) -> JobBlockSource;
+
+/// Returns `source` if other members have the block's state, and otherwise the reason to run the
+/// block here.
+fn source_if_state_is_shared(
+    has_state: bool,
+    source: JobBlockSourceFn<'_>,
+) -> Result<JobBlockSourceFn<'_>, BuilderExecutionReason> {
+    has_state.then_some(source).ok_or(BuilderExecutionReason::LocalState)
+}
+
+/// Fails unless a header decodes to itself. The leader applies its own entries without decoding
+/// them, so it would otherwise acknowledge a block that no member can read.
+fn verify_header_round_trip(header: &Header) -> Result<(), NodeError> {
+    match alloy_rlp::decode_exact::<Header>(alloy_rlp::encode(header)) {
+        Ok(decoded) if decoded == *header => Ok(()),
+        _ => Err(NodeError::UndecodableHeader { number: header.number }),
+    }
+}
+
+/// Starts the pool of block-building threads.
+pub(super) fn start_block_thread_pool(threads: Option<usize>) -> Result<ThreadPool, NodeError> {
+    rayon::ThreadPoolBuilder::new()
+        .num_threads(threads.unwrap_or_else(rayon::current_num_threads))
+        .thread_name(|index| format!("block-{index}"))
+        .build()
+        .map_err(|error| NodeError::ThreadSpawn(std::io::Error::other(error)))
+}
+
+/// Returns `spec` adjusted for payloads, which are all post-merge regardless of the merge's height.
+fn post_merge_spec(spec: &ChainSpec) -> ChainSpec {
+    let mut config = spec.config().clone();
+    config.terminal_total_difficulty.get_or_insert(U256::ZERO);
+    config.merge_netsplit_block.get_or_insert(1);
+    config.terminal_total_difficulty_passed = false;
+    // A chain without London has no payloads.
+    ChainSpec::new(&config).unwrap_or_else(|_| spec.clone())
+}
+
+impl BlockBuilder {
+    pub(super) fn new(chain: Arc<ReplicatedChain>, workers: Arc<ThreadPool>) -> Self {
+        Self {
+            chain,
+            payload_spec: Mutex::default(),
+            capacity: Mutex::default(),
+            workers,
+            code_cache: CodeCache::default(),
+            limits: BlockSizeLimits::default(),
+            watchdog: TxTimeoutWatchdog::new(TX_EXECUTION_SECONDS_MAX),
+            staged_replay_block: Mutex::default(),
+            replay_feedback: Mutex::default(),
+            distributor: OnceLock::new(),
+        }
+    }
+
+    /// Returns the chain spec for a consensus client's payloads.
+    pub(crate) fn payload_spec(&self) -> Arc<ChainSpec> {
+        let settings = self.chain.store.settings();
+        let mut cached = self.payload_spec.lock();
+        match &*cached {
+            Some((spec, payloads)) if Arc::ptr_eq(spec, settings.spec()) => payloads.clone(),
+            _ => {
+                let payloads = Arc::new(post_merge_spec(settings.spec()));
+                *cached = Some((settings.spec().clone(), payloads.clone()));
+                payloads
+            }
+        }
+    }
+
+    /// Returns the rules of a block from outside the cluster. A followed chain has the rules of its
+    /// settings, and may have blocks from before the merge.
+    pub(crate) fn spec_for_external_block(&self, header: &Header) -> Arc<ChainSpec> {
+        let settings = self.chain.store.settings();
+        let spec = settings.spec();
+        if !settings.is_following_upstream() {
+            return self.payload_spec();
+        }
+        // The upstream is trusted for the height of the merge.
+        let merge = header.difficulty.is_zero().then_some(header.number);
+        let merged =
+            spec.terminal_total_difficulty().and_then(|_| spec.with_merge_block(merge).ok());
+        merged.map_or_else(|| spec.clone(), Arc::new)
+    }
+
+    /// Lets other members execute parts of the blocks that this node builds from now on.
+    pub(crate) fn set_distributor(&self, distributor: ExecutionDistributor) {
+        // The node calls this once.
+        let _ = self.distributor.set(distributor);
+    }
+
+    /// Returns the recorded disagreements between other members' results.
+    pub(crate) fn execution_disagreements(&self) -> Vec<ExecutionDisagreement> {
+        self.distributor.get().map(ExecutionDistributor::disagreements).unwrap_or_default()
+    }
+
+    /// Returns the number of block-building threads.
+    pub(crate) fn thread_count(&self) -> usize {
+        self.workers.current_num_threads()
+    }
+
+    /// Builds a block from the pool, and returns it with the times of its stages.
+    pub(crate) fn build(
+        &self,
+        order: &BlockBuildRequest,
+    ) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
+        let built = self.build_within_limits(order);
+        built.inspect_err(|error| self.chain.divergence.report_if_wrong_state(error, None))
+    }
+
+    fn build_within_limits(
+        &self,
+        order: &BlockBuildRequest,
+    ) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
+        let mut cut = TxSelectionLimit::FULL_BLOCK;
+        loop {
+            let (proposal, stages) = self.build_once(order, cut)?;
+            let Some(smaller) = self.limits.reduced_selection_limit(&*self.chain, &proposal) else {
+                report_dropped_transactions(&proposal);
+                return Ok((proposal, stages));
+            };
+            cut = smaller;
+            tracing::warn!(
+                bytes = proposal.encoded_entry.len(),
+                ?cut,
+                "the block's log entry or receipts exceed the size limit; rebuilding the block with fewer transactions"
+            );
+            self.chain.trie.abandon_block(proposal.block.header.hash())?;
+        }
+    }
+
+    fn build_once(
+        &self,
+        order: &BlockBuildRequest,
+        cut: TxSelectionLimit,
+    ) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
+        let ReplicatedChain { timelines, trie, .. } = &*self.chain;
+        let mut stages =
+            BlockBuildTimes { started_at: timelines.now(), ..BlockBuildTimes::default() };
+        let mut plan = BlockBuildPlan::new(&*self.chain, order, cut)?;
+        plan.select_instant_batch(&*self.chain, order, cut)?;
+        stages.cut_at = timelines.now();
+        let built = self.execute_plan(order, &mut plan)?;
+        order.verify_batch_included(&built)?;
+        verify_header_round_trip(&built.header)?;
+        stages.executed_at = timelines.now();
+        let mut lease = trie.lease(&order.unapplied_blocks, order.parent_hash)?;
+        let root = lease.update(&built.diff)?;
+        let root = super::fault_injection::maybe_corrupt_state_root(
+            &self.chain.store,
+            built.header.number,
+            root,
+        );
+        stages.root_computed_at = timelines.now();
+        let proposal = plan.seal(built, root);
+        stages.encoded_at = timelines.now();
+        lease.finish_with_block(proposal.block.header.hash(), proposal.block.diff.clone());
+        Ok((proposal, stages))
+    }
+
+    /// Executes the candidates of a plan, and completes the block's diff.
+    fn execute_plan(
+        &self,
+        order: &BlockBuildRequest,
+        plan: &mut BlockBuildPlan<'_>,
+    ) -> Result<BuiltBlock, NodeError> {
+        let view = self.chain.store.state_view(plan.head_number)?;
+        let base = self.chain.fork_backend();
+        if let Some(base) = &base {
+            self.fetch_base_values(base, &view, plan)?;
+        }
+        let input = plan.execution_input();
+        let source = |count: usize| {
+            JobBlockSource::Pool(PoolBlockParams {
+                term: order.proposer.term,
+                timestamp: input.attributes.timestamp,
+                fee_recipient: input.attributes.fee_recipient,
+                gas_limit: input.attributes.gas_limit,
+                pool_index: plan.applied_log_index,
+                admission_ids: plan.admission_ids()[..count].to_vec(),
+            })
+        };
+        // Other members may not have a fork's base values yet.
+        let mut source =
+            source_if_state_is_shared(!plan.has_overrides() && base.is_none(), &source);
+        if source.is_ok() && order.instant_batch.is_some() {
+            source = Err(self
+                .distributor
+                .get()
+                .map_or(BuilderExecutionReason::Off, |it| it.small_block_reason()));
+        }
+        let state = state_after_unapplied(view, plan.unapplied_blocks);
+        // A read of a fork's state may be a request to its upstream.
+        let prefetched = if base.is_none() { input.candidates } else { &[] };
+        let estimate = self.capacity.lock().estimate(
+            prefetched,
+            input.attributes.gas_limit,
+            order.execution_time_max,
+        );
+        let state = PrefetchedStateReader::new(state, &prefetched[..estimate.count], &self.workers);
+        let state = RingBufferSkippingState::new(state, base.as_ref().map(|_| &input));
+        let distribute =
+            |block: &BlockExecutionInput<'_>| self.distribute_execution(block, source, &state);
+        let mut built =
+            self.execute_candidates(&input, distribute, order.execution_time_max, &state)?;
+        built.diff = plan.complete_diff(&*self.chain, built.diff, &state)?;
+        base.as_ref().map_or(Ok(()), |base| base.block_until_logged())?;
+        Ok(built)
+    }
+
+    /// Builds a payload for a consensus client.
+    pub(crate) fn build_payload(
+        &self,
+        parent: &Sealed<Header>,
+        attributes: &BlockAttributes,
+        candidates: &[Transaction],
+        availability: ParentStateAvailability,
+        state: &impl StateReader,
+    ) -> Result<BuiltBlock, ExecutionError> {
+        let spec = &*self.payload_spec();
+        let input = BlockBuildInput { spec, parent, attributes, candidates };
+        let source = |_: usize| {
+            JobBlockSource::Payload(Arc::new(next_block_header(spec, parent, attributes)))
+        };
+        let source =
+            source_if_state_is_shared(availability == ParentStateAvailability::AllMembers, &source);
+        self.execute_candidates(
+            &input,
+            |block| self.distribute_execution(block, source, state),
+            Some(Duration::from_millis(ENGINE_PAYLOAD_BUILD_MS_MAX)),
+            state,
+        )
+    }
+
+    /// Executes a block from outside the cluster on its parent's state, and checks its header.
+    /// `prefix_outcomes` are those of the first transactions, if they have run already.
+    pub(crate) fn execute_payload(
+        &self,
+        input: BlockExecutionInput<'_>,
+        prefix_outcomes: Vec<(usize, SpeculativeTxOutcome)>,
+        availability: ParentStateAvailability,
+        state: &impl StateReader,
+    ) -> Result<ExecutedBlock, ExecutionError> {
+        let BlockExecutionInput { header, transactions, .. } = input;
+        let source = |_: usize| JobBlockSource::Payload(Arc::new(header.clone()));
+        let source =
+            source_if_state_is_shared(availability == ParentStateAvailability::AllMembers, &source);
+        let (remote_outcomes, samples, dispatch) = self.distribute_execution(&input, source, state);
+        let early_count = prefix_outcomes.len();
+        let planned = self.planned_execution_options(&input, &dispatch);
+        let options = ExecutionOptions { remote_outcomes, prefix_outcomes, ..planned };
+        let (result, mut time) = self.run_timed_on_workers(transactions, || {
+            execute_block_parallel(&input, state, options)
+        })?;
+        let used_outcomes = result.valid_remote_indices;
+        let included_candidates = (0..transactions.len()).collect();
+        let dispatch = BlockExecutionRecord { used_outcomes, included_candidates, ..dispatch };
+        // The cost model needs the time of the whole block, so that of the early transactions is
+        // extrapolated.
+        let per_tx_ns = time.wall_ns / (transactions.len() - early_count).max(1) as u64;
+        time.wall_ns = per_tx_ns * transactions.len() as u64;
+        self.update_planner(
+            transactions,
+            &samples.into_feedback(
+                &dispatch,
+                &result.block.receipts,
+                result.written_locations,
+                time,
+            ),
+        );
+        self.record_execution(header, dispatch, result.executed_again);
+        Ok(result.block)
+    }
+
+    /// Runs candidates on the parent's state until the block is full or `execution_time_max` has
+    /// passed. `distribute` receives the candidates that will probably fit, and may have other
+    /// members execute them.
+    pub(super) fn execute_candidates(
+        &self,
+        input: &BlockBuildInput<'_>,
+        distribute: impl FnOnce(
+            &BlockExecutionInput<'_>,
+        ) -> (
+            Vec<(usize, SpeculativeTxOutcome)>,
+            ExecutionCostSamples,
+            BlockExecutionRecord,
+        ),
+        time_max: Option<Duration>,
+        state: &impl StateReader,
+    ) -> Result<BuiltBlock, ExecutionError> {
+        let BlockBuildInput { spec, parent, attributes, candidates: transactions } = *input;
+        let header = &next_block_header(spec, parent, attributes);
+        let stopwatch = Stopwatch::start();
+        let estimate = self.capacity.lock().estimate(transactions, header.gas_limit, time_max);
+        let shared = &transactions[..estimate.count];
+        let block = BlockExecutionInput {
+            spec,
+            header,
+            transactions: shared,
+            ommers: &[],
+            withdrawals: &[],
+        };
+        let (remote_outcomes, samples, dispatch) = distribute(&block);
+        let is_distributed = dispatch.local_reason.is_none();
+        // The remaining candidates wait for the next block: here they would run while the other
+        // members are idle.
+        let is_cut = is_distributed && estimate.is_limited_by_time;
+        let candidates = if is_cut { shared } else { transactions };
+        let input = &BlockBuildInput { candidates, ..*input };
+        let watchdog = Some(self.watchdog.clone());
+        let planned = self.planned_execution_options(&block, &dispatch);
+        // The time limit starts here, so that outcomes which other members have computed are not
+        // discarded.
+        let running = Stopwatch::start();
+        let deadline =
+            time_max.map(|time| ExecutionDeadline::new(move || running.elapsed() >= time));
+        let options = ExecutionOptions { remote_outcomes, watchdog, deadline, ..planned };
+        let (result, time) =
+            self.run_timed_on_workers(candidates, || build_block_parallel(input, state, options))?;
+        if is_distributed {
+            running.record_stage("commit");
+        }
+        let ParallelBlockResult {
+            block,
+            valid_remote_indices: used_outcomes,
+            executed_again,
+            written_locations,
+            ..
+        } = result;
+        let dispatch = BlockExecutionRecord {
+            used_outcomes,
+            included_candidates: block.included_indices.clone(),
+            ..dispatch
+        };
+        let feedback = samples.into_feedback(&dispatch, &block.receipts, written_locations, time);
+        match self.distributor.get() {
+            Some(distributor) if is_distributed => distributor.defer_feedback(candidates, feedback),
+            _ => self.update_planner(candidates, &feedback),
+        }
+        self.record_execution(header, dispatch, executed_again);
+        let gas_limits =
+            block.transactions.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
+        let mut capacity = self.capacity.lock();
+        capacity.record_gas(gas_limits, block.gas_used);
+        let elapsed = stopwatch.elapsed();
+        let is_overdue = time_max.is_some_and(|time_max| elapsed > time_max);
+        capacity.record_time(gas_limits, (is_cut || is_overdue).then_some(elapsed));
+        Ok(block)
+    }
+
+    /// Runs and times a block on the workers. A single transaction runs on this thread, because
+    /// waking a worker takes longer than most transactions do.
+    pub(super) fn run_timed_on_workers<T: Send>(
+        &self,
+        transactions: &[Transaction],
+        run: impl FnOnce() -> Result<T, ExecutionError> + Send,
+    ) -> Result<(T, ExecutionTime), ExecutionError> {
+        let run = || measure_run_time(run);
+        let (result, time) = if transactions.len() < 2 { run() } else { self.workers.install(run) };
+        Ok((result?, time))
+    }
+
+    /// Executes transactions speculatively on this node and other members before the block is
+    /// built, if that is predicted to be faster. Returns their outcomes by index.
+    fn distribute_execution(
+        &self,
+        input: &BlockExecutionInput<'_>,
+        source: Result<JobBlockSourceFn<'_>, BuilderExecutionReason>,
+        state: &impl StateReader,
+    ) -> (Vec<(usize, SpeculativeTxOutcome)>, ExecutionCostSamples, BlockExecutionRecord) {
+        let (Some(distributor), Ok(source)) = (self.distributor.get(), source) else {
+            let reason = source.err().unwrap_or(BuilderExecutionReason::Off);
+            let dispatch = BlockExecutionRecord::local(self.chain.store.identity().node_id, reason);
+            return (Vec::new(), ExecutionCostSamples::default(), dispatch);
+        };
+        let work = || BlockToExecute {
+            height: input.header.number,
+            parent: input.header.parent_hash,
+            version: self.chain.store.settings().cluster_version(),
+            source: source(input.transactions.len()),
+            transactions: input.transactions.to_vec(),
+        };
+        let run_local = |indices: &[usize]| {
+            execute_block_share(input, state, indices, self.base_execution_options())
+        };
+        let (outcomes, dispatch) = distributor.distribute_block(work, &self.workers, run_local);
+        let (outcomes, samples) = self.workers.install(|| outcomes.decode());
+        (outcomes, samples, dispatch)
+    }
+
+    /// Records which members executed a block, and counts the transactions that ran again.
+    fn record_execution(
+        &self,
+        header: &Header,
+        dispatch: BlockExecutionRecord,
+        executed_again: usize,
+    ) {
+        self.chain.timelines.record_execution(header.parent_hash, dispatch);
+        if let Some(distributor) = self.distributor.get() {
+            distributor.publish_metrics();
+        }
+        metrics::counter!("blockraft_execution_executed_again_txs_total")
+            .increment(executed_again as u64);
+        // A released metric must exist before the first block is applied.
+        metrics::counter!("blockraft_execution_seeds_kept_total").increment(0);
+    }
+
+    fn update_planner(&self, transactions: &[Transaction], feedback: &ExecutionFeedback) {
+        if let Some(distributor) = self.distributor.get() {
+            distributor.update_planner(transactions, feedback);
+        }
+    }
+
+    /// Updates the planner with the last distributed block. Call it once that block is on its way
+    /// to the other members, which are idle until it arrives.
+    pub(crate) fn apply_deferred_feedback(&self) {
+        if let Some(distributor) = self.distributor.get() {
+            distributor.apply_deferred_feedback();
+        }
+    }
+
+    /// Returns the options for running or committing a block on this node's threads, with the
+    /// planner's instructions.
+    fn planned_execution_options(
+        &self,
+        input: &BlockExecutionInput<'_>,
+        dispatch: &BlockExecutionRecord,
+    ) -> ExecutionOptions {
+        let plan = match (self.distributor.get(), dispatch.local_reason) {
+            (_, None) => {
+                LocalExecutionPlan { record_writes: true, ..LocalExecutionPlan::default() }
+            }
+            (Some(distributor), _) => distributor.plan_local_execution(input.transactions),
+            (None, _) => LocalExecutionPlan::default(),
+        };
+        ExecutionOptions {
+            threads: if plan.is_serial { 1 } else { self.thread_count() },
+            planned_threads: plan.thread_by_tx,
+            record_writes: plan.record_writes,
+            ..self.base_execution_options()
+        }
+    }
+
+    /// Returns the default execution options with this builder's code cache, as used for a share of
+    /// a block.
+    pub(crate) fn base_execution_options(&self) -> ExecutionOptions {
+        ExecutionOptions {
+            code_cache: Some(self.code_cache.clone()),
+            ..ExecutionOptions::default()
+        }
+    }
+}
+
+/// Counts the transactions that leave the pool unexecuted, and logs those that the executor cannot
+/// run.
+fn report_dropped_transactions(BlockProposal { block, block_entry, .. }: &BlockProposal) {
+    for (tx, dropped) in block.dropped_transactions.iter().zip(&block_entry.dropped) {
+        let label = match dropped.reason {
+            TransactionDropReason::Invalid => "invalid",
+            TransactionDropReason::Poison => {
+                tracing::error!(
+                    hash = %tx.tx_hash(),
+                    sender = %tx.signer(),
+                    number = block.header.number,
+                    "removing a transaction from the pool because it made the executor fail; please report this as a bug"
+                );
+                "poison"
+            }
+        };
+        metrics::counter!("blockraft_block_dropped_txs_total", "reason" => label).increment(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_header_with_withdrawals_needs_a_base_fee() {
+        let root = Some(alloy_consensus::EMPTY_ROOT_HASH);
+        for (base_fee_per_gas, withdrawals_root, is_valid) in
+            [(None, None, true), (Some(7), root, true), (None, root, false)]
+        {
+            let header = Header { base_fee_per_gas, withdrawals_root, ..Header::default() };
+            assert_eq!(verify_header_round_trip(&header).is_ok(), is_valid, "{header:?}");
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Manages a fork's access to its upstream state: replaces it when the chain is replaced, and
+//! fetches a block's base values in bulk before the block is built.
+
+use super::{BlockBuilder, ReplicatedChain, apply::StoredStepOutput};
+use crate::error::NodeError;
+use alloy_primitives::Address;
+use blockraft_execution::{
+    BlockBuildInput, ExecutionError, RingBufferSkippingState, build_block_parallel,
+};
+use blockraft_primitives::limits::FORK_BUILD_FETCH_TIMEOUT_MS;
+use blockraft_replica::{
+    AppliedStepEffects, BlockBuildPlan, ReplaceChainStep, state_after_unapplied,
+};
+use blockraft_storage::{StateView, state_transfer::StagedGeneration};
+use blockraft_upstream::{ForkBackend, ForkOriginBlock, TrialRunStateReader, UpstreamStateKey};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+impl ReplicatedChain {
+    /// Returns the access to the upstream chain's state, if this chain is a fork.
+    pub(crate) fn fork_backend(&self) -> Option<ForkBackend> {
+        self.fork_backend.read().clone()
+    }
+
+    /// Sets the access to the upstream chain's state. It must be the one that the store uses.
+    pub(crate) fn set_fork_backend(&self, base: Option<ForkBackend>) {
+        *self.fork_backend.write() = base;
+    }
+
+    /// Switches the store to pulled state. If a reset has moved the fork to another upstream block,
+    /// the fork's base is replaced too.
+    pub(super) fn install_store_and_fork_backend(
+        &self,
+        staged: StagedGeneration,
+    ) -> Result<(), NodeError> {
+        let origin = ForkOriginBlock::from_genesis(&staged.store().genesis());
+        let moved =
+            self.fork_backend().zip(origin).filter(|(old, new)| old.origin().hash != new.hash);
+        let Some((old, origin)) = moved else { return Ok(self.store.install_generation(staged)?) };
+        let stored = self.store.fork_base_values();
+        let (base, unlogged) =
+            old.persistent_at_origin(origin, Vec::new(), Box::new(move |key| stored.get(key)));
+        staged.store().set_fork_base(Arc::new(base.clone()));
+        let _change = self.store.begin_head_change();
+        self.store.install_generation(staged)?;
+        self.set_fork_backend(Some(base));
+        old.switch_logging_to(unlogged);
+        Ok(())
+    }
+
+    /// Replaces the chain with a new one, or refuses if its base is missing. A temporary fork's
+    /// base comes from [`Chain::next_fork_backend`], which keeps URLs out of the log. A persistent
+    /// fork keeps its upstream, so that the entry also applies after a crash.
+    pub(super) fn restart_from_genesis(
+        &self,
+        restart: ReplaceChainStep,
+    ) -> Result<StoredStepOutput, NodeError> {
+        let refuse = |reason| Ok(self.apply_update(restart.refusal_step(reason)));
+        let staged = self.next_fork_backend.lock().take();
+        let origin = ForkOriginBlock::from_genesis(&restart.genesis);
+        let is_staged = staged.as_ref().map(|base| base.origin().hash)
+            == origin.as_ref().map(|origin| origin.hash);
+        let (base, hand_over) =
+            match (self.fork_backend().filter(ForkBackend::is_persistent), origin) {
+                (Some(old), Some(origin)) => {
+                    let known =
+                        staged.filter(|_| is_staged).map(|staged| staged.in_memory_values());
+                    let stored = self.store.fork_base_values();
+                    let (base, unlogged) = old.persistent_at_origin(
+                        origin,
+                        known.unwrap_or_default(),
+                        Box::new(move |key| stored.get(key)),
+                    );
+                    (Some(base), Some((old, unlogged)))
+                }
+                (Some(_), None) => {
+                    return refuse(
+                        "a persistent fork cannot be reset to a chain that is not a fork",
+                    );
+                }
+                (None, _) if is_staged => (staged, None),
+                (None, _) => return refuse("another reset came in between"),
+            };
+        let mut trie = self.trie.lock();
+        let mut pool = self.pool.write();
+        let AppliedStepEffects { changes, event, result } = restart.update.apply(self, &mut pool);
+        self.store.reset_to_new_genesis(
+            restart.genesis,
+            changes,
+            base.clone().map(|base| Arc::new(base) as _),
+        )?;
+        self.set_fork_backend(base);
+        if let Some((old, unlogged)) = hand_over {
+            old.switch_logging_to(unlogged);
+        }
+        self.trie.reopen(&mut trie)?;
+        *pool = self.load_stored_pool()?;
+        Ok((event, result))
+    }
+}
+
+impl BlockBuilder {
+    /// Prefetches the base values that a block's candidates read. Senders whose values do not
+    /// arrive in time are put on hold. Their transactions, and those of senders already on hold,
+    /// are excluded from the plan.
+    pub(super) fn fetch_base_values(
+        &self,
+        base: &ForkBackend,
+        view: &StateView,
+        plan: &mut BlockBuildPlan<'_>,
+    ) -> Result<(), NodeError> {
+        let input = plan.execution_input();
+        let unapplied = plan.unapplied_blocks;
+        let missing_in = |trial: &Arc<TrialRunStateReader>,
+                          is_wanted: &dyn Fn(Address) -> bool|
+         -> Result<Vec<UpstreamStateKey>, NodeError> {
+            let wanted = input.candidates.iter().filter(|tx| is_wanted(tx.signer()));
+            let candidates: Vec<_> = wanted.cloned().collect();
+            let state =
+                state_after_unapplied(view.clone().with_fork_base(trial.clone()), unapplied);
+            let input = BlockBuildInput { candidates: &candidates, ..input };
+            let options = blockraft_execution::ExecutionOptions {
+                watchdog: Some(self.watchdog.clone()),
+                ..self.base_execution_options()
+            };
+            let state = RingBufferSkippingState::new(state, Some(&input));
+            let built = build_block_parallel(&input, &state, options);
+            let missing = trial.take_missing_keys();
+            match built {
+                Err(error @ ExecutionError::State(_)) if missing.is_empty() => Err(error.into()),
+                _ => Ok(missing),
+            }
+        };
+        let missing_for = |is_wanted: &dyn Fn(Address) -> bool| {
+            missing_in(&TrialRunStateReader::new(base), is_wanted)
+        };
+        let mut held: BTreeSet<Address> = base.deferred_sender_reasons().into_keys().collect();
+        let trial = TrialRunStateReader::for_block(base, input.candidates.len());
+        loop {
+            let missing = missing_in(&trial, &|sender| !held.contains(&sender))?;
+            let Err(error) = base
+                .fetch_with_timeout(&missing, Duration::from_millis(FORK_BUILD_FETCH_TIMEOUT_MS))
+            else {
+                if missing.is_empty() {
+                    break;
+                }
+                continue;
+            };
+            if !missing_for(&|_| false)?.is_empty() {
+                return Err(error.into());
+            }
+            let senders: BTreeSet<Address> = input
+                .candidates
+                .iter()
+                .map(|tx| tx.signer())
+                .filter(|sender| !held.contains(sender))
+                .collect();
+            let mut missing_by_sender = Vec::new();
+            for sender in &senders {
+                missing_by_sender.push((*sender, missing_for(&|other| other == *sender)?));
+            }
+            missing_by_sender.retain(|(_, keys)| !keys.is_empty());
+            if missing_by_sender.is_empty() {
+                // These keys are read only when the transactions run together.
+                missing_by_sender.extend(senders.last().map(|sender| (*sender, missing)));
+            }
+            for (sender, keys) in missing_by_sender {
+                base.defer_sender(sender, keys, &error);
+                held.insert(sender);
+            }
+        }
+        plan.exclude_candidates(|tx| held.contains(&tx.signer()), None);
+        Ok(())
+    }
+}

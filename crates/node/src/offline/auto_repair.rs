@@ -1,0 +1,109 @@
+//! Offline self-repair of a node whose state differs from the chain's: from its log, else from
+//! another member, else by re-executing its blocks.
+
+use super::{
+    MaintenanceStore, RepairSourcePeer, StateRepairReport, StoreOptions, locate_state_damage,
+    read_log_summary, repair_state, repair_state_by_reexecution, repair_state_from_peer,
+    scrub_state,
+};
+use crate::{NodeServicesConfig, blocking_task::run_blocking_task, error::NodeError};
+use blockraft_primitives::node_number;
+use blockraft_storage::{StorageError, state_transfer};
+use std::{collections::BTreeSet, path::Path, thread, time::Duration};
+use tokio::runtime::Handle;
+
+/// The interval between attempts to open a directory whose lock the stopping node still holds.
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const LOCK_RETRIES_MAX: usize = 200;
+
+/// Checks the whole state on disk and rebuilds the damaged shards. If none is damaged, the fault
+/// was in memory, and the trie is rebuilt when the node starts.
+///
+/// # Errors
+/// Neither this directory nor any other member has the data to rebuild the state.
+pub async fn auto_repair_state(config: NodeServicesConfig) -> Result<StateRepairReport, NodeError> {
+    let runtime = Handle::current();
+    run_blocking_task(move || auto_repair_blocking(&config, &runtime)).await
+}
+
+fn auto_repair_blocking(
+    config: &NodeServicesConfig,
+    runtime: &Handle,
+) -> Result<StateRepairReport, NodeError> {
+    let mut maintenance = open_for_repair(&config.datadir)?;
+    let mut report = scrub_state(&maintenance, |_| {})?;
+    locate_state_damage(&mut maintenance, &mut report)?;
+    for damage in &report.damage {
+        tracing::error!(%damage, "the state on disk is damaged; attempting an automatic repair");
+    }
+    let mut problems = match repair_state(&mut maintenance, &report, None, |_| {}) {
+        Ok(repaired) => return Ok(repaired),
+        Err(error) => vec![error.to_string()],
+    };
+    let local_id = node_number(maintenance.identity().node_id);
+    // Try the members' addresses from the log as well as those from the configuration.
+    let members = read_log_summary(&maintenance)?.members.into_iter();
+    let members = members.map(|(id, member)| (node_number(id), member.raft_addr));
+    let configured = config.raft.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
+    let peers: BTreeSet<(u64, String)> = members.chain(configured).collect();
+    for (id, address) in peers.into_iter().filter(|(id, _)| *id != local_id) {
+        tracing::info!(
+            peer = id,
+            address,
+            "downloading the state from a peer to repair this member"
+        );
+        let peer = RepairSourcePeer { id, address };
+        let security = config.raft.security.clone();
+        let mut log = progress_logger("pulling the state");
+        match repair_state_from_peer(
+            &mut maintenance,
+            &report,
+            &peer,
+            security,
+            runtime,
+            &mut log,
+            |_| {},
+        ) {
+            Ok(repaired) => return Ok(repaired),
+            Err(error) => problems.push(format!("from node {id}: {error}")),
+        }
+    }
+    tracing::info!(
+        "no other member can supply the state; rebuilding it by re-executing the stored blocks"
+    );
+    let mut log = progress_logger("re-executing the stored blocks");
+    repair_state_by_reexecution(&mut maintenance, &report, &mut log, |_| {}).map_err(|error| {
+        NodeError::NoRebuildSource(format!(
+            "{}; re-executing the stored blocks also failed: {error}",
+            problems.join("; ")
+        ))
+    })
+}
+
+/// Returns a callback that logs every tenth of the work.
+fn progress_logger(work: &'static str) -> impl FnMut(state_transfer::StateTransferProgress) + Send {
+    let mut tenth = 0;
+    move |progress| {
+        let percent = progress.percent();
+        if std::mem::replace(&mut tenth, percent / 10) < percent / 10 {
+            tracing::info!(percent, "{work}");
+        }
+    }
+}
+
+fn open_for_repair(datadir: &Path) -> Result<MaintenanceStore, NodeError> {
+    Ok(retry_while_locked(|| MaintenanceStore::open(datadir, StoreOptions::default()))?)
+}
+
+/// Opens a directory once the node that has just stopped has released its lock.
+pub(super) fn retry_while_locked<T>(
+    open: impl Fn() -> Result<T, StorageError>,
+) -> Result<T, StorageError> {
+    for _ in 0..LOCK_RETRIES_MAX {
+        match open() {
+            Err(StorageError::DataDirLocked { .. }) => thread::sleep(LOCK_RETRY_INTERVAL),
+            opened => return opened,
+        }
+    }
+    open()
+}

@@ -1,0 +1,236 @@
+//! The node's side of the interface to its RPC server.
+
+use super::tasks::NodeTaskHandles;
+use crate::{
+    admin::cluster_report::ClusterReporter,
+    chain::{BlockBuilder, ReplicatedChain},
+    development::DevelopmentService,
+    error::NodeError,
+    follow::FollowService,
+    peers::{LeaderRequestError, PeerClient},
+};
+use alloy_primitives::{Address, B256, U256};
+use blockraft_api::{
+    BackendError, BadBlockCache, ChainFollowBackend, ClusterReport, DevelopmentBackend,
+    DevelopmentError, ExecutionDisagreement, ExecutionWitness, ForkOpener, HeadHistory, ProofError,
+    RpcBackend, RpcContext, TxTimeline, async_trait,
+};
+use blockraft_primitives::{
+    AccountProof, BlockTiming, ClusterOptions, DevelopmentCommand, DevelopmentCommandOutcome,
+    NodeId, SealedBlock, StateDiff, StateReadError, node_number,
+};
+use blockraft_storage::StorageError;
+use blockraft_upstream::ForkBackend;
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
+
+/// How long a linearizable read waits for the read barrier: about one election.
+const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a read of the pool waits for the entries in this member's log. After that it is served
+/// from the current pool.
+const LOGGED_ENTRIES_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns everything that the RPC server needs of this node.
+pub(super) fn build_rpc_context(
+    builder: &Arc<BlockBuilder>,
+    tasks: &NodeTaskHandles,
+    fork_opener: Option<Arc<dyn ForkOpener>>,
+) -> RpcContext {
+    let chain = &builder.chain;
+    let development = |service| -> Arc<dyn DevelopmentBackend> {
+        Arc::new(DevelopmentRpcBackend {
+            chain: chain.clone(),
+            service,
+            fork_opener,
+            replayer: tasks.replayer.clone(),
+        })
+    };
+    RpcContext {
+        store: chain.store.clone(),
+        pool: chain.pool.clone(),
+        submissions: tasks.submissions.clone(),
+        head_changes: chain.head_changes.clone(),
+        pending_transactions: chain.pending_transactions.clone(),
+        cluster_status: tasks.cluster.clone(),
+        backend: Arc::new(NodeRpcBackend {
+            chain: chain.clone(),
+            builder: builder.clone(),
+            reporter: tasks.reporter.clone(),
+            peers: tasks.peers.clone(),
+            follow: tasks.follow.clone(),
+        }),
+        development: tasks.development.clone().map(development),
+    }
+}
+
+/// The node's implementation of the RPC server's [`RpcBackend`].
+struct NodeRpcBackend {
+    chain: Arc<ReplicatedChain>,
+    builder: Arc<BlockBuilder>,
+    reporter: Arc<ClusterReporter>,
+    peers: PeerClient,
+    follow: Arc<FollowService>,
+}
+
+#[async_trait]
+impl RpcBackend for NodeRpcBackend {
+    fn next_block_options(&self) -> ClusterOptions {
+        self.chain.next_block_context().options
+    }
+
+    fn unix_seconds(&self) -> u64 {
+        crate::clock::unix_now_seconds()
+    }
+
+    fn account_proof(
+        &self,
+        block: u64,
+        address: Address,
+        slots: &[U256],
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<AccountProof, ProofError> {
+        self.chain.prove_account(block, address, slots, is_cancelled).map_err(into_proof_error)
+    }
+
+    fn state_root_with_changes(
+        &self,
+        block: u64,
+        changes: &StateDiff,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<B256, ProofError> {
+        self.chain.simulated_state_root(block, changes, is_cancelled).map_err(into_proof_error)
+    }
+
+    fn execution_witness(
+        &self,
+        block: &SealedBlock,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<ExecutionWitness, ProofError> {
+        self.chain.execution_witness(block, is_cancelled).map_err(into_proof_error)
+    }
+
+    fn tx_timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, StorageError> {
+        self.chain
+            .transaction_timeline(transaction, node_number(self.chain.store.identity().node_id))
+    }
+
+    fn bad_blocks(&self) -> &BadBlockCache {
+        &self.chain.bad_blocks
+    }
+
+    fn disagreement_evidence(&self) -> Vec<ExecutionDisagreement> {
+        self.builder.execution_disagreements()
+    }
+
+    fn follow_backend(&self) -> Option<&dyn ChainFollowBackend> {
+        self.follow.is_following().then_some(&*self.follow as &dyn ChainFollowBackend)
+    }
+
+    fn head_history(&self) -> Option<&HeadHistory> {
+        Some(&self.chain.head_history)
+    }
+
+    fn raft_members(&self) -> Vec<(NodeId, String)> {
+        let status = self.peers.raft.status();
+        let status = status.borrow();
+        status.members.iter().map(|it| (it.id, it.addresses.raft_addr.clone())).collect()
+    }
+
+    async fn cluster_report(&self) -> Arc<ClusterReport> {
+        self.reporter.cluster_report().await
+    }
+
+    async fn collect_tx_timelines(&self, transaction: B256) -> Vec<TxTimeline> {
+        self.reporter.collect_timelines(transaction).await
+    }
+
+    async fn read_barrier(&self) -> Result<(), BackendError> {
+        let deadline = Instant::now() + READ_BARRIER_TIMEOUT;
+        self.peers.read_barrier(deadline).await?;
+        let settled = timeout_at(deadline, self.chain.pending_writes.wait_for_overdue()).await;
+        Ok(settled.map_err(|_| LeaderRequestError::ApplyTimeout)?)
+    }
+
+    fn has_unapplied_entries(&self) -> bool {
+        self.peers.has_unapplied_entries()
+    }
+
+    async fn apply_logged_entries(&self) {
+        self.peers.wait_for_logged_entries(Instant::now() + LOGGED_ENTRIES_TIMEOUT).await;
+    }
+
+    async fn forward_to_member(&self, member: u64, request: String) -> Option<String> {
+        self.peers.forward_rpc_call(member, request).await
+    }
+}
+
+/// The node's implementation of [`DevelopmentBackend`], which serves the test methods.
+struct DevelopmentRpcBackend {
+    chain: Arc<ReplicatedChain>,
+    service: DevelopmentService,
+    replayer: Arc<crate::development::replay::BlockReplayService>,
+    fork_opener: Option<Arc<dyn ForkOpener>>,
+}
+
+#[async_trait]
+impl DevelopmentBackend for DevelopmentRpcBackend {
+    async fn execute_command(
+        &self,
+        command: DevelopmentCommand,
+    ) -> Result<DevelopmentCommandOutcome, DevelopmentError> {
+        self.service.clone().execute_command(command).await
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.service.clock.now().unix_ms
+    }
+
+    /// Returns the Raft id of the first member, which is drawn at random for each new log.
+    fn chain_instance_id(&self) -> u64 {
+        let status = self.service.peers.raft.status();
+        let status = status.borrow();
+        let ids = status.members.iter().map(|member| member.id);
+        ids.min_by_key(|id| (blockraft_primitives::node_number(*id), *id)).unwrap_or(status.id)
+    }
+
+    fn fork_backend(&self) -> Option<ForkBackend> {
+        self.chain.fork_backend()
+    }
+
+    fn fork_opener(&self) -> Option<Arc<dyn ForkOpener>> {
+        self.fork_opener.clone()
+    }
+
+    fn stage_fork_for_restart(&self, base: Option<ForkBackend>) {
+        *self.chain.next_fork_backend.lock() = base;
+    }
+
+    fn upload_replay_chunk(&self, offset: usize, piece: &[u8]) -> Result<(), BackendError> {
+        Ok(self.replayer.upload_chunk(offset, piece)?)
+    }
+
+    async fn replay_uploaded_block(
+        &self,
+        hash: B256,
+    ) -> Result<blockraft_api::BlockReplayResult, BackendError> {
+        Ok(self.replayer.clone().replay(hash).await?)
+    }
+
+    fn block_timing(&self) -> BlockTiming {
+        self.chain.block_timing()
+    }
+
+    fn watch_applied_entries(&self) -> watch::Receiver<u64> {
+        self.service.peers.applied_index.clone()
+    }
+}
+
+fn into_proof_error(error: NodeError) -> ProofError {
+    ProofError::State(match error {
+        NodeError::State(error) => error,
+        other => StateReadError::Database(other.to_string()),
+    })
+}

@@ -1,0 +1,572 @@
+//! The application entries of the Raft log and their encoding.
+//!
+//! An entry is `version, kind, payload`. The payload has a compact encoding on the transaction hot
+//! path, RLP for a consensus client's requests, and JSON for settings and development commands.
+//! Transactions are encoded as `sender, EIP-2718 bytes`: the gateway has recovered the sender, and
+//! members of one cluster trust each other (crash faults only).
+
+mod compact_encoding;
+mod storage_encoding;
+
+use crate::{
+    AdmissionId, DevelopmentEntry, ForkBaseValue, Receipt, SettingsEntry, StateDiff, Transaction,
+    compact_codec::{CompactReader, CompactWriter},
+    payload_entry::{
+        ForkchoiceEntry, NewHeadEntry, PayloadEntry, RlpNewHeadEntry, RlpPayloadEntry,
+        SubmittedPayload,
+    },
+};
+use alloy_consensus::{Eip658Value, Header, Transaction as _, TxEnvelope, transaction::Recovered};
+use alloy_eips::eip2718::{Decodable2718, Encodable2718};
+use alloy_primitives::{Address, B256, Bytes, Log};
+use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
+use std::sync::Arc;
+
+/// The oldest log entry version that this release can decode.
+pub const LOG_ENTRY_VERSION_MIN: u8 = 3;
+/// The newest log entry version that this release can decode. Members of an earlier release refuse
+/// a newer entry by its first byte.
+pub const LOG_ENTRY_VERSION_MAX: u8 = 4;
+
+/// The first two bytes of an entry: version and kind. Each kind has its own version. A change of
+/// its bytes adds a tag and a golden file, and the old tag stays readable.
+type LogEntryTag = [u8; 2];
+
+const ADMIT_TAG: LogEntryTag = [3, 1];
+const BLOCK_TAG: LogEntryTag = [3, 2];
+const BLOCK_WITH_BAL_TAG: LogEntryTag = [4, 2];
+const PAYLOAD_TAG: LogEntryTag = [3, 3];
+const PAYLOAD_WITH_BAL_TAG: LogEntryTag = [4, 3];
+const FORKCHOICE_TAG: LogEntryTag = [3, 4];
+const SETTINGS_TAG: LogEntryTag = [4, 5];
+const EVICT_TRANSACTIONS_TAG: LogEntryTag = [4, 6];
+const DEVELOPMENT_TAG: LogEntryTag = [4, 7];
+const EXPIRE_TRANSACTIONS_TAG: LogEntryTag = [4, 8];
+const BASE_VALUES_TAG: LogEntryTag = [4, 9];
+const INSTANT_BLOCK_TAG: LogEntryTag = [4, 10];
+const LEADERSHIP_TAG: LogEntryTag = [4, 11];
+const SUBMITTED_PAYLOAD_TAG: LogEntryTag = [4, 16];
+const NEW_HEAD_TAG: LogEntryTag = [4, 17];
+
+/// Initial buffer capacity per transaction in a batch, besides its input, and in a block entry. The
+/// buffer grows if needed.
+const BATCH_CAPACITY_PER_TX_BYTES: usize = 160;
+const BLOCK_CAPACITY_PER_TX_BYTES: usize = 64;
+
+/// One application entry of the Raft log.
+#[derive(Clone, Debug, PartialEq)]
+pub enum LogEntry {
+    /// Admits a batch of transactions to the replicated pool.
+    Admit(AdmissionBatch),
+    /// Appends a block that the leader built from pool transactions.
+    Block(Box<BlockEntry>),
+    /// Appends a block together with its transactions, which were not admitted before. Written from
+    /// cluster version 3 on.
+    InstantBlock(Box<InstantBlockEntry>),
+    /// Appends a block that a consensus client submitted.
+    Payload(Box<PayloadEntry>),
+    /// Sets the head as a consensus client requested, and unwinds the blocks above it.
+    Forkchoice(ForkchoiceEntry),
+    /// Changes the cluster's settings from this entry on.
+    Settings(Box<SettingsEntry>),
+    /// Evicts transactions from the pool to make room for others.
+    EvictTransactions {
+        /// A lower bound on the `pool_index` of all blocks that are applied later.
+        pool_index: u64,
+    },
+    /// Removes old transactions behind nonce gaps from the pool. Written from cluster version 2 on.
+    ExpireTransactions {
+        /// The expiry bound: only transactions with a lower admission id have expired.
+        below: AdmissionId,
+    },
+    /// Stores a payload that a consensus client submitted, which may later become the head.
+    SubmittedPayload(Box<SubmittedPayload>),
+    /// Sets the head as a consensus client requested, possibly on another branch.
+    NewHead(Box<NewHeadEntry>),
+    /// A test method's command to a development chain.
+    Development(Box<DevelopmentEntry>),
+    /// Records values that a fork has fetched from its upstream. If a key appears twice, the first
+    /// value in the log wins.
+    BaseValues(Vec<ForkBaseValue>),
+    /// Identifies the entries of this term's leader. From cluster version 5 on, it is a leader's
+    /// first entry.
+    Leadership {
+        /// A random number that identifies the leadership.
+        id: u64,
+    },
+}
+
+/// A batch of transactions for the pool, in admission order. Every member accepts or rejects each
+/// one deterministically when it applies the entry.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct AdmissionBatch {
+    /// The transactions with their recovered senders.
+    pub transactions: Vec<Transaction>,
+}
+
+/// The log entry of a block that the leader built. It refers to transactions by admission id, and
+/// contains their execution results.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BlockEntry {
+    /// The complete header, including the state root.
+    pub header: Header,
+    /// The admission ids of the block's transactions, in block order.
+    pub transactions: Vec<AdmissionId>,
+    /// The pool transactions that can never execute, and that this block removes from the pool.
+    pub dropped: Vec<DroppedTransaction>,
+    /// One receipt per transaction.
+    pub receipts: Vec<Receipt>,
+    /// The block's state changes.
+    pub diff: Arc<StateDiff>,
+    /// Index of the last log entry that the leader's pool had applied when it cut this block.
+    /// Replaced transactions are kept until a block with a later index has been applied.
+    pub pool_index: u64,
+    /// Always empty in new entries, and ignored. Earlier releases wrote the roots of all subtries
+    /// here with `--root-sharing`.
+    pub legacy_subtrie_roots: Bytes,
+    /// The block access list, RLP (EIP-7928); `None` before Amsterdam.
+    pub access_list: Option<Bytes>,
+}
+
+/// A log entry that holds a batch of new transactions and the block that consists of them. If the
+/// block is rejected, the batch is offered to the pool.
+#[derive(Clone, Debug, PartialEq)]
+pub struct InstantBlockEntry {
+    /// The block's transactions, in order. The header's transactions root binds the block to them.
+    pub batch: AdmissionBatch,
+    /// The block built from the batch. Its list of admission ids is empty.
+    pub block: BlockEntry,
+}
+
+/// A transaction that a block removes from the pool without executing it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DroppedTransaction {
+    /// The transaction's admission id.
+    pub id: AdmissionId,
+    /// The reason why the transaction is dropped.
+    pub reason: TransactionDropReason,
+}
+
+/// The reason why a block drops a transaction from the pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum TransactionDropReason {
+    /// The transaction is invalid on any state under the active hardfork (intrinsic gas, gas limit,
+    /// type).
+    Invalid = 1,
+    /// The transaction made the executor panic or exceed its time limit.
+    Poison = 2,
+}
+
+/// An error while decoding a log entry.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+pub enum LogEntryDecodeError {
+    /// The entry has no bytes.
+    #[error("log entry is empty")]
+    Empty,
+    /// The entry has an unsupported version.
+    #[error("log entry version {got} is not supported, the newest is {LOG_ENTRY_VERSION_MAX}")]
+    UnsupportedVersion {
+        /// The entry's version byte.
+        got: u8,
+    },
+    /// The entry's kind is unknown for its version.
+    #[error("unknown log entry kind {got}")]
+    UnknownKind {
+        /// The entry's kind byte.
+        got: u8,
+    },
+    /// The payload does not decode, for the given reason.
+    #[error("malformed log entry: {0}")]
+    Malformed(&'static str),
+    /// RLP in the payload does not decode.
+    #[error("malformed log entry: {0}")]
+    Rlp(#[from] alloy_rlp::Error),
+    /// The settings do not decode.
+    #[error("malformed settings in log entry: {0}")]
+    MalformedSettings(String),
+    /// A development command does not decode.
+    #[error("malformed development command in log entry: {0}")]
+    MalformedDevelopmentCommand(String),
+    /// A transaction does not decode.
+    #[error("malformed transaction in log entry: {0}")]
+    MalformedTransaction(String),
+}
+
+impl LogEntry {
+    /// Encodes the entry.
+    pub fn encode(&self) -> Bytes {
+        match self {
+            Self::Admit(batch) => batch.encode_entry(),
+            Self::Block(block) => block.encode_entry(),
+            Self::InstantBlock(entry) => entry.encode_entry(),
+            Self::Payload(payload) => {
+                let tag =
+                    if payload.access_list.is_some() { PAYLOAD_WITH_BAL_TAG } else { PAYLOAD_TAG };
+                encode_rlp_entry(tag, &RlpPayloadEntry::from(&**payload))
+            }
+            Self::Forkchoice(forkchoice) => encode_rlp_entry(FORKCHOICE_TAG, forkchoice),
+            Self::Settings(settings) => {
+                let json = serde_json::to_vec(settings).expect("settings are plain data");
+                [&SETTINGS_TAG[..], &json[..]].concat().into()
+            }
+            Self::EvictTransactions { pool_index } => {
+                encode_rlp_entry(EVICT_TRANSACTIONS_TAG, pool_index)
+            }
+            Self::ExpireTransactions { below } => encode_rlp_entry(EXPIRE_TRANSACTIONS_TAG, below),
+            Self::BaseValues(values) => encode_rlp_entry(BASE_VALUES_TAG, values),
+            Self::Leadership { id } => encode_rlp_entry(LEADERSHIP_TAG, id),
+            Self::SubmittedPayload(payload) => encode_rlp_entry(SUBMITTED_PAYLOAD_TAG, &**payload),
+            Self::NewHead(head) => encode_rlp_entry(NEW_HEAD_TAG, &RlpNewHeadEntry::from(&**head)),
+            Self::Development(entry) => {
+                let json = serde_json::to_vec(entry).expect("commands are plain data");
+                [&DEVELOPMENT_TAG[..], &json[..]].concat().into()
+            }
+        }
+    }
+
+    /// Returns the transactions that the entry brings into the pool or the chain.
+    pub fn into_transactions(self) -> Vec<Transaction> {
+        match self {
+            Self::Admit(batch) => batch.transactions,
+            Self::InstantBlock(entry) => entry.batch.transactions,
+            Self::Payload(payload) => payload.transactions,
+            Self::NewHead(head) => {
+                head.payloads.iter().flat_map(|payload| &payload.transactions).cloned().collect()
+            }
+            Self::Block(_)
+            | Self::Forkchoice(_)
+            | Self::Settings(_)
+            | Self::EvictTransactions { .. }
+            | Self::ExpireTransactions { .. }
+            | Self::SubmittedPayload(_)
+            | Self::Development(_)
+            | Self::BaseValues(_)
+            | Self::Leadership { .. } => Vec::new(),
+        }
+    }
+
+    /// Decodes an entry.
+    pub fn decode(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
+        let (&version, rest) = bytes.split_first().ok_or(LogEntryDecodeError::Empty)?;
+        if !(LOG_ENTRY_VERSION_MIN..=LOG_ENTRY_VERSION_MAX).contains(&version) {
+            return Err(LogEntryDecodeError::UnsupportedVersion { got: version });
+        }
+        let (&kind, mut payload) = rest.split_first().ok_or(LogEntryDecodeError::Empty)?;
+        let entry = match [version, kind] {
+            ADMIT_TAG => return AdmissionBatch::decode(payload).map(Self::Admit),
+            tag @ (BLOCK_TAG | BLOCK_WITH_BAL_TAG) => {
+                return BlockEntry::decode(tag, payload).map(|b| Self::Block(Box::new(b)));
+            }
+            INSTANT_BLOCK_TAG => {
+                return InstantBlockEntry::decode(payload).map(|e| Self::InstantBlock(Box::new(e)));
+            }
+            // The block access list comes last.
+            PAYLOAD_TAG | PAYLOAD_WITH_BAL_TAG => {
+                Self::Payload(Box::new(RlpPayloadEntry::decode(&mut payload)?.try_into()?))
+            }
+            FORKCHOICE_TAG => Self::Forkchoice(ForkchoiceEntry::decode(&mut payload)?),
+            SETTINGS_TAG => {
+                let settings = serde_json::from_slice(payload);
+                let settings = settings
+                    .map_err(|error| LogEntryDecodeError::MalformedSettings(error.to_string()))?;
+                return Ok(Self::Settings(Box::new(settings)));
+            }
+            EVICT_TRANSACTIONS_TAG => {
+                Self::EvictTransactions { pool_index: u64::decode(&mut payload)? }
+            }
+            EXPIRE_TRANSACTIONS_TAG => {
+                Self::ExpireTransactions { below: AdmissionId::decode(&mut payload)? }
+            }
+            BASE_VALUES_TAG => Self::BaseValues(Vec::decode(&mut payload)?),
+            LEADERSHIP_TAG => Self::Leadership { id: u64::decode(&mut payload)? },
+            SUBMITTED_PAYLOAD_TAG => {
+                Self::SubmittedPayload(Box::new(SubmittedPayload::decode(&mut payload)?))
+            }
+            NEW_HEAD_TAG => {
+                Self::NewHead(Box::new(RlpNewHeadEntry::decode(&mut payload)?.try_into()?))
+            }
+            DEVELOPMENT_TAG => {
+                let entry = serde_json::from_slice(payload);
+                let entry = entry.map_err(|error| {
+                    LogEntryDecodeError::MalformedDevelopmentCommand(error.to_string())
+                })?;
+                return Ok(Self::Development(Box::new(entry)));
+            }
+            [_, got] => return Err(LogEntryDecodeError::UnknownKind { got }),
+        };
+        if payload.is_empty() { Ok(entry) } else { Err(alloy_rlp::Error::UnexpectedLength.into()) }
+    }
+}
+
+/// Returns whether an encoded log entry is a [`LogEntry::Admit`], judging by its tag.
+pub fn is_admit_entry(bytes: &[u8]) -> bool {
+    bytes.starts_with(&ADMIT_TAG)
+}
+
+/// Returns whether an encoded log entry is a [`LogEntry::Development`], judging by its tag.
+pub fn is_development_entry(bytes: &[u8]) -> bool {
+    bytes.starts_with(&DEVELOPMENT_TAG)
+}
+
+/// Returns whether an encoded log entry is a [`LogEntry::SubmittedPayload`], judging by its tag.
+pub fn is_submitted_payload_entry(bytes: &[u8]) -> bool {
+    bytes.starts_with(&SUBMITTED_PAYLOAD_TAG)
+}
+
+/// Returns whether an encoded log entry is a [`LogEntry::NewHead`], judging by its tag.
+pub fn is_new_head_entry(bytes: &[u8]) -> bool {
+    bytes.starts_with(&NEW_HEAD_TAG)
+}
+
+impl AdmissionBatch {
+    /// Encodes the batch as a `LogEntry::Admit`.
+    pub fn encode_entry(&self) -> Bytes {
+        let mut out = self.new_writer();
+        out.write_raw(&ADMIT_TAG);
+        compact_encoding::write_batch(self, &mut out);
+        out.finish().into()
+    }
+
+    /// Encodes the batch without an entry tag, as a gateway sends it to the leader.
+    pub fn encode(&self) -> Bytes {
+        let mut out = self.new_writer();
+        compact_encoding::write_batch(self, &mut out);
+        out.finish().into()
+    }
+
+    /// Decodes the output of [`Self::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
+        let mut input = CompactReader::new(bytes);
+        let batch = compact_encoding::read_batch(&mut input)?;
+        input.finish()?;
+        Ok(batch)
+    }
+
+    fn new_writer(&self) -> CompactWriter {
+        let sizes =
+            self.transactions.iter().map(|tx| BATCH_CAPACITY_PER_TX_BYTES + tx.input().len());
+        CompactWriter::with_capacity(sizes.sum())
+    }
+}
+
+impl BlockEntry {
+    /// Encodes the block as a `LogEntry::Block`.
+    pub fn encode_entry(&self) -> Bytes {
+        let mut out =
+            CompactWriter::with_capacity(BLOCK_CAPACITY_PER_TX_BYTES * self.transactions.len());
+        out.write_raw(if self.access_list.is_some() { &BLOCK_WITH_BAL_TAG } else { &BLOCK_TAG });
+        compact_encoding::write_block(self, &mut out);
+        if let Some(access_list) = &self.access_list {
+            out.write_length_prefixed(access_list);
+        }
+        out.finish().into()
+    }
+
+    fn decode(tag: LogEntryTag, bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
+        let mut input = CompactReader::new(bytes);
+        let mut block = compact_encoding::read_block(&mut input)?;
+        if tag == BLOCK_WITH_BAL_TAG {
+            block.access_list = Some(Bytes::copy_from_slice(input.read_length_prefixed()?));
+        }
+        input.finish()?;
+        Ok(block)
+    }
+}
+
+impl InstantBlockEntry {
+    /// Encodes the tag, the batch, and then the block as a whole `Block` entry.
+    fn encode_entry(&self) -> Bytes {
+        let mut out = self.batch.new_writer();
+        out.write_raw(&INSTANT_BLOCK_TAG);
+        compact_encoding::write_batch(&self.batch, &mut out);
+        out.write_raw(&self.block.encode_entry());
+        out.finish().into()
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
+        let mut input = CompactReader::new(bytes);
+        let batch = compact_encoding::read_batch(&mut input)?;
+        match [input.read_byte()?, input.read_byte()?] {
+            tag @ (BLOCK_TAG | BLOCK_WITH_BAL_TAG) => {
+                Ok(Self { batch, block: BlockEntry::decode(tag, input.remaining_mut())? })
+            }
+            [_, got] => Err(LogEntryDecodeError::UnknownKind { got }),
+        }
+    }
+}
+
+/// Encodes a state diff as in a block entry.
+pub fn encode_state_diff(diff: &StateDiff) -> Bytes {
+    let mut out = CompactWriter::with_capacity(BLOCK_CAPACITY_PER_TX_BYTES * diff.accounts.len());
+    compact_encoding::write_state_diff(diff, &mut out);
+    out.finish().into()
+}
+
+/// Decodes the output of [`encode_state_diff`].
+pub fn decode_state_diff(bytes: &[u8]) -> Result<StateDiff, LogEntryDecodeError> {
+    let mut input = CompactReader::new(bytes);
+    let diff = compact_encoding::read_state_diff(&mut input)?;
+    input.finish()?;
+    Ok(diff)
+}
+
+/// Encodes a block's transactions and their senders as RLP, for storage.
+pub fn encode_stored_transactions(transactions: &[Transaction]) -> Vec<u8> {
+    storage_encoding::encode_transaction_list(transactions)
+}
+
+/// Decodes the output of [`encode_stored_transactions`] from the front of `bytes`.
+pub fn decode_stored_transactions(
+    bytes: &mut &[u8],
+) -> Result<Vec<Transaction>, LogEntryDecodeError> {
+    let rlp = RlpTransactionList::decode(bytes)?;
+    rlp.transactions.into_iter().map(decode_transaction).collect()
+}
+
+/// Encodes a block's receipts as RLP without blooms, for storage.
+pub fn encode_stored_receipts(receipts: &[Receipt]) -> Vec<u8> {
+    storage_encoding::encode_receipt_list(receipts)
+}
+
+/// Decodes the output of [`encode_stored_receipts`].
+pub fn decode_stored_receipts(mut bytes: &[u8]) -> Result<Vec<Receipt>, LogEntryDecodeError> {
+    let rlp = Vec::<RlpReceipt>::decode(&mut bytes)?;
+    Ok(rlp.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?)
+}
+
+/// Decodes one item of the list that [`encode_stored_transactions`] writes.
+pub fn decode_stored_transaction(item: &[u8]) -> Result<Transaction, LogEntryDecodeError> {
+    decode_transaction(alloy_rlp::decode_exact(item)?)
+}
+
+/// Decodes one item of the list that [`encode_stored_receipts`] writes.
+pub fn decode_stored_receipt(item: &[u8]) -> Result<Receipt, LogEntryDecodeError> {
+    Ok(alloy_rlp::decode_exact::<RlpReceipt>(item)?.try_into()?)
+}
+
+fn encode_rlp_entry(tag: LogEntryTag, payload: &impl Encodable) -> Bytes {
+    let mut out = Vec::with_capacity(2 + payload.length());
+    out.extend(tag);
+    payload.encode(&mut out);
+    out.into()
+}
+
+pub(crate) fn decode_transaction(
+    rlp: RlpTransactionWithSender,
+) -> Result<Transaction, LogEntryDecodeError> {
+    Ok(Arc::new(Recovered::new_unchecked(decode_envelope(&rlp.raw)?, rlp.sender)))
+}
+
+fn decode_envelope(mut raw: &[u8]) -> Result<TxEnvelope, LogEntryDecodeError> {
+    let tx = TxEnvelope::decode_2718(&mut raw)
+        .map_err(|error| LogEntryDecodeError::MalformedTransaction(error.to_string()))?;
+    if !raw.is_empty() {
+        return Err(LogEntryDecodeError::MalformedTransaction("bytes left over".to_owned()));
+    }
+    Ok(tx)
+}
+
+#[derive(RlpEncodable, RlpDecodable)]
+struct RlpTransactionList {
+    transactions: Vec<RlpTransactionWithSender>,
+}
+
+#[derive(RlpEncodable, RlpDecodable)]
+pub(crate) struct RlpTransactionWithSender {
+    pub(crate) sender: Address,
+    pub(crate) raw: Bytes,
+}
+
+impl From<&Transaction> for RlpTransactionWithSender {
+    fn from(tx: &Transaction) -> Self {
+        Self { sender: tx.signer(), raw: tx.encoded_2718().into() }
+    }
+}
+
+/// The RLP form of a receipt. `status` is one byte (0 or 1, EIP-658) or, before Byzantium, a state
+/// root.
+#[derive(RlpEncodable, RlpDecodable)]
+pub(crate) struct RlpReceipt {
+    status: Bytes,
+    cumulative_gas_used: u64,
+    logs: Vec<Log>,
+}
+
+impl From<&Receipt> for RlpReceipt {
+    fn from(receipt: &Receipt) -> Self {
+        let status = match receipt.status {
+            Eip658Value::Eip658(ok) => Bytes::copy_from_slice(&[u8::from(ok)]),
+            Eip658Value::PostState(root) => Bytes::copy_from_slice(root.as_slice()),
+        };
+        Self {
+            status,
+            cumulative_gas_used: receipt.cumulative_gas_used,
+            logs: receipt.logs.clone(),
+        }
+    }
+}
+
+impl TryFrom<RlpReceipt> for Receipt {
+    type Error = alloy_rlp::Error;
+
+    fn try_from(rlp: RlpReceipt) -> alloy_rlp::Result<Self> {
+        let status = match rlp.status.as_ref() {
+            [0] => Eip658Value::Eip658(false),
+            [1] => Eip658Value::Eip658(true),
+            root if root.len() == 32 => Eip658Value::PostState(B256::from_slice(root)),
+            _ => return Err(alloy_rlp::Error::Custom("receipt status")),
+        };
+        Ok(Self { status, cumulative_gas_used: rlp.cumulative_gas_used, logs: rlp.logs })
+    }
+}
+
+impl Encodable for AdmissionId {
+    fn encode(&self, out: &mut dyn alloy_rlp::BufMut) {
+        self.0.encode(out);
+    }
+    fn length(&self) -> usize {
+        self.0.length()
+    }
+}
+
+impl Decodable for AdmissionId {
+    fn decode(buf: &mut &[u8]) -> alloy_rlp::Result<Self> {
+        u64::decode(buf).map(Self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn raft_entry_whose_format_version_does_not_match_its_type_is_rejected() {
+        let admit = LogEntry::Admit(AdmissionBatch::default());
+        assert_eq!(admit.encode(), [3, 1, 0][..]);
+        assert_eq!(LogEntry::decode(&[3, 1, 0]), Ok(admit));
+        let evict = LogEntry::EvictTransactions { pool_index: 0x102 };
+        assert_eq!(evict.encode(), [4, 6, 0x82, 1, 2][..]);
+        assert_eq!(LogEntry::decode(&evict.encode()), Ok(evict));
+        let expire = LogEntry::ExpireTransactions { below: AdmissionId(0x102) };
+        assert_eq!(expire.encode(), [4, 8, 0x82, 1, 2][..]);
+        assert_eq!(LogEntry::decode(&expire.encode()), Ok(expire));
+        let leadership = LogEntry::Leadership { id: 0x102 };
+        assert_eq!(leadership.encode(), [4, 11, 0x82, 1, 2][..]);
+        assert_eq!(LogEntry::decode(&leadership.encode()), Ok(leadership));
+        let values =
+            LogEntry::BaseValues(vec![ForkBaseValue { key: B256::ZERO, bytes: vec![7].into() }]);
+        assert_eq!(values.encode(), [&[4, 9, 0xe3, 0xe2, 0xa0][..], &[0; 32], &[7]].concat());
+        assert_eq!(LogEntry::decode(&values.encode()), Ok(values));
+        for (bytes, error) in [
+            (&[][..], LogEntryDecodeError::Empty),
+            (&[4], LogEntryDecodeError::Empty),
+            (&[2, 1, 0], LogEntryDecodeError::UnsupportedVersion { got: 2 }),
+            (&[5, 1, 0], LogEntryDecodeError::UnsupportedVersion { got: 5 }),
+            (&[4, 1, 0], LogEntryDecodeError::UnknownKind { got: 1 }),
+            (&[4, 0xff, 0], LogEntryDecodeError::UnknownKind { got: 0xff }),
+        ] {
+            assert_eq!(LogEntry::decode(bytes), Err(error), "{bytes:?}");
+        }
+    }
+}

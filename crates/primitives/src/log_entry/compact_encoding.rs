@@ -1,0 +1,378 @@
+//! The compact log encoding of batches and blocks, which omits repeated and derivable data.
+//!
+//! Each sender is written once per batch. A block lists runs of transaction ids. A receipt takes
+//! one byte if it equals the previous one and has no logs. Repeated addresses and topics are
+//! back-references.
+
+use super::{
+    AdmissionBatch, BlockEntry, DroppedTransaction, LogEntryDecodeError, TransactionDropReason,
+    decode_envelope,
+};
+use crate::{
+    Account, AccountChange, AccountDiff, AdmissionId, Receipt, SlotChange, StateDiff,
+    compact_codec::{CompactReader, CompactWriter},
+    limits::{BLOCK_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX},
+    with_cached_tx_hash,
+};
+use alloy_consensus::{Eip658Value, Header, transaction::Recovered};
+use alloy_eips::eip2718::Encodable2718;
+use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, Log, LogData, map::AddressMap};
+use alloy_rlp::{Decodable, Encodable};
+use blockraft_keccak::keccak256_batch;
+use std::sync::Arc;
+
+/// The number of transactions that are hashed in one call. A chunk of this size is hashed on the
+/// calling thread.
+const HASH_CHUNK_LEN: usize = 256;
+
+// The first byte of a receipt holds its status, whether it used as much gas as the previous one,
+// and its log count.
+const STATUS_MASK: u8 = 0b11;
+const STATUS_FAILED: u8 = 0;
+const STATUS_SUCCEEDED: u8 = 1;
+/// The status of a receipt before Byzantium, which is followed by a state root.
+const STATUS_POST_STATE_ROOT: u8 = 2;
+const SAME_GAS_FLAG: u8 = 1 << 2;
+const LOG_COUNT_SHIFT: u32 = 3;
+/// The log count which means that the actual count follows separately.
+const LOG_COUNT_ESCAPE: u8 = 31;
+
+// The first byte of an account diff holds the kind of change and three flags.
+const ACCOUNT_CHANGE_MASK: u8 = 0b11;
+const ACCOUNT_UNCHANGED: u8 = 0;
+const ACCOUNT_DELETED: u8 = 1;
+const ACCOUNT_SET: u8 = 2;
+const ACCOUNT_SET_WITH_CODE: u8 = 3;
+const STORAGE_WIPED_FLAG: u8 = 1 << 2;
+const HAS_STORAGE_FLAG: u8 = 1 << 3;
+const HAS_NONCE_FLAG: u8 = 1 << 4;
+const ACCOUNT_KNOWN_BITS: u8 = 0b1_1111;
+
+/// Encodes a batch of transactions, with each sender's address only once.
+pub(super) fn write_batch(batch: &AdmissionBatch, out: &mut CompactWriter) {
+    let mut sender_indexes = AddressMap::<u64>::default();
+    out.write_count(batch.transactions.len());
+    for tx in &batch.transactions {
+        let next_index = sender_indexes.len() as u64;
+        let sender_index = *sender_indexes.entry(tx.signer()).or_insert(next_index);
+        out.write_varint(sender_index);
+        if sender_index == next_index {
+            out.write_raw(tx.signer().as_slice());
+        }
+        out.write_count(tx.encode_2718_len());
+        tx.encode_2718(out.buffer_mut());
+    }
+}
+
+/// Decodes the output of [`write_batch`].
+pub(super) fn read_batch(
+    input: &mut CompactReader<'_>,
+) -> Result<AdmissionBatch, LogEntryDecodeError> {
+    let count = input.read_count()?;
+    let mut senders = Vec::new();
+    let mut encoded = Vec::with_capacity(count);
+    for _ in 0..count {
+        let sender_index = input.read_varint()?;
+        if sender_index == senders.len() as u64 {
+            senders.push(Address::from_slice(input.read_raw(20)?));
+        }
+        let sender =
+            usize::try_from(sender_index).ok().and_then(|sender_index| senders.get(sender_index));
+        let sender = *sender.ok_or(LogEntryDecodeError::Malformed("sender"))?;
+        encoded.push((sender, input.read_length_prefixed()?));
+    }
+    // Hashing here uses SIMD lanes, and keeps the work out of the pool's lock.
+    let mut transactions = Vec::with_capacity(count);
+    for encoded in encoded.chunks(HASH_CHUNK_LEN) {
+        let hashes = keccak256_batch(encoded, |(_, raw), out| out.extend_from_slice(raw));
+        for ((sender, raw), hash) in encoded.iter().zip(hashes) {
+            let tx = with_cached_tx_hash(decode_envelope(raw)?, hash);
+            transactions.push(Arc::new(Recovered::new_unchecked(tx, *sender)));
+        }
+    }
+    Ok(AdmissionBatch { transactions })
+}
+
+/// Encodes a block entry, except for its block access list.
+pub(super) fn write_block(block: &BlockEntry, out: &mut CompactWriter) {
+    block.header.encode(out.buffer_mut());
+    out.write_varint(block.pool_index);
+    write_admission_ids(&block.transactions, out);
+    out.write_count(block.dropped.len());
+    for dropped in &block.dropped {
+        out.write_varint(dropped.id.0);
+        out.write_byte(dropped.reason as u8);
+    }
+    write_state_diff(&block.diff, out);
+    write_receipts(&block.receipts, out);
+    out.write_length_prefixed(&block.legacy_subtrie_roots);
+}
+
+/// Decodes the output of [`write_block`]. Neither function handles the block access list.
+pub(super) fn read_block(input: &mut CompactReader<'_>) -> Result<BlockEntry, LogEntryDecodeError> {
+    let header = Header::decode(input.remaining_mut())?;
+    let pool_index = input.read_varint()?;
+    let transactions = read_admission_ids(input)?;
+    let dropped = (0..input.read_count()?).map(|_| {
+        let id = AdmissionId(input.read_varint()?);
+        Ok(DroppedTransaction { id, reason: decode_drop_reason(input.read_byte()?)? })
+    });
+    let dropped = dropped.collect::<Result<_, LogEntryDecodeError>>()?;
+    let diff = Arc::new(read_state_diff(input)?);
+    let receipts = read_receipts(input)?;
+    let legacy_subtrie_roots = Bytes::copy_from_slice(input.read_length_prefixed()?);
+    Ok(BlockEntry {
+        header,
+        transactions,
+        dropped,
+        receipts,
+        diff,
+        pool_index,
+        legacy_subtrie_roots,
+        access_list: None,
+    })
+}
+
+fn decode_drop_reason(code: u8) -> Result<TransactionDropReason, LogEntryDecodeError> {
+    match code {
+        1 => Ok(TransactionDropReason::Invalid),
+        2 => Ok(TransactionDropReason::Poison),
+        _ => Err(LogEntryDecodeError::Malformed("drop reason")),
+    }
+}
+
+/// Writes the count of ids, then each run of consecutive ids as its offset from the previous run's
+/// end and its length.
+fn write_admission_ids(ids: &[AdmissionId], out: &mut CompactWriter) {
+    out.write_count(ids.len());
+    let mut end = 0;
+    for run in ids.chunk_by(|a, b| a.0.checked_add(1) == Some(b.0)) {
+        out.write_delta(end, run[0].0);
+        out.write_count(run.len());
+        end = run[run.len() - 1].0.wrapping_add(1);
+    }
+}
+
+fn read_admission_ids(
+    input: &mut CompactReader<'_>,
+) -> Result<Vec<AdmissionId>, LogEntryDecodeError> {
+    let count = read_transaction_count(input)?;
+    let mut ids = Vec::with_capacity(count);
+    let mut end: u64 = 0;
+    while ids.len() < count {
+        let start = input.read_delta(end)?;
+        let length = input.read_varint()?;
+        let remaining = (count - ids.len()) as u64;
+        let last = start.checked_add(length.wrapping_sub(1));
+        let Some(last) = last.filter(|_| (1..=remaining).contains(&length)) else {
+            return Err(LogEntryDecodeError::Malformed("transaction run"));
+        };
+        ids.extend((start..=last).map(AdmissionId));
+        end = last.wrapping_add(1);
+    }
+    Ok(ids)
+}
+
+fn read_transaction_count(input: &mut CompactReader<'_>) -> Result<usize, LogEntryDecodeError> {
+    let count = input.read_varint()?;
+    if count > BLOCK_TX_COUNT_MAX as u64 {
+        return Err(LogEntryDecodeError::Malformed("transaction count"));
+    }
+    Ok(count as usize)
+}
+
+pub(super) fn write_state_diff(diff: &StateDiff, out: &mut CompactWriter) {
+    out.write_count(diff.accounts.len());
+    for account in &diff.accounts {
+        out.write_address(&account.address);
+        write_account_diff(account, out);
+    }
+    out.write_count(diff.codes.len());
+    for code in &diff.codes {
+        out.write_length_prefixed(code);
+    }
+}
+
+fn write_account_diff(diff: &AccountDiff, out: &mut CompactWriter) {
+    let (kind, account) = match &diff.change {
+        AccountChange::Unchanged => (ACCOUNT_UNCHANGED, None),
+        AccountChange::Deleted => (ACCOUNT_DELETED, None),
+        AccountChange::Set(account) if account.has_code() => (ACCOUNT_SET_WITH_CODE, Some(account)),
+        AccountChange::Set(account) => (ACCOUNT_SET, Some(account)),
+    };
+    let mut flags = kind;
+    if diff.storage_wiped {
+        flags |= STORAGE_WIPED_FLAG;
+    }
+    if !diff.storage.is_empty() {
+        flags |= HAS_STORAGE_FLAG;
+    }
+    if account.is_some_and(|account| account.nonce != 0) {
+        flags |= HAS_NONCE_FLAG;
+    }
+    out.write_byte(flags);
+    if let Some(account) = account {
+        if account.nonce != 0 {
+            out.write_varint(account.nonce);
+        }
+        out.write_u256(account.balance);
+        if account.has_code() {
+            out.write_raw(account.code_hash.as_slice());
+        }
+    }
+    if !diff.storage.is_empty() {
+        out.write_count(diff.storage.len());
+        for change in &diff.storage {
+            out.write_u256(change.slot);
+            out.write_u256(change.value);
+        }
+    }
+}
+
+pub(super) fn read_state_diff(
+    input: &mut CompactReader<'_>,
+) -> Result<StateDiff, LogEntryDecodeError> {
+    let accounts = (0..input.read_count()?).map(|_| read_account_diff(input));
+    let accounts = accounts.collect::<Result<_, _>>()?;
+    let codes =
+        (0..input.read_count()?).map(|_| Ok(Bytes::copy_from_slice(input.read_length_prefixed()?)));
+    Ok(StateDiff { accounts, codes: codes.collect::<Result<_, LogEntryDecodeError>>()? })
+}
+
+fn read_account_diff(input: &mut CompactReader<'_>) -> Result<AccountDiff, LogEntryDecodeError> {
+    let address = input.read_address()?;
+    let flags = input.read_byte()?;
+    if flags & !ACCOUNT_KNOWN_BITS != 0 {
+        return Err(LogEntryDecodeError::Malformed("account change"));
+    }
+    let change = match flags & ACCOUNT_CHANGE_MASK {
+        ACCOUNT_UNCHANGED => AccountChange::Unchanged,
+        ACCOUNT_DELETED => AccountChange::Deleted,
+        kind => {
+            let nonce = if flags & HAS_NONCE_FLAG != 0 { input.read_varint()? } else { 0 };
+            let balance = input.read_u256()?;
+            let code_hash = match kind {
+                ACCOUNT_SET_WITH_CODE => B256::from_slice(input.read_raw(32)?),
+                _ => KECCAK256_EMPTY,
+            };
+            AccountChange::Set(Account { nonce, balance, code_hash })
+        }
+    };
+    let slots = if flags & HAS_STORAGE_FLAG != 0 { input.read_count()? } else { 0 };
+    let storage =
+        (0..slots).map(|_| Ok(SlotChange { slot: input.read_u256()?, value: input.read_u256()? }));
+    let storage = storage.collect::<Result<_, LogEntryDecodeError>>()?;
+    Ok(AccountDiff { address, change, storage_wiped: flags & STORAGE_WIPED_FLAG != 0, storage })
+}
+
+fn write_receipts(receipts: &[Receipt], out: &mut CompactWriter) {
+    out.write_count(receipts.len());
+    let mut cumulative = 0u64;
+    let mut previous_gas = 0u64;
+    for receipt in receipts {
+        let gas = receipt.cumulative_gas_used.wrapping_sub(cumulative);
+        cumulative = receipt.cumulative_gas_used;
+        let mut flags = match receipt.status {
+            Eip658Value::Eip658(false) => STATUS_FAILED,
+            Eip658Value::Eip658(true) => STATUS_SUCCEEDED,
+            Eip658Value::PostState(_) => STATUS_POST_STATE_ROOT,
+        };
+        if gas == previous_gas {
+            flags |= SAME_GAS_FLAG;
+        }
+        let has_many_logs = receipt.logs.len() >= usize::from(LOG_COUNT_ESCAPE);
+        let logs = if has_many_logs { LOG_COUNT_ESCAPE } else { receipt.logs.len() as u8 };
+        out.write_byte(flags | logs << LOG_COUNT_SHIFT);
+        if let Eip658Value::PostState(root) = &receipt.status {
+            out.write_raw(root.as_slice());
+        }
+        if gas != previous_gas {
+            out.write_varint(gas);
+            previous_gas = gas;
+        }
+        if has_many_logs {
+            out.write_count(receipt.logs.len());
+        }
+        for log in &receipt.logs {
+            write_log(log, out);
+        }
+    }
+}
+
+/// Writes a log. Data that consists of whole words is written word by word, since most are small
+/// numbers and addresses.
+fn write_log(log: &Log, out: &mut CompactWriter) {
+    out.write_address(&log.address);
+    out.write_count(log.data.topics().len());
+    for topic in log.data.topics() {
+        out.write_word(topic);
+    }
+    let data = &log.data.data;
+    out.write_count(data.len());
+    if data.len().is_multiple_of(32) {
+        for word in data.chunks_exact(32) {
+            out.write_word(&B256::from_slice(word));
+        }
+    } else {
+        out.write_raw(data);
+    }
+}
+
+fn read_receipts(input: &mut CompactReader<'_>) -> Result<Vec<Receipt>, LogEntryDecodeError> {
+    let count = read_transaction_count(input)?;
+    let mut receipts = Vec::with_capacity(count);
+    let mut cumulative = 0u64;
+    let mut gas = 0u64;
+    let mut remaining_log_bytes = BLOCK_LOG_BYTES_MAX;
+    for _ in 0..count {
+        let flags = input.read_byte()?;
+        let status = match flags & STATUS_MASK {
+            STATUS_FAILED => Eip658Value::Eip658(false),
+            STATUS_SUCCEEDED => Eip658Value::Eip658(true),
+            STATUS_POST_STATE_ROOT => Eip658Value::PostState(B256::from_slice(input.read_raw(32)?)),
+            _ => return Err(LogEntryDecodeError::Malformed("receipt status")),
+        };
+        if flags & SAME_GAS_FLAG == 0 {
+            gas = input.read_varint()?;
+        }
+        cumulative = cumulative.wrapping_add(gas);
+        let log_count = match flags >> LOG_COUNT_SHIFT {
+            LOG_COUNT_ESCAPE => input.read_count()?,
+            logs => usize::from(logs),
+        };
+        let mut logs = Vec::with_capacity(log_count.min(usize::from(LOG_COUNT_ESCAPE)));
+        for _ in 0..log_count {
+            logs.push(read_log(input, &mut remaining_log_bytes)?);
+        }
+        receipts.push(Receipt { status, cumulative_gas_used: cumulative, logs });
+    }
+    Ok(receipts)
+}
+
+fn read_log(
+    input: &mut CompactReader<'_>,
+    remaining_log_bytes: &mut usize,
+) -> Result<Log, LogEntryDecodeError> {
+    let address = input.read_address()?;
+    let topic_count = input.read_count()?;
+    let mut topics = Vec::with_capacity(topic_count);
+    for _ in 0..topic_count {
+        topics.push(input.read_word()?);
+    }
+    let length = usize::try_from(input.read_varint()?).unwrap_or(usize::MAX);
+    let needed = length.saturating_add(32 * topics.len());
+    *remaining_log_bytes = remaining_log_bytes
+        .checked_sub(needed)
+        .ok_or(LogEntryDecodeError::Malformed("logs too long"))?;
+    let data = if length.is_multiple_of(32) {
+        // Each word takes at least one byte of the input.
+        let mut data = Vec::with_capacity(length.min(32 * input.remaining_mut().len()));
+        for _ in 0..length / 32 {
+            data.extend_from_slice(input.read_word()?.as_slice());
+        }
+        data.into()
+    } else {
+        Bytes::copy_from_slice(input.read_raw(length)?)
+    };
+    Ok(Log { address, data: LogData::new_unchecked(topics, data) })
+}

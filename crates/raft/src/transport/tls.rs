@@ -1,0 +1,242 @@
+//! Mutual TLS between members. Every inbound and outbound connection passes through here before its
+//! hello.
+//!
+//! Both sides present a certificate that the cluster's CA has signed. The hello then identifies the
+//! member, and the certificate must match it: `node-3` for node number 3.
+
+use super::{
+    HandshakeRejection, PeerTlsOptions,
+    certificate_verifier::{describe_tls_error, is_issued_for_member, member_certificate_name},
+    credentials::TlsCredentialReloader,
+    handshake_error::{PeerHandshakeError, TLS_HANDSHAKE_RECORD_TYPE},
+};
+use crate::{
+    runtime::{TcpStream, configure_peer_socket, run_blocking, sleep, timeout},
+    telemetry,
+};
+use blockraft_primitives::{NodeId, node_number};
+use std::{
+    io,
+    net::SocketAddr,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf, copy, sink};
+use tokio_rustls::{
+    TlsAcceptor, TlsConnector, TlsStream,
+    rustls::pki_types::{ServerName, UnixTime},
+};
+use tokio_util::task::TaskTracker;
+
+/// The size of the read buffer of a TLS connection.
+const TLS_READ_BUFFER_BYTES: usize = 64 * 1024;
+
+/// The time that a rejected peer has to read the TLS alert.
+const TLS_ALERT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Interval between checks of the certificate files.
+const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The TLS state of a member's connections to its peers. The default is plaintext.
+#[derive(Clone, Debug, Default)]
+pub struct TransportSecurity(Option<Arc<TlsCredentialReloader>>);
+
+impl TransportSecurity {
+    /// Loads the certificates. Renewed files are reloaded later, and used for new connections.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or does not match the others. The message names the file.
+    pub fn with_certificates(options: PeerTlsOptions) -> io::Result<Self> {
+        Ok(Self(Some(Arc::new(TlsCredentialReloader::load(options)?))))
+    }
+
+    /// Whether the member has a certificate.
+    pub fn is_tls_enabled(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Whether peers without a certificate are refused, so that all connections are encrypted.
+    pub fn is_tls_required(&self) -> bool {
+        self.0.as_ref().is_some_and(|tls| !tls.options.allows_plaintext)
+    }
+
+    /// Updates the TLS metrics, and logs an error if peers will refuse this node's certificate.
+    pub(super) fn report_tls_status(&self, id: NodeId) {
+        telemetry::record_tls_required(self.is_tls_required());
+        if let Some(reloader) = &self.0 {
+            reloader.report_validity(node_number(id), UnixTime::now());
+        }
+    }
+
+    /// Periodically checks for renewed files and for the certificate's expiry. Never returns.
+    pub(super) async fn reload_periodically(self, id: NodeId, tasks: TaskTracker) {
+        loop {
+            sleep(CERTIFICATE_RELOAD_INTERVAL).await;
+            let reloader = self.0.clone();
+            let reload = move || {
+                reloader
+                    .map(|reloader| reloader.reload_and_report(node_number(id), UnixTime::now()))
+            };
+            // A panic does not prevent the next check.
+            let _ = run_blocking(&tasks, reload).await;
+        }
+    }
+
+    /// Runs one check of [`Self::reload_periodically`]. The error is the reason why the old
+    /// certificate is kept.
+    #[cfg(test)]
+    pub(crate) fn reload_if_changed(&self, id: NodeId) -> Result<(), String> {
+        self.0.as_ref().unwrap().reload_if_changed(node_number(id), UnixTime::now())
+    }
+
+    pub(super) async fn dial(
+        &self,
+        address: SocketAddr,
+    ) -> Result<MaybeTlsStream, PeerHandshakeError> {
+        let stream = connect_tcp(address).await?;
+        let Some(tls) = &self.0 else {
+            return Ok(MaybeTlsStream::Plain { stream, is_allowed: true });
+        };
+        // The name is verified after the hello, which identifies the peer.
+        let name = ServerName::try_from("member").expect("a host's name");
+        let connector = TlsConnector::from(Arc::clone(&tls.credentials().client_config));
+        match connector.connect(name, with_read_buffer(stream)).await {
+            Ok(stream) => Ok(MaybeTlsStream::Tls(Box::new(stream.into()))),
+            // A member without certificates closes the connection when TLS begins, so retry in
+            // plaintext.
+            Err(error) if is_connection_closed(&error) && tls.options.allows_plaintext => {
+                Ok(MaybeTlsStream::Plain { stream: connect_tcp(address).await?, is_allowed: true })
+            }
+            Err(error) if is_connection_closed(&error) => {
+                Err(PeerHandshakeError::Io(io::Error::new(
+                    error.kind(),
+                    "the peer closed the connection during the TLS handshake: it is shutting down or has no certificate",
+                )))
+            }
+            Err(error) => Err(to_tls_rejection(&error)),
+        }
+    }
+
+    pub(super) async fn accept(
+        &self,
+        stream: TcpStream,
+    ) -> Result<MaybeTlsStream, PeerHandshakeError> {
+        configure_peer_socket(&stream)?;
+        let Some(tls) = &self.0 else {
+            return Ok(MaybeTlsStream::Plain { stream, is_allowed: true });
+        };
+        let mut first = [0];
+        if stream.peek(&mut first).await? == 1 && first != [TLS_HANDSHAKE_RECORD_TYPE] {
+            return Ok(MaybeTlsStream::Plain { stream, is_allowed: tls.options.allows_plaintext });
+        }
+        let acceptor = TlsAcceptor::from(Arc::clone(&tls.credentials().server_config));
+        match acceptor.accept(with_read_buffer(stream)).into_fallible().await {
+            Ok(stream) => Ok(MaybeTlsStream::Tls(Box::new(stream.into()))),
+            Err((error, mut stream)) => {
+                // Closing with unread input would reset the connection, and the peer would lose the
+                // alert.
+                let drain = async {
+                    stream.shutdown().await?;
+                    copy(&mut stream, &mut sink()).await
+                };
+                // It does not matter whether the peer closes the connection in time.
+                let _ = timeout(TLS_ALERT_DRAIN_TIMEOUT, drain).await;
+                Err(to_tls_rejection(&error))
+            }
+        }
+    }
+}
+
+async fn connect_tcp(address: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(&address.to_string()).await?;
+    configure_peer_socket(&stream)?;
+    Ok(stream)
+}
+
+/// Adds a read buffer, because rustls reads 4 KiB at a time and would make a system call for each.
+fn with_read_buffer(stream: TcpStream) -> BufReader<TcpStream> {
+    BufReader::with_capacity(TLS_READ_BUFFER_BYTES, stream)
+}
+
+fn to_tls_rejection(error: &io::Error) -> PeerHandshakeError {
+    let reason = describe_tls_error(error).unwrap_or_else(|| error.to_string());
+    PeerHandshakeError::Rejected(HandshakeRejection::Tls(reason))
+}
+
+fn is_connection_closed(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
+}
+
+/// A plaintext or TLS connection between members, which carries the handshake and frames.
+#[derive(Debug)]
+pub(super) enum MaybeTlsStream {
+    Plain {
+        stream: TcpStream,
+        /// Whether this member accepts peers without a certificate.
+        is_allowed: bool,
+    },
+    Tls(Box<TlsStream<BufReader<TcpStream>>>),
+}
+
+impl MaybeTlsStream {
+    /// Verifies that the peer's certificate was issued for `member`, unless plaintext is allowed.
+    pub(super) fn verify_peer_identity(&self, member: NodeId) -> Result<(), HandshakeRejection> {
+        let stream = match self {
+            Self::Plain { is_allowed: true, .. } => return Ok(()),
+            Self::Plain { .. } => return Err(HandshakeRejection::NoCertificate),
+            Self::Tls(stream) => stream,
+        };
+        let number = node_number(member);
+        let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        if certificates.first().is_some_and(|cert| is_issued_for_member(cert, number)) {
+            Ok(())
+        } else {
+            Err(HandshakeRejection::CertificateNameMismatch {
+                name: member_certificate_name(number),
+            })
+        }
+    }
+}
+
+impl AsyncRead for MaybeTlsStream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain { stream, .. } => Pin::new(stream).poll_read(cx, buf),
+            Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
+        }
+    }
+}
+
+impl AsyncWrite for MaybeTlsStream {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Plain { stream, .. } => Pin::new(stream).poll_write(cx, buf),
+            Self::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain { stream, .. } => Pin::new(stream).poll_flush(cx),
+            Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain { stream, .. } => Pin::new(stream).poll_shutdown(cx),
+            Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
+        }
+    }
+}

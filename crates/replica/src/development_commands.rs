@@ -1,0 +1,340 @@
+//! Applies the commands of test RPC methods on a development chain: account edits, time, mining on
+//! demand, snapshots and reverts.
+
+use crate::{
+    ChainView, LogEntryStep, ReplaceChainStep, StateUpdateStep, UnwindChainStep,
+    chain_view::head_state,
+    entry_steps::{TxPoolUpdate, development_command_result},
+    settings_entry,
+};
+use alloy_consensus::{Header, Sealed};
+use blockraft_primitives::{
+    AccountEdit, ClusterGenesis, DevelopmentChainState, DevelopmentCommand,
+    DevelopmentCommandOutcome, DevelopmentControlChange, DevelopmentControls, DevelopmentEntry,
+    LogPosition, SavedStateBlock, SettingsChange, SettingsEntry, SettingsEntryContent,
+    SettingsRecord, StateReadError, Transaction, account_edits_to_diff,
+    limits::{DEVELOPMENT_MINED_BLOCK_COUNT_MAX, DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX},
+};
+use std::sync::Arc;
+
+/// The chain head and the pending mining request of a development chain, read at one log index.
+#[derive(Debug)]
+pub struct ChainTipSnapshot {
+    /// The header of the head block.
+    pub header: Arc<Sealed<Header>>,
+    /// The number of blocks that clients have requested to be mined immediately.
+    pub requested_block_count: u64,
+    /// The log index of the last command of a test method. It increases even if the head returns to
+    /// the same block.
+    pub last_command_index: u64,
+}
+
+impl ChainTipSnapshot {
+    /// Reads the tip of a chain.
+    pub fn read(chain: &impl ChainView) -> Self {
+        // Without the lock, the old count could be paired with the new head, and one block too many
+        // would be mined.
+        let _pool = chain.settings().is_development_in_replicated_state().then(|| chain.pool());
+        let development = chain.development_state();
+        let requested_block_count = pending_mining_count(&development.controls);
+        Self {
+            header: chain.head(),
+            requested_block_count,
+            last_command_index: development.log_index,
+        }
+    }
+}
+
+fn pending_mining_count(controls: &DevelopmentControls) -> u64 {
+    controls.requested.map_or(0, |requested| requested.count)
+}
+
+/// Returns the reason to refuse a development command if it would unwind below the retained
+/// history.
+///
+/// The command carries the leader's history window, so all members make the same decision,
+/// regardless of what they have pruned.
+pub fn unwind_refusal_reason(
+    chain: &impl ChainView,
+    command: &DevelopmentCommand,
+) -> Option<String> {
+    let (command, oldest) = unwrap_history_window(chain, command);
+    let head = chain.head().number;
+    let start = chain.genesis().header.number;
+    let target_number = match command {
+        DevelopmentCommand::Revert(id) => chain.development_state().snapshot(*id)?.head_block.0,
+        DevelopmentCommand::Rollback { depth } => {
+            head.checked_sub(*depth).filter(|target_number| *target_number >= start)?
+        }
+        DevelopmentCommand::Reset | DevelopmentCommand::ResetChain => start,
+        _ => return None,
+    };
+    (target_number < oldest).then(|| {
+        format!("block {target_number} is too far back: the history begins at block {oldest}")
+    })
+}
+
+/// Unwraps a command, and returns it with the oldest block that it may unwind to.
+fn unwrap_history_window<'a>(
+    chain: &impl ChainView,
+    mut command: &'a DevelopmentCommand,
+) -> (&'a DevelopmentCommand, u64) {
+    let head = chain.head().number;
+    let deepest = head.saturating_sub(DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX);
+    let mut oldest_target = deepest.max(chain.development_state().oldest_unwindable_block);
+    while let DevelopmentCommand::WithHistory { blocks, oldest, command: inner } = command {
+        oldest_target = oldest_target.max(*oldest).max(head.saturating_sub(*blocks));
+        command = inner;
+    }
+    (command, oldest_target)
+}
+
+/// The steps of a `Development` entry.
+pub(crate) enum DevelopmentEntrySteps {
+    /// The entry is applied in one step.
+    Single(LogEntryStep),
+    /// Each block of a saved state becomes a step once its parent is the head.
+    RestoreSavedBlocks(Vec<SavedStateBlock>),
+}
+
+/// Decides the steps of a `Development` entry.
+pub(crate) fn development_entry_steps(
+    chain: &impl ChainView,
+    position: LogPosition,
+    entry: DevelopmentEntry,
+) -> Result<DevelopmentEntrySteps, StateReadError> {
+    let DevelopmentEntry { now_ms, command } = entry;
+    let (_, oldest_unwindable_block) = unwrap_history_window(chain, &command);
+    let head = chain.head();
+    let state_before = chain.development_state();
+    let context = DevelopmentCommandContext {
+        chain,
+        position,
+        now_ms,
+        oldest_unwindable_block,
+        head,
+        state_before,
+    };
+    let refusal = if chain.settings().is_development_in_replicated_state() {
+        unwind_refusal_reason(chain, &command)
+    } else {
+        Some("this chain is not for development".to_owned())
+    };
+    match refusal {
+        Some(reason) => Ok(DevelopmentEntrySteps::Single(context.refuse(reason))),
+        None => context.steps_for_command(command),
+    }
+}
+
+/// The chain, log position and time with which a development command is applied.
+struct DevelopmentCommandContext<'a, C> {
+    chain: &'a C,
+    position: LogPosition,
+    /// The leader's clock, in milliseconds since 1970.
+    now_ms: u64,
+    /// The oldest block that the chain may be unwound to.
+    oldest_unwindable_block: u64,
+    head: Arc<Sealed<Header>>,
+    state_before: Arc<DevelopmentChainState>,
+}
+
+impl<C: ChainView> DevelopmentCommandContext<'_, C> {
+    fn steps_for_command(
+        &self,
+        command: DevelopmentCommand,
+    ) -> Result<DevelopmentEntrySteps, StateReadError> {
+        use DevelopmentCommand as Command;
+        let Self { chain, position, now_ms, ref head, ref state_before, .. } = *self;
+        let index = position.index;
+        let start = chain.genesis().header.number;
+        let step = match command {
+            Command::WithHistory { command, .. } => return self.steps_for_command(*command),
+            Command::Restore(blocks) => {
+                return Ok(DevelopmentEntrySteps::RestoreSavedBlocks(blocks));
+            }
+            Command::Edit(edits) => self.edit_accounts(&edits)?,
+            Command::Set(control) => {
+                let rules = chain.settings().spec().rules();
+                match state_before.controls.with_change(&control, head, now_ms, rules) {
+                    Ok(controls) => {
+                        self.successful_update(state_before.with_controls(index, controls)).into()
+                    }
+                    Err(error) => self.refuse(error.to_string()),
+                }
+            }
+            Command::Mine { blocks, interval } => self.request_mining(blocks, interval),
+            Command::Snapshot => self.take_snapshot(),
+            Command::Revert(id) => self.revert_to_snapshot(id)?,
+            Command::Rollback { depth } => self.rollback(depth)?,
+            Command::Reset => {
+                self.unwind_to(start, state_before.after_reset(index, now_ms), Vec::new())?
+            }
+            Command::ResetChain => {
+                self.unwind_to(start, state_before.after_chain_reset(index, now_ms), Vec::new())?
+            }
+            Command::MarkStart => self
+                .successful_update(state_before.with_initial_controls_recorded(index, now_ms))
+                .into(),
+            Command::SetChainId(chain_id) => self.set_chain_id(chain_id),
+            Command::Restart(genesis) => self.replace_chain(&genesis),
+            Command::DropTransaction(hash) => {
+                self.update_pool(TxPoolUpdate::Drop { hash: Some(hash), sender: None })
+            }
+            Command::DropTransactions(sender) => {
+                self.update_pool(TxPoolUpdate::Drop { hash: None, sender })
+            }
+        };
+        Ok(DevelopmentEntrySteps::Single(step))
+    }
+
+    fn update_with_outcome(
+        &self,
+        after: DevelopmentChainState,
+        outcome: DevelopmentCommandOutcome,
+    ) -> StateUpdateStep {
+        StateUpdateStep {
+            development: Some(after),
+            ..StateUpdateStep::for_development_command(self.position, outcome)
+        }
+    }
+
+    fn successful_update(&self, after: DevelopmentChainState) -> StateUpdateStep {
+        self.update_with_outcome(after, DevelopmentCommandOutcome::Done)
+    }
+
+    fn refuse(&self, reason: impl Into<String>) -> LogEntryStep {
+        StateUpdateStep::for_development_command(
+            self.position,
+            DevelopmentCommandOutcome::Refused(reason.into()),
+        )
+        .into()
+    }
+
+    /// Changes the pool, and records the entry's index so that blocks which were built earlier are
+    /// rejected.
+    fn update_pool(&self, pool_update: TxPoolUpdate) -> LogEntryStep {
+        let after = self
+            .state_before
+            .with_controls(self.position.index, self.state_before.controls.clone());
+        StateUpdateStep { pool_update, ..self.successful_update(after) }.into()
+    }
+
+    fn edit_accounts(&self, edits: &[AccountEdit]) -> Result<LogEntryStep, StateReadError> {
+        let diff = account_edits_to_diff(&head_state(self.chain)?, edits)?;
+        let after = self.state_before.with_edits(self.position.index, self.head.number, &diff);
+        Ok(StateUpdateStep {
+            pool_update: TxPoolUpdate::ApplyAccountEdits(diff),
+            ..self.successful_update(after)
+        }
+        .into())
+    }
+
+    fn request_mining(&self, blocks: u64, interval: Option<u64>) -> LogEntryStep {
+        let controls = self.state_before.controls.with_requested_blocks(blocks, interval);
+        let count = pending_mining_count(&controls);
+        if count > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
+            return self.refuse(format!(
+                "{count} blocks are more than {DEVELOPMENT_MINED_BLOCK_COUNT_MAX}, which can be asked for at once"
+            ));
+        }
+        let after = self.state_before.with_controls(self.position.index, controls);
+        self.update_with_outcome(
+            after,
+            DevelopmentCommandOutcome::Mining { until: self.head.number + count },
+        )
+        .into()
+    }
+
+    fn take_snapshot(&self) -> LogEntryStep {
+        let pooled = self.chain.pool().transactions().cloned().collect();
+        let block = (self.head.number, self.head.hash());
+        let (after, id) =
+            self.state_before.take_snapshot(self.position.index, self.now_ms, block, pooled);
+        self.update_with_outcome(after, DevelopmentCommandOutcome::Snapshot(id)).into()
+    }
+
+    fn revert_to_snapshot(&self, id: u64) -> Result<LogEntryStep, StateReadError> {
+        let Some(snapshot) = self.state_before.snapshot(id) else {
+            return Ok(StateUpdateStep::for_development_command(
+                self.position,
+                DevelopmentCommandOutcome::NoSnapshot,
+            )
+            .into());
+        };
+        let index = self.position.index;
+        let rules = self.chain.settings().spec().rules();
+        let after = self.state_before.after_revert(index, self.now_ms, id, snapshot, rules);
+        self.unwind_to(snapshot.head_block.0, after, snapshot.pool_transactions.clone())
+    }
+
+    fn rollback(&self, depth: u64) -> Result<LogEntryStep, StateReadError> {
+        let count = self.head.number - self.chain.genesis().header.number;
+        if depth > count {
+            let reason = format!("the chain has {count} blocks, not {depth}, to take back");
+            return Ok(self.refuse(reason));
+        }
+        let target_number = self.head.number - depth;
+        let rules = self.chain.settings().spec().rules();
+        let mut after = self.state_before.after_unwind(self.position.index, target_number);
+        if let Some(target) = self.chain.header(target_number)?.filter(|_| rules.clock_follows_head)
+        {
+            let time = DevelopmentControlChange::Time(target.timestamp);
+            let controls = after.controls.with_change(&time, &target, self.now_ms, rules);
+            after.controls = controls.expect("the clock can always be set");
+        }
+        self.unwind_to(target_number, after, Vec::new())
+    }
+
+    /// Returns the step that unwinds to block `to`, and replaces the development state and the
+    /// pool.
+    fn unwind_to(
+        &self,
+        target_number: u64,
+        mut after: DevelopmentChainState,
+        pooled: Vec<Transaction>,
+    ) -> Result<LogEntryStep, StateReadError> {
+        let Some(target) = self.chain.header(target_number)? else {
+            return Ok(self.refuse(format!("the chain has no block {target_number}")));
+        };
+        after.oldest_unwindable_block = self.oldest_unwindable_block;
+        let mut unwind = UnwindChainStep::new(self.chain, self.position, target)?;
+        unwind.restored_state = Some((after, pooled));
+        unwind.result =
+            Some(development_command_result(self.position, DevelopmentCommandOutcome::Done));
+        Ok(LogEntryStep::Unwind(Box::new(unwind)))
+    }
+
+    fn set_chain_id(&self, chain_id: u64) -> LogEntryStep {
+        let change = SettingsChange { chain_id: Some(chain_id), ..SettingsChange::default() };
+        let after = self.chain.settings().record().index;
+        let entry = SettingsEntry { after, content: SettingsEntryContent::Change(change) };
+        let result = development_command_result(self.position, DevelopmentCommandOutcome::Done);
+        StateUpdateStep {
+            result,
+            ..settings_entry::settings_entry_step(self.chain, self.position, entry)
+        }
+        .into()
+    }
+
+    fn replace_chain(&self, genesis: &str) -> LogEntryStep {
+        let genesis = match ClusterGenesis::from_stored_json(genesis.as_bytes()) {
+            Ok(genesis) => genesis,
+            Err(error) => return self.refuse(error.to_string()),
+        };
+        let index = self.position.index;
+        let before = self.chain.settings();
+        let mut settings = SettingsRecord {
+            version: before.cluster_version(),
+            index,
+            ..SettingsRecord::default()
+        };
+        settings.set_genesis_options(genesis.replicated_options());
+        // No test method resets the operator's allowlists.
+        settings.allowlists = before.record().allowlists.clone();
+        settings.leaderships = before.record().leaderships.clone();
+        let after = self.state_before.after_restart(index, self.now_ms, &genesis.header);
+        let update =
+            StateUpdateStep { settings: Some(Arc::new(settings)), ..self.successful_update(after) };
+        LogEntryStep::ReplaceChain(Box::new(ReplaceChainStep { genesis, update }))
+    }
+}

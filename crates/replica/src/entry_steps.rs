@@ -1,0 +1,449 @@
+//! The atomic steps in which log entries are applied.
+//!
+//! A step that changes the pool has an `apply` method. The caller holds the pool's write lock from
+//! that call until it has stored the result, so a transaction is always in the pool or in the
+//! chain. These methods never call [`ChainView::pool`].
+
+use crate::{
+    AppliedEntryResult, ChainEvent, ChainView, EntryRejection, chain_view::with_account_reader,
+};
+use alloy_consensus::{Header, Sealed};
+use alloy_eips::eip4895::Withdrawals;
+use alloy_primitives::{Address, B256, map::AddressMap};
+use blockraft_primitives::{
+    Account, AdmissionBatch, AdmissionId, Allowlists, AppliedPosition, BlockEntry, ClusterGenesis,
+    CommittedBlock, DevelopmentChainState, DevelopmentCommandOutcome, DevelopmentCommandResponse,
+    FinalityHashes, ForkBaseValue, InstantBlockEntry, LogPosition, PayloadBuildRequest,
+    PayloadEntry, SealedBlock, SettingsRecord, StateDiff, StateMachineStep, StateReadError,
+    SubmittedPayload, Transaction,
+};
+use blockraft_txpool::{AdmissionRules, TransactionPool};
+use std::sync::Arc;
+
+/// A part of a log entry's effect that is applied and stored atomically.
+#[derive(Debug)]
+pub enum LogEntryStep {
+    /// Change the pool, the settings or the development state, and keep the head.
+    Update(Box<StateUpdateStep>),
+    /// Move the trie to a new block, then append the block.
+    AppendBlock(Box<AppendBlockStep>),
+    /// Compute the state root of a block of a saved state, then append the block.
+    RestoreBlock(Box<RestoreBlockStep>),
+    /// Move the trie back to an ancestor, then unwind the chain to it.
+    Unwind(Box<UnwindChainStep>),
+    /// Replace the whole chain.
+    ReplaceChain(Box<ReplaceChainStep>),
+    /// Store values that were fetched from a forked chain. A key's first value is never
+    /// overwritten.
+    StoreBaseValues(Vec<ForkBaseValue>),
+    /// Store the safe and finalized blocks together with the next step.
+    SetFinality(FinalityHashes),
+    /// Store a payload that a consensus client may make the head.
+    StorePayload(Box<SubmittedPayload>),
+    /// Store a consensus client's request to build a payload.
+    StoreBuildRequest(Box<PayloadBuildRequest>),
+}
+
+impl From<StateUpdateStep> for LogEntryStep {
+    fn from(update: StateUpdateStep) -> Self {
+        Self::Update(Box::new(update))
+    }
+}
+
+/// The effects of an applied step: the changes to store, the event to publish and the entry's
+/// result.
+#[derive(Debug)]
+pub struct AppliedStepEffects {
+    /// The changes to store.
+    pub changes: StateMachineStep,
+    /// The notification to send once the changes are stored.
+    pub event: Option<ChainEvent>,
+    /// The response to the proposer, or `None` if the entry has more steps.
+    pub result: Option<AppliedEntryResult>,
+}
+
+/// The last step of an entry that does not move the head.
+#[derive(Debug)]
+pub struct StateUpdateStep {
+    pub(crate) position: LogPosition,
+    pub(crate) pool_update: TxPoolUpdate,
+    pub(crate) settings: Option<Arc<SettingsRecord>>,
+    pub(crate) development: Option<DevelopmentChainState>,
+    pub(crate) event: Option<ChainEvent>,
+    /// The entry's result, unless the pool determines it.
+    pub(crate) result: AppliedEntryResult,
+}
+
+/// A change of the pool that is not part of a block.
+#[derive(Debug)]
+pub(crate) enum TxPoolUpdate {
+    None,
+    /// Admits a batch. `accounts` holds every sender, so that no state is read under the lock.
+    Admit {
+        batch: AdmissionBatch,
+        accounts: AddressMap<Account>,
+        rules: Box<AdmissionRules>,
+    },
+    Evict {
+        pool_index: u64,
+    },
+    Expire {
+        below: AdmissionId,
+    },
+    /// Removes the transactions that the allowlists do not allow.
+    RemoveUnauthorized(Allowlists),
+    /// Updates the senders whose accounts a test method has edited.
+    ApplyAccountEdits(StateDiff),
+    /// Removes the transactions that match both filters.
+    Drop {
+        hash: Option<B256>,
+        sender: Option<Address>,
+    },
+}
+
+impl StateUpdateStep {
+    /// Creates the step of an entry that takes effect, with no changes yet.
+    pub(crate) fn accepted(position: LogPosition) -> Self {
+        Self::with_result(position, AppliedEntryResult::Accepted { index: position.index })
+    }
+
+    pub(crate) fn rejected(position: LogPosition, rejection: EntryRejection) -> Self {
+        Self::with_result(position, AppliedEntryResult::Rejected(rejection))
+    }
+
+    /// Creates the step of a test method's command, with no changes yet.
+    pub(crate) fn for_development_command(
+        position: LogPosition,
+        outcome: DevelopmentCommandOutcome,
+    ) -> Self {
+        Self::with_result(position, development_command_result(position, outcome))
+    }
+
+    fn with_result(position: LogPosition, result: AppliedEntryResult) -> Self {
+        let pool_update = TxPoolUpdate::None;
+        Self { position, pool_update, settings: None, development: None, event: None, result }
+    }
+
+    /// Applies the step to the pool.
+    pub fn apply(self, chain: &impl ChainView, pool: &mut TransactionPool) -> AppliedStepEffects {
+        let Self { position, settings, development, mut event, mut result, .. } = self;
+        let index = position.index;
+        let changes = match self.pool_update {
+            TxPoolUpdate::None => Vec::new(),
+            TxPoolUpdate::Admit { batch, accounts, rules } => {
+                let workers = chain.pool_workers(batch.transactions.len());
+                let admitted = pool.admit_with_accounts(index, &batch, &accounts, &rules, workers);
+                let mut verdicts = admitted.verdicts.iter();
+                let mut entered = batch.transactions;
+                entered.retain(|_| verdicts.next().is_some_and(Result::is_ok));
+                event = Some(ChainEvent::TransactionsAdmitted {
+                    entered,
+                    executable: admitted.promoted,
+                });
+                let verdicts = admitted.verdicts.into_iter().map(|verdict| verdict.map(drop));
+                result = result.with_verdicts(verdicts.collect());
+                admitted.changes
+            }
+            TxPoolUpdate::Evict { pool_index } => {
+                let changes = pool.evict_to_low_watermark(index, pool_index);
+                event = Some(ChainEvent::TransactionsEvicted(changes.len()));
+                changes
+            }
+            TxPoolUpdate::Expire { below } => pool.expire_gapped(index, below),
+            TxPoolUpdate::RemoveUnauthorized(allowlists) => pool.remove_unauthorized(&allowlists),
+            TxPoolUpdate::ApplyAccountEdits(diff) => pool.apply_state_diff(index, &diff),
+            TxPoolUpdate::Drop { hash, sender } => {
+                let (dropped, changes) = pool.drop_transactions(index, |tx| {
+                    hash.is_none_or(|hash| *tx.tx_hash() == hash)
+                        && sender.is_none_or(|sender| tx.signer() == sender)
+                });
+                result = development_command_result(
+                    position,
+                    DevelopmentCommandOutcome::Dropped(dropped),
+                );
+                changes
+            }
+        };
+        let step = StateMachineStep {
+            applied_position: applied_position_after(chain, pool, Some(position)),
+            block: None,
+            pool_changes: changes,
+            settings,
+            development: development.map(Arc::new),
+        };
+        AppliedStepEffects { changes: step, event, result: Some(result) }
+    }
+}
+
+/// A step that appends a block to the head.
+#[derive(Debug)]
+pub struct AppendBlockStep {
+    pub(crate) position: LogPosition,
+    /// Whether this is the entry's last step.
+    pub(crate) is_last_step: bool,
+    pub(crate) hash: B256,
+    pub(crate) content: AppendedBlockContent,
+}
+
+/// The content of an appended block, by its source.
+#[derive(Debug)]
+pub(crate) enum AppendedBlockContent {
+    /// A block that the leader built from the pool.
+    FromPool(Box<BlockEntry>),
+    /// A block that the leader built from the batch in the same entry.
+    Instant(Box<InstantBlockEntry>),
+    /// A block of a consensus client, which the leader has validated.
+    Payload(PayloadEntry),
+    /// A block of a saved state. Subscribers are not notified of it.
+    Restored(PayloadEntry),
+}
+
+impl AppendBlockStep {
+    /// Returns the block's hash.
+    pub fn hash(&self) -> B256 {
+        self.hash
+    }
+
+    /// Returns the block's header.
+    pub fn header(&self) -> &Header {
+        match &self.content {
+            AppendedBlockContent::FromPool(entry) => &entry.header,
+            AppendedBlockContent::Instant(entry) => &entry.block.header,
+            AppendedBlockContent::Payload(entry) | AppendedBlockContent::Restored(entry) => {
+                &entry.header
+            }
+        }
+    }
+
+    /// Returns the block's state changes.
+    pub fn diff(&self) -> &StateDiff {
+        match &self.content {
+            AppendedBlockContent::FromPool(entry) => &entry.diff,
+            AppendedBlockContent::Instant(entry) => &entry.block.diff,
+            AppendedBlockContent::Payload(entry) | AppendedBlockContent::Restored(entry) => {
+                &entry.diff
+            }
+        }
+    }
+
+    /// Applies the block to the pool.
+    ///
+    /// # Panics
+    /// If the head or the pool has changed since the step was decided.
+    pub fn apply(self, chain: &impl ChainView, pool: &mut TransactionPool) -> AppliedStepEffects {
+        let head = chain.head();
+        let header = self.header();
+        let parent = (header.number - 1, header.parent_hash);
+        assert_eq!(parent, (head.number, head.hash()), "a block is appended only to its parent");
+        let index = self.position.index;
+        let make_event: Option<fn(Arc<SealedBlock>) -> ChainEvent> = match self.content {
+            AppendedBlockContent::FromPool(_) | AppendedBlockContent::Payload(_) => {
+                Some(ChainEvent::BlockAdded)
+            }
+            AppendedBlockContent::Instant(_) => Some(ChainEvent::InstantBlockAdded),
+            AppendedBlockContent::Restored(_) => None,
+        };
+        let (block, changes, development) = match self.content {
+            AppendedBlockContent::FromPool(entry) => {
+                let workers = chain.pool_workers(entry.transactions.len());
+                let included = pool.include_checked_block(index, &entry, workers);
+                let block = committed_cluster_block(*entry, self.hash, included.transactions);
+                (block, included.changes, chain.development_state().after_block())
+            }
+            AppendedBlockContent::Instant(entry) => {
+                let InstantBlockEntry { batch, block } = *entry;
+                let changes =
+                    pool.include_block(index, &block).expect("the block names no ids").changes;
+                let block = committed_cluster_block(block, self.hash, batch.transactions);
+                (block, changes, chain.development_state().after_block())
+            }
+            AppendedBlockContent::Payload(entry) | AppendedBlockContent::Restored(entry) => {
+                let changes = pool.apply_state_diff(index, &entry.diff);
+                (committed_payload_block(entry, self.hash), changes, None)
+            }
+        };
+        let event = make_event.map(|event| event(block.block.clone()));
+        let step = StateMachineStep {
+            applied_position: applied_position_after(
+                chain,
+                pool,
+                self.is_last_step.then_some(self.position),
+            ),
+            block: Some(block),
+            pool_changes: changes,
+            settings: None,
+            development: development.map(Arc::new),
+        };
+        AppliedStepEffects {
+            changes: step,
+            event,
+            result: self.is_last_step.then_some(AppliedEntryResult::Accepted { index }),
+        }
+    }
+}
+
+fn committed_cluster_block(
+    entry: BlockEntry,
+    hash: B256,
+    transactions: Vec<Transaction>,
+) -> CommittedBlock {
+    let BlockEntry { header, receipts, diff, access_list, .. } = entry;
+    // A cluster's own blocks have no withdrawals, but they have an empty list if the hardfork
+    // requires one.
+    let withdrawals = header.withdrawals_root.map(|_| Withdrawals::default());
+    let header = Sealed::new_unchecked(header, hash);
+    let block = SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals };
+    CommittedBlock { block: Arc::new(block), diff, access_list }
+}
+
+fn committed_payload_block(entry: PayloadEntry, hash: B256) -> CommittedBlock {
+    let PayloadEntry { header, transactions, withdrawals, receipts, diff, access_list, ommers } =
+        entry;
+    let header = Sealed::new_unchecked(header, hash);
+    let withdrawals = withdrawals.map(Withdrawals::new);
+    let block = SealedBlock { header, transactions, receipts, ommers, withdrawals };
+    CommittedBlock { block: Arc::new(block), diff: Arc::new(diff), access_list }
+}
+
+/// A step that restores a block from a saved state. The block's state root is not known yet.
+#[derive(Debug)]
+pub struct RestoreBlockStep {
+    pub(crate) position: LogPosition,
+    pub(crate) block: PayloadEntry,
+}
+
+impl RestoreBlockStep {
+    /// Returns the block's changes on top of the head.
+    pub fn diff(&self) -> &StateDiff {
+        &self.block.diff
+    }
+
+    /// Returns the step that appends the block, given the root after [`Self::diff`]. The block
+    /// keeps its saved hash if its parent and its changes are those of the saved chain.
+    pub fn with_state_root(self, root: B256) -> AppendBlockStep {
+        let Self { position, mut block } = self;
+        block.header.state_root = root;
+        let hash = block.header.hash_slow();
+        AppendBlockStep {
+            position,
+            is_last_step: false,
+            hash,
+            content: AppendedBlockContent::Restored(block),
+        }
+    }
+}
+
+/// A step that makes an ancestor, or the head itself, the new head.
+#[derive(Debug)]
+pub struct UnwindChainStep {
+    /// The header of the block that becomes the head.
+    pub target: Sealed<Header>,
+    position: LogPosition,
+    /// The blocks above the target, oldest first.
+    removed_blocks: Vec<Arc<SealedBlock>>,
+    /// The development state and the pool that a test method restores. Without them, the
+    /// transactions of the removed blocks return to the pool.
+    pub(crate) restored_state: Option<(DevelopmentChainState, Vec<Transaction>)>,
+    /// The entry's result, if this is its last step.
+    pub(crate) result: Option<AppliedEntryResult>,
+}
+
+impl UnwindChainStep {
+    /// Reads the blocks above `target`.
+    ///
+    /// # Errors
+    /// [`StateError::Pruned`] if this member no longer has the target's state or one of the blocks.
+    pub(crate) fn new(
+        chain: &impl ChainView,
+        position: LogPosition,
+        target: Sealed<Header>,
+    ) -> Result<Self, StateReadError> {
+        chain.state_at(target.number, None)?;
+        let above = target.number + 1..=chain.head().number;
+        let removed_blocks = above.filter_map(|number| chain.block(number).transpose());
+        let removed_blocks = removed_blocks.collect::<Result<_, _>>()?;
+        Ok(Self { target, position, removed_blocks, restored_state: None, result: None })
+    }
+
+    /// Rebuilds the pool for the target's state.
+    pub fn apply(
+        self,
+        chain: &impl ChainView,
+        pool: &mut TransactionPool,
+    ) -> Result<AppliedStepEffects, StateReadError> {
+        let Self { target, position, removed_blocks, restored_state, result } = self;
+        let (development, pooled) = restored_state.unzip();
+        let edits = development.as_ref().and_then(|state| state.edits_on_block(target.number));
+        let state = chain.state_at(target.number, edits.map(|edits| edits.diff_index.clone()))?;
+        let settings = chain.settings();
+        let mut options = settings.options_at(target.number + 1);
+        if let Some(development) = &development {
+            options = development.controls.override_options(options);
+        }
+        let mut rules = AdmissionRules::after_head(settings.spec(), &target, &options);
+        rules.allowlists = settings.record().allowlists.clone();
+        let changes = with_account_reader(&state, |account_of| match pooled {
+            Some(pooled) => pool.replace_content(position.index, pooled, account_of, &rules),
+            None => {
+                // The upstream of a followed chain keeps the pool.
+                let returning_blocks =
+                    removed_blocks.iter().filter(|_| !settings.is_following_upstream());
+                let returned =
+                    returning_blocks.flat_map(|block| block.transactions.iter().cloned());
+                pool.unwind(position.index, returned.collect(), account_of, &rules)
+            }
+        })?;
+        let applied = applied_position_after(chain, pool, result.is_some().then_some(position));
+        let development = development.map(Arc::new);
+        let step = StateMachineStep {
+            pool_changes: changes,
+            development,
+            ..StateMachineStep::position_only(applied)
+        };
+        Ok(AppliedStepEffects {
+            changes: step,
+            event: Some(ChainEvent::BlocksRemoved(removed_blocks)),
+            result,
+        })
+    }
+}
+
+/// A step that replaces a development chain by a new one, whose pool is empty.
+#[derive(Debug)]
+pub struct ReplaceChainStep {
+    /// The genesis of the new chain.
+    pub genesis: ClusterGenesis,
+    /// The first step of the new chain.
+    pub update: StateUpdateStep,
+}
+
+impl ReplaceChainStep {
+    /// Returns the step that replaces this one if the member cannot read the forked state of the
+    /// new chain.
+    pub fn refusal_step(&self, reason: &str) -> StateUpdateStep {
+        StateUpdateStep::for_development_command(
+            self.update.position,
+            DevelopmentCommandOutcome::Refused(reason.to_owned()),
+        )
+    }
+}
+
+pub(crate) fn development_command_result(
+    position: LogPosition,
+    outcome: DevelopmentCommandOutcome,
+) -> AppliedEntryResult {
+    AppliedEntryResult::Development(DevelopmentCommandResponse { index: position.index, outcome })
+}
+
+/// Returns the position to store with a step. `completed` is the entry's position if the step is
+/// its last.
+fn applied_position_after(
+    chain: &impl ChainView,
+    pool: &TransactionPool,
+    completed: Option<LogPosition>,
+) -> AppliedPosition {
+    let before = chain.applied_position();
+    assert!(pool.next_id() >= before.next_admission, "an admission id is never used twice");
+    let position = completed.or(before.position);
+    AppliedPosition { position, next_admission: pool.next_id(), ..before }
+}

@@ -1,0 +1,214 @@
+//! Turns a committed log entry into the steps that apply it.
+
+use crate::{
+    ChainView, EntryRejection, LogEntryStep, ReplicaError, StateUpdateStep, admission, block_entry,
+    development_commands::{self, DevelopmentEntrySteps},
+    engine_entries,
+    entry_steps::TxPoolUpdate,
+    instant_block_entry, saved_state_restore, settings_entry,
+};
+use blockraft_primitives::{
+    FinalityHashes, ForkBaseValue, LogEntry, LogEntryDecodeError, LogPosition, SavedStateBlock,
+};
+use std::{collections::VecDeque, sync::Arc};
+
+/// The steps of one log entry that remain to be applied.
+///
+/// The caller takes a step with [`Self::next_step`], stores its result, and repeats until a step
+/// returns the entry's result.
+#[derive(Debug)]
+pub struct LogEntryTransition {
+    position: LogPosition,
+    steps: VecDeque<LogEntryStep>,
+    /// Blocks of a saved state. Each becomes a step only when its parent is the head, because its
+    /// changes depend on that state.
+    saved_blocks: VecDeque<SavedStateBlock>,
+    finality: Option<FinalityHashes>,
+}
+
+impl LogEntryTransition {
+    /// Returns the transition of an entry that failed to decode.
+    ///
+    /// # Errors
+    /// [`ReplicaError::UndecodableEntry`] if a newer release may be able to decode the entry.
+    /// Skipping it would make members diverge.
+    pub fn for_undecodable_entry(
+        position: LogPosition,
+        error: LogEntryDecodeError,
+    ) -> Result<Self, ReplicaError> {
+        match error {
+            LogEntryDecodeError::Empty
+            | LogEntryDecodeError::Malformed(_)
+            | LogEntryDecodeError::Rlp(_) => Ok(Self::from_steps(
+                position,
+                [StateUpdateStep::rejected(position, EntryRejection::Malformed(error))],
+            )),
+            error => Err(error.into()),
+        }
+    }
+
+    /// Decides the steps of the entry at `position`. Changes nothing.
+    ///
+    /// # Errors
+    /// This member cannot read what the entry needs, or does not support the block's hardfork.
+    ///
+    /// # Panics
+    /// If the entry is already applied.
+    pub fn new(
+        chain: &impl ChainView,
+        position: LogPosition,
+        entry: LogEntry,
+    ) -> Result<Self, ReplicaError> {
+        let applied = chain.applied_index();
+        assert!(applied < Some(position.index), "entries are applied once, in log order");
+        let accepted = || StateUpdateStep::accepted(position);
+        let update_pool = |pool_update| {
+            Self::from_steps(position, [StateUpdateStep { pool_update, ..accepted() }])
+        };
+        if !is_allowed_by_block_source(chain, &entry) {
+            return Ok(Self::from_steps(
+                position,
+                [StateUpdateStep::rejected(position, EntryRejection::WrongBlockSource)],
+            ));
+        }
+        Ok(match entry {
+            LogEntry::Admit(batch) => update_pool(admission::prepare_pool_admission(chain, batch)?),
+            LogEntry::EvictTransactions { pool_index } => {
+                update_pool(TxPoolUpdate::Evict { pool_index })
+            }
+            LogEntry::ExpireTransactions { below } => update_pool(TxPoolUpdate::Expire { below }),
+            LogEntry::Block(entry) => {
+                Self::from_steps(position, [block_entry::block_entry_step(chain, position, entry)?])
+            }
+            LogEntry::InstantBlock(entry) => Self::from_steps(
+                position,
+                [instant_block_entry::instant_block_entry_step(chain, position, entry)?],
+            ),
+            LogEntry::Settings(entry) => Self::from_steps(
+                position,
+                [settings_entry::settings_entry_step(chain, position, *entry)],
+            ),
+            LogEntry::Leadership { id } => {
+                // The record keeps its index, so that blocks and settings in flight stay valid.
+                let mut record = chain.settings().record().clone();
+                record.leaderships.record_leadership(
+                    chain.applied_position().position,
+                    position,
+                    id,
+                );
+                record
+                    .leaderships
+                    .record_state_checksum(position.index, replicated_state_checksum(chain));
+                Self::from_steps(
+                    position,
+                    [StateUpdateStep { settings: Some(Arc::new(record)), ..accepted() }],
+                )
+            }
+            LogEntry::BaseValues(values) => Self::for_base_values(position, values),
+            LogEntry::SubmittedPayload(payload) => {
+                Self::from_steps(position, [LogEntryStep::StorePayload(payload), accepted().into()])
+            }
+            LogEntry::NewHead(entry) => Self::from_steps(
+                position,
+                engine_entries::new_head_entry_steps(chain, position, *entry)?,
+            ),
+            LogEntry::Payload(entry) => Self::from_steps(
+                position,
+                [engine_entries::legacy_payload_entry_step(chain, position, entry)],
+            ),
+            LogEntry::Forkchoice(entry) => Self::from_steps(
+                position,
+                engine_entries::legacy_forkchoice_entry_steps(chain, position, &entry)?,
+            ),
+            LogEntry::Development(entry) => {
+                match development_commands::development_entry_steps(chain, position, *entry)? {
+                    DevelopmentEntrySteps::Single(step) => Self::from_steps(position, [step]),
+                    DevelopmentEntrySteps::RestoreSavedBlocks(blocks) => {
+                        Self::for_saved_blocks(position, blocks)
+                    }
+                }
+            }
+        })
+    }
+
+    fn from_steps<S: Into<LogEntryStep>>(
+        position: LogPosition,
+        steps: impl IntoIterator<Item = S>,
+    ) -> Self {
+        let steps: VecDeque<LogEntryStep> = steps.into_iter().map(Into::into).collect();
+        let finality = steps.iter().find_map(|step| match step {
+            LogEntryStep::SetFinality(finality) => Some(*finality),
+            _ => None,
+        });
+        Self { position, steps, saved_blocks: VecDeque::new(), finality }
+    }
+
+    /// Creates the transition that appends the blocks of a saved state.
+    fn for_saved_blocks(position: LogPosition, blocks: Vec<SavedStateBlock>) -> Self {
+        Self { position, steps: VecDeque::new(), saved_blocks: blocks.into(), finality: None }
+    }
+
+    fn for_base_values(position: LogPosition, values: Vec<ForkBaseValue>) -> Self {
+        Self::from_steps(
+            position,
+            [LogEntryStep::StoreBaseValues(values), StateUpdateStep::accepted(position).into()],
+        )
+    }
+
+    /// Returns whether the entry replaces blocks or appends several. Clients must not read the
+    /// chain between its steps.
+    pub fn is_reorg(&self) -> bool {
+        let appends =
+            self.steps.iter().filter(|step| matches!(step, LogEntryStep::AppendBlock(_))).count();
+        appends > 1 || self.removes_blocks()
+    }
+
+    /// Returns whether the entry unwinds the chain, or replaces its genesis.
+    pub fn removes_blocks(&self) -> bool {
+        self.steps
+            .iter()
+            .any(|step| matches!(step, LogEntryStep::Unwind(_) | LogEntryStep::ReplaceChain(_)))
+    }
+
+    /// Returns the safe and finalized blocks that the entry sets. Clients are notified of them
+    /// after the last step.
+    pub fn finality(&self) -> Option<FinalityHashes> {
+        self.finality
+    }
+
+    /// Returns the next step. `chain` must show all earlier steps.
+    pub fn next_step(&mut self, chain: &impl ChainView) -> Result<LogEntryStep, ReplicaError> {
+        match self.steps.pop_front() {
+            Some(step) => Ok(step),
+            None => {
+                saved_state_restore::next_restore_step(chain, self.position, &mut self.saved_blocks)
+            }
+        }
+    }
+}
+
+/// Returns a checksum of the pool and of the position of the last test method. Members compare it,
+/// so it must never change.
+///
+/// It omits what precedes the oldest recorded leadership, because earlier releases may have applied
+/// that.
+fn replicated_state_checksum(chain: &impl ChainView) -> u64 {
+    let since = chain.settings().record().leaderships.first().map_or(u64::MAX, |it| it.first_index);
+    let command_index = Some(chain.development_state().log_index).filter(|index| *index > since);
+    let pool = chain.pool();
+    let records = pool.records().filter(|record| record.admitted_at_index > since);
+    records.fold(command_index.unwrap_or_default(), |sum, record| {
+        let hash = record.transaction.tx_hash();
+        let prefix = u64::from_be_bytes(std::array::from_fn(|at| hash[at]));
+        sum.wrapping_add(prefix.wrapping_mul((record.id.0 << 1) | 1))
+    })
+}
+
+/// Returns whether an entry may change a chain with this source of blocks.
+fn is_allowed_by_block_source(chain: &impl ChainView, entry: &LogEntry) -> bool {
+    match entry {
+        LogEntry::Block(_) | LogEntry::Development(_) => !chain.settings().is_following_upstream(),
+        LogEntry::NewHead(_) => chain.settings().taken_over_at().is_none(),
+        _ => true,
+    }
+}

@@ -1,0 +1,47 @@
+//! Rejects a block whose changes do not produce the state root in its header.
+
+use crate::{
+    AppendBlockStep, ChainView, EntryRejection, InvalidBlockReason, ReplicaError, StateUpdateStep,
+    entry_steps::AppendedBlockContent, instant_block_entry,
+};
+use alloy_primitives::B256;
+use std::sync::Arc;
+
+impl AppendBlockStep {
+    /// Returns the step that replaces this one if the changes produce `root` instead of the
+    /// header's root. The caller must have verified the parent's root, so that every member with a
+    /// correct state rejects the block.
+    ///
+    /// Returns `None` for a block from outside the cluster. Its root was verified before it was
+    /// proposed, so this member is wrong.
+    ///
+    /// The step records the rejection in the leadership table, which distinguishes this member's
+    /// state from that of a leader that has applied the block.
+    pub fn reject_for_state_root(
+        &self,
+        chain: &impl ChainView,
+        root: B256,
+    ) -> Result<Option<StateUpdateStep>, ReplicaError> {
+        let fault =
+            InvalidBlockReason::StateRootMismatch { got: root, expected: self.header().state_root };
+        let rejection = EntryRejection::invalid_block(self.header(), fault);
+        let update = match &self.content {
+            AppendedBlockContent::FromPool(_) => {
+                StateUpdateStep::rejected(self.position, rejection)
+            }
+            AppendedBlockContent::Instant(entry) => instant_block_entry::admit_batch_without_block(
+                chain,
+                self.position,
+                entry.batch.clone(),
+                rejection,
+            )?,
+            AppendedBlockContent::Payload(_) | AppendedBlockContent::Restored(_) => {
+                return Ok(None);
+            }
+        };
+        // The record keeps its index, so that blocks and settings in flight stay valid.
+        let mut record = chain.settings().record().clone();
+        let is_recorded = record.leaderships.record_wrong_root(self.position.index);
+        Ok(Some(StateUpdateStep { settings: is_recorded.then(|| Arc::new(record)), ..update }))
+    }
+}

@@ -1,0 +1,64 @@
+//! The methods of one port, each with its declaration and its callback.
+
+use crate::{
+    context::{admin_key::is_admin, test_key::is_unauthenticated},
+    error::{RpcError, RpcResult, UNAUTHORIZED_CODE},
+    methods::{
+        declaration::{MethodAccess, MethodDeclaration, ResponseSizeLimit},
+        registry::MethodRegistry,
+    },
+};
+use alloy_primitives::map::HashMap;
+use blockraft_primitives::limits::RPC_BLOCK_RESPONSE_BYTES_MAX;
+use jsonrpsee::{MethodCallback, types::Request};
+
+/// A port's methods by name. Every middleware layer reads this table.
+pub(super) type MethodRoutes = HashMap<&'static str, MethodRoute>;
+
+/// A method that a port serves.
+pub(super) struct MethodRoute {
+    pub(super) declaration: MethodDeclaration,
+    pub(super) callback: MethodCallback,
+    /// Whether a call over a WebSocket waits for a permit, because its response may be long.
+    pub(super) needs_read_permit: bool,
+    pub(super) response_bytes_max: usize,
+}
+
+/// Returns the routes of a port whose ordinary responses have at most `response_bytes_max` bytes.
+pub(super) fn build_method_routes(
+    module: &MethodRegistry,
+    response_bytes_max: usize,
+) -> MethodRoutes {
+    let routes = module.bind_callbacks().map(|(name, method, callback)| {
+        let response_bytes_max = match method.declaration.response_limit {
+            ResponseSizeLimit::Standard => response_bytes_max,
+            ResponseSizeLimit::WholeBlock => response_bytes_max.max(RPC_BLOCK_RESPONSE_BYTES_MAX),
+        };
+        let declaration = method.declaration;
+        let needs_read_permit = method.has_long_responses;
+        (name, MethodRoute { declaration, callback, needs_read_permit, response_bytes_max })
+    });
+    routes.collect()
+}
+
+impl MethodRoute {
+    /// Fails if the caller lacks the method's key, or a list in the parameters has too many items.
+    pub(super) fn check_access_and_limits(&self, request: &Request<'_>) -> RpcResult<()> {
+        match self.declaration.access {
+            MethodAccess::AdminKey if !is_admin() => {
+                Err(RpcError::new(UNAUTHORIZED_CODE, "Unauthorized"))
+            }
+            MethodAccess::TestKey if is_unauthenticated() => Err(RpcError::server(format!(
+                "{} needs this node's test key: at the end of the URL, or as `Authorization: Bearer KEY`",
+                request.method
+            ))),
+            MethodAccess::Public
+            | MethodAccess::AdminKey
+            | MethodAccess::TestKey
+            | MethodAccess::EngineToken => {
+                let params = request.params.as_deref().map_or("", |params| params.get());
+                self.declaration.list_limits.iter().try_for_each(|limit| limit.check(params))
+            }
+        }
+    }
+}

@@ -1,0 +1,531 @@
+//! Executes calls on a cached copy of the state, for `eth_call`, gas estimation and tracing.
+
+use crate::{
+    context::{
+        api::RpcApi,
+        call_database::CallDatabase,
+        fork_reads::attach_current_trial,
+        rpc_rules::CallRules,
+        workers::{CancelToken, evm_timeout_error},
+    },
+    error::{RpcError, RpcErrorKind, RpcResult},
+    methods::{eth::state_overrides::StateOverrides, transaction_args::TransactionArgs},
+};
+use alloy_consensus::Header;
+use alloy_eips::BlockId;
+use alloy_evm::{
+    Evm, EvmEnv, EvmFactory,
+    eth::{EthEvmContext, EthEvmFactory},
+    overrides::{apply_block_overrides, apply_state_overrides},
+    precompiles::{MovePrecompileError, PrecompilesMap},
+    rpc::TryIntoTxEnv,
+};
+use alloy_primitives::{Address, U256};
+use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest, state::StateOverride};
+use blockraft_execution::evm_env;
+use blockraft_primitives::ChainSpec;
+use blockraft_storage::StateView;
+use revm::{
+    Database, DatabaseCommit, Inspector,
+    bytecode::opcode::OpCode,
+    context::{
+        JournalTr, TxEnv,
+        result::{EVMError, ExecutionResult, HaltReason, InvalidTransaction, ResultAndState},
+    },
+    database::CacheDB,
+    interpreter::{InstructionResult, Interpreter, interpreter_types::Jumps},
+    primitives::hardfork::SpecId,
+    state::AccountInfo,
+};
+use std::sync::Arc;
+
+/// The highest gas limit of a transaction from Amsterdam on.
+pub(crate) const AMSTERDAM_TX_GAS_LIMIT_MAX: u64 = u32::MAX as u64;
+
+/// The state that calls run on, with a cache of their reads.
+pub(crate) type CachedCallState = CacheDB<CallDatabase>;
+
+/// The parameters of `eth_call` and similar methods: the call, its block, and overrides of the
+/// state and of the block.
+pub(crate) type EthCallParams =
+    (TransactionArgs, Option<BlockId>, Option<StateOverrides>, Option<BlockOverrides>);
+
+/// Executes the calls of one request on a state and a block environment, with the request's
+/// overrides. Changes stay in its cache.
+pub(crate) struct CallSimulation<'a> {
+    pub(crate) state: CachedCallState,
+    pub(crate) env: EvmEnv,
+    /// The overridden accounts, each with the address to which its precompile is moved, if any.
+    pub(crate) overridden_accounts: Vec<(Address, Option<Address>)>,
+    spec: Arc<ChainSpec>,
+    /// The header from which `env` was derived, without overrides.
+    header: Header,
+    /// The opcode at which the last run halted, if it is not an instruction under its rules.
+    unknown_opcode: Option<u8>,
+    call_rules: CallRules,
+    cancel: &'a CancelToken,
+}
+
+/// The outcome of running a transaction. The inner error is for a transaction that no block could
+/// include, which each method reports in its own way. The outer error ends the request.
+pub(crate) type SimulationResult<T> = RpcResult<Result<T, InvalidTransaction>>;
+
+/// A type-erased inspector for a [`CallSimulation`].
+pub(crate) type DynInspector<'a> =
+    dyn for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + 'a;
+
+impl<'a> CallSimulation<'a> {
+    /// Creates a simulation on the state at a block, with state and block overrides.
+    pub(crate) fn at_block(
+        api: &RpcApi,
+        id: BlockId,
+        overrides: (Option<StateOverrides>, Option<BlockOverrides>),
+        cancel: &'a CancelToken,
+    ) -> RpcResult<Self> {
+        if id.is_pending() && api.pool.read().executable_and_queued_counts().0 > 0 {
+            let (view, header) = api.pending_state()?;
+            return Self::with_overrides(
+                api,
+                attach_current_trial(view),
+                &header,
+                overrides,
+                cancel,
+            );
+        }
+        let block_state = api.state_at(id)?;
+        let header = if id.is_pending() {
+            api.next_header(&block_state.header)
+        } else {
+            block_state.header.into_inner()
+        };
+        Self::with_overrides(api, block_state.view, &header, overrides, cancel)
+    }
+
+    /// Creates a simulation for calls on `view` in the environment of `header`, with state and
+    /// block overrides.
+    pub(crate) fn with_overrides(
+        api: &RpcApi,
+        view: StateView,
+        header: &Header,
+        overrides: (Option<StateOverrides>, Option<BlockOverrides>),
+        cancel: &'a CancelToken,
+    ) -> RpcResult<Self> {
+        let mut simulation = Self::new(api, view, header, cancel);
+        simulation.prepare_for_calls(overrides.0, overrides.1)?;
+        Ok(simulation)
+    }
+
+    /// Switches from the rules of a block's transactions to those of calls, and applies overrides.
+    pub(crate) fn prepare_for_calls(
+        &mut self,
+        state_overrides: Option<StateOverrides>,
+        block_overrides: Option<BlockOverrides>,
+    ) -> RpcResult<()> {
+        self.env.cfg_env.disable_base_fee = self.call_rules.waives_base_fee;
+        self.disable_inclusion_checks();
+        self.override_block(block_overrides);
+        self.override_state(state_overrides.unwrap_or_default())
+    }
+
+    /// Replaces the environment with that of a block.
+    pub(crate) fn set_block_env(&mut self, header: &Header) {
+        self.env = evm_env(&self.spec, header);
+        self.header = header.clone();
+    }
+
+    /// Creates a simulation on `view` in the environment of `header`, without overrides and with
+    /// all checks of a block's transactions.
+    pub(crate) fn new(
+        api: &RpcApi,
+        view: StateView,
+        header: &Header,
+        cancel: &'a CancelToken,
+    ) -> Self {
+        let spec = api.chain_spec();
+        let env = evm_env(&spec, header);
+        let state = CachedCallState::new(CallDatabase::new(api, view, env.cfg_env.spec));
+        Self {
+            state,
+            env,
+            overridden_accounts: Vec::new(),
+            spec,
+            header: header.clone(),
+            unknown_opcode: None,
+            call_rules: api.rules.calls,
+            cancel,
+        }
+    }
+
+    /// Disables the checks that only apply to transactions in a block: of the nonce, the sender's
+    /// code and the gas limit.
+    pub(crate) fn disable_inclusion_checks(&mut self) {
+        let gas_max = self.execution_gas_cap();
+        let cfg = &mut self.env.cfg_env;
+        cfg.disable_nonce_check = true;
+        cfg.disable_eip3607 = true;
+        cfg.disable_block_gas_limit = true;
+        // From Amsterdam on this bounds execution gas, and the rest is for state gas alone
+        // (EIP-8037).
+        let is_amsterdam = cfg.spec >= SpecId::AMSTERDAM;
+        cfg.tx_gas_limit_cap = Some(if is_amsterdam { gas_max } else { u64::MAX });
+    }
+
+    /// Returns the most gas that one request may execute, be it a call, an estimate or a
+    /// simulation.
+    pub(crate) fn execution_gas_cap(&self) -> u64 {
+        self.call_rules.gas_max
+    }
+
+    /// Returns the highest gas limit of a call. From Amsterdam on, state gas may take it up to the
+    /// block's limit.
+    pub(crate) fn call_gas_cap(&self) -> u64 {
+        if self.env.cfg_env.spec >= SpecId::AMSTERDAM && self.call_rules.adds_state_gas {
+            self.env.block_env.gas_limit.max(self.execution_gas_cap())
+        } else {
+            self.execution_gas_cap()
+        }
+    }
+
+    /// Applies overrides to the block environment that calls see. The rules follow its number and
+    /// time.
+    pub(crate) fn override_block(&mut self, overrides: Option<BlockOverrides>) {
+        let Some(overrides) = overrides else { return };
+        if overrides.number.is_some() || overrides.time.is_some() {
+            let block = &self.env.block_env;
+            let number = overrides.number.unwrap_or(block.number).saturating_to();
+            let timestamp = overrides.time.unwrap_or_else(|| block.timestamp.saturating_to());
+            self.switch_to_hardfork_at(number, timestamp);
+        }
+        apply_block_overrides(overrides, &mut self.state, &mut self.env.block_env);
+    }
+
+    /// Switches to the rules of another block, and adds the fields of the environment that they
+    /// need.
+    fn switch_to_hardfork_at(&mut self, number: u64, timestamp: u64) {
+        let excess_blob_gas = Some(self.header.excess_blob_gas.unwrap_or(0));
+        let header = Header { number, timestamp, excess_blob_gas, ..self.header.clone() };
+        let EvmEnv { cfg_env, block_env: derived } = evm_env(&self.spec, &header);
+        let block = &mut self.env.block_env;
+        if self.env.cfg_env.spec < SpecId::MERGE && cfg_env.spec >= SpecId::MERGE {
+            block.prevrandao = derived.prevrandao;
+        }
+        let blob_params = self.spec.blob_params(block.timestamp.saturating_to());
+        if blob_params != self.spec.blob_params(timestamp) {
+            block.blob_excess_gas_and_price = derived.blob_excess_gas_and_price;
+        }
+        self.env.cfg_env = cfg_env;
+        self.env.cfg_env.disable_base_fee = self.call_rules.waives_base_fee;
+        self.disable_inclusion_checks();
+    }
+
+    /// Sets the blob base fee to zero for a blob transaction that offers nothing for its blobs.
+    pub(crate) fn waive_blob_fee_if_unpriced(&mut self, tx: &TxEnv) {
+        if !tx.blob_hashes.is_empty()
+            && tx.max_fee_per_blob_gas == 0
+            && let Some(blobs) = &mut self.env.block_env.blob_excess_gas_and_price
+        {
+            blobs.blob_gasprice = 0;
+        }
+    }
+
+    /// Applies overrides to accounts. Precompiles that earlier overrides moved return to their
+    /// addresses.
+    pub(crate) fn override_state(&mut self, overrides: StateOverrides) -> RpcResult<()> {
+        self.overridden_accounts = overrides.accounts_with_precompile_moves();
+        if !self.overridden_accounts.is_empty() {
+            // This only validates the overrides, because each run creates its own precompiles.
+            let env = self.env.clone();
+            let mut evm = EthEvmFactory::default().create_evm(&mut self.state, env);
+            apply_precompile_overrides(evm.precompiles_mut(), &self.overridden_accounts)?;
+        }
+        // A table that grows holds its old and its new entries at once.
+        self.state.cache.accounts.reserve(self.overridden_accounts.len());
+        overrides.into_accounts().try_for_each(|account| {
+            apply_state_overrides(StateOverride::from_iter([account]), &mut self.state)
+                .map_err(RpcError::server)
+        })
+    }
+
+    /// Returns an account from the state, or an empty account if it does not exist.
+    pub(crate) fn account(&mut self, address: Address) -> RpcResult<AccountInfo> {
+        Ok(self.state.basic(address).map_err(RpcError::server)?.unwrap_or_default())
+    }
+
+    /// Returns an error if the client has disconnected or the request has timed out.
+    pub(crate) fn check_not_cancelled(&self) -> RpcResult<()> {
+        if self.cancel.should_stop() { Err(evm_timeout_error()) } else { Ok(()) }
+    }
+
+    /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and
+    /// a request without a gas price pays nothing and sees a base fee of zero. The same holds for
+    /// blobs.
+    pub(crate) fn build_tx_env(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
+        let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
+        if self.call_rules.charges_fee_cap && request.max_fee_per_gas.is_some_and(is_tip_above) {
+            let text = "Invalid input: `max_priority_fee_per_gas` greater than `max_fee_per_gas`";
+            return Err(RpcError::invalid_params(text));
+        }
+        let default = if self.call_rules.defaults_to_block_gas {
+            self.env.block_env.gas_limit
+        } else {
+            u64::MAX
+        };
+        let gas = request.gas.unwrap_or(default).min(self.call_gas_cap());
+        let mut request = TransactionRequest { gas: Some(gas), ..request };
+        if self.call_rules.charges_fee_cap && request.max_fee_per_gas.is_some() {
+            // The conversion refuses a request with both prices.
+            request.gas_price = None;
+        }
+        // The run refuses a sender that cannot pay the base fee, with all numbers in the error.
+        let base_fee = u128::from(self.env.block_env.basefee);
+        let cap = request.max_fee_per_gas;
+        let tip = request.max_priority_fee_per_gas;
+        let cap_below_base_fee = cap.filter(|fee| (1..base_fee).contains(fee));
+        request.max_fee_per_gas = cap_below_base_fee.map(|_| base_fee).or(cap);
+        // The conversion refuses a blob fee together with `gasPrice`, or without blobs.
+        let has_blobs = request.blob_versioned_hashes.is_some();
+        let blob_fee_cap = request.max_fee_per_blob_gas.take().filter(|_| has_blobs);
+        let mut tx: TxEnv = request
+            .try_into_tx_env(&self.env)
+            .map_err(|error| RpcError::server(&error).with_kind(&error))?;
+        // revm relies on the encoding of these types, which always has a recipient.
+        if tx.kind.is_create() && !tx.blob_hashes.is_empty() {
+            return Err(RpcError::server("blob transaction of type create"));
+        }
+        if tx.kind.is_create() && !tx.authorization_list.is_empty() {
+            return Err(RpcError::server("EIP-7702 transaction cannot be used to create contract"));
+        }
+        tx.gas_price = cap_below_base_fee.unwrap_or(tx.gas_price);
+        tx.max_fee_per_blob_gas = blob_fee_cap.unwrap_or(0);
+        self.waive_blob_fee_if_unpriced(&tx);
+        if tx.kind.is_create() && self.env.cfg_env.spec >= SpecId::AMSTERDAM {
+            // The contract's address follows from the sender's nonce in the state, but revm uses
+            // this one to decide whether the new account costs state gas.
+            tx.nonce = self.account(tx.caller)?.nonce;
+        }
+        if let Some(cap) = cap.filter(|_| self.call_rules.charges_fee_cap) {
+            (tx.gas_price, tx.gas_priority_fee) = (cap, tip);
+        }
+        if tx.gas_price == 0 && !self.call_rules.waives_base_fee {
+            self.env.block_env.basefee = 0;
+        }
+        Ok(tx)
+    }
+
+    /// Runs a transaction without committing its state changes.
+    pub(crate) fn run(&mut self, tx: TxEnv) -> SimulationResult<ExecutionResult> {
+        Ok(self
+            .run_with_inspector(tx, &mut self.cancel_inspector())?
+            .map(|executed| executed.result))
+    }
+
+    /// Runs a transaction and commits its state changes.
+    pub(crate) fn run_and_commit(&mut self, tx: TxEnv) -> SimulationResult<ExecutionResult> {
+        Ok(self.run_with_inspector(tx, &mut self.cancel_inspector())?.map(|executed| {
+            self.state.commit(executed.state);
+            executed.result
+        }))
+    }
+
+    /// Runs a transaction with an inspector, without committing its state changes. The inspector
+    /// must stop on cancellation.
+    ///
+    /// The EVM's loop is compiled again for each `I`. Use [`DynInspector`] unless a dynamic call
+    /// per instruction matters.
+    pub(crate) fn run_with_inspector<I>(
+        &mut self,
+        tx: TxEnv,
+        inspector: &mut I,
+    ) -> SimulationResult<ResultAndState>
+    where
+        I: for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + ?Sized,
+    {
+        let outcome = self.transact(tx.clone(), inspector)?;
+        self.unknown_opcode = None;
+        if let Ok(ResultAndState { result: ExecutionResult::Halt { reason, .. }, .. }) = &outcome
+            && matches!(reason, HaltReason::OpcodeNotFound | HaltReason::NotActivated)
+        {
+            // revm does not report the opcode. A second run finds it, at no cost to other calls.
+            let mut recorder = (LastOpcodeInspector(None), self.cancel_inspector());
+            let _same_outcome = self.transact::<DynInspector<'_>>(tx, &mut recorder)?;
+            self.unknown_opcode = recorder.0.0;
+        }
+        Ok(outcome)
+    }
+
+    fn transact<I>(&mut self, tx: TxEnv, inspector: &mut I) -> SimulationResult<ResultAndState>
+    where
+        I: for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + ?Sized,
+    {
+        let env = self.env.clone();
+        let factory = EthEvmFactory::default();
+        let evm = factory.create_evm_with_inspector(&mut self.state, env, inspector);
+        let mut evm = blockraft_execution::with_block_execution_opcodes(evm, true);
+        if !self.overridden_accounts.is_empty() {
+            // As in geth, the standard precompile addresses are warm whatever runs there, and the
+            // target of a move is cold.
+            let standard_addresses = evm.precompiles().addresses().copied().collect();
+            evm.ctx_mut().journaled_state.warm_precompiles(&standard_addresses);
+            apply_precompile_overrides(evm.precompiles_mut(), &self.overridden_accounts)?;
+        }
+        let outcome = evm.transact_raw(tx);
+        self.check_not_cancelled()?;
+        match outcome {
+            Ok(executed) => Ok(Ok(executed)),
+            Err(EVMError::Transaction(invalid)) => Ok(Err(invalid)),
+            // A tracer has reached its memory limit.
+            Err(EVMError::Custom(text)) => Err(RpcError::server(text)),
+            Err(error) => Err(RpcError::internal(error)),
+        }
+    }
+
+    /// Returns geth's text for the reason why the last run halted.
+    pub(crate) fn halt_text(&self, reason: &HaltReason) -> String {
+        let text = halt_reason_text(reason);
+        match self.unknown_opcode.map(|byte| (byte, OpCode::new(byte))) {
+            Some((_, Some(opcode))) => format!("{text}: {}", opcode.as_str()),
+            Some((byte, None)) => format!("{text}: opcode {byte:#x} not defined"),
+            None => text,
+        }
+    }
+
+    /// Returns the error for the reason why the last run halted.
+    pub(crate) fn halt_error(&self, reason: &HaltReason) -> RpcError {
+        RpcError::server(self.halt_text(reason)).with_kind(RpcErrorKind::Halt(reason.clone()))
+    }
+
+    /// Returns geth's error text for a transaction that no block could include.
+    pub(crate) fn invalid_tx_text(&self, invalid: &InvalidTransaction, tx: &TxEnv) -> String {
+        let from = tx.caller;
+        match invalid {
+            InvalidTransaction::LackOfFundForMaxFee { fee, balance } => format!(
+                "insufficient funds for gas * price + value: address {from} have {balance} want {fee}"
+            ),
+            InvalidTransaction::CallGasCostMoreThanGasLimit { initial_gas, gas_limit } => {
+                format!("intrinsic gas too low: have {gas_limit}, want {initial_gas}")
+            }
+            InvalidTransaction::GasFloorMoreThanGasLimit { gas_floor, gas_limit } => {
+                format!(
+                    "insufficient gas for floor data gas cost: have {gas_limit}, want {gas_floor}"
+                )
+            }
+            InvalidTransaction::GasPriceLessThanBasefee => {
+                let price = tx.gas_price;
+                let base_fee = self.env.block_env.basefee;
+                format!(
+                    "max fee per gas less than block base fee: address {from}, maxFeePerGas: {price}, baseFee: {base_fee}"
+                )
+            }
+            InvalidTransaction::PriorityFeeGreaterThanMaxFee => {
+                "max priority fee per gas higher than max fee per gas".to_owned()
+            }
+            InvalidTransaction::CreateInitCodeSizeLimit => "max initcode size exceeded".to_owned(),
+            InvalidTransaction::NonceOverflowInTransaction => {
+                format!("nonce has max value: address {from}, nonce: {}", tx.nonce)
+            }
+            InvalidTransaction::NonceTooLow { tx, state } => {
+                format!("nonce too low: address {from}, tx: {tx} state: {state}")
+            }
+            InvalidTransaction::NonceTooHigh { tx, state } => {
+                format!("nonce too high: address {from}, tx: {tx} state: {state}")
+            }
+            other => other.to_string(),
+        }
+    }
+
+    /// Returns an inspector that aborts execution when the request is cancelled.
+    pub(crate) fn cancel_inspector(&self) -> CancelInspector {
+        CancelInspector { cancel: self.cancel.clone(), step_count: 0 }
+    }
+}
+
+/// Moves precompiles as the overrides specify, and removes those at overridden addresses.
+pub(crate) fn apply_precompile_overrides(
+    precompiles: &mut PrecompilesMap,
+    overridden: &[(Address, Option<Address>)],
+) -> RpcResult<()> {
+    let no_precompile =
+        |address: &Address| RpcError::server(format!("account {address} is not a precompile"));
+    let moves: Vec<_> = overridden.iter().filter_map(|(from, to)| Some((*from, (*to)?))).collect();
+    for (from, to) in &moves {
+        if precompiles.get(from).is_none() {
+            return Err(no_precompile(from));
+        }
+        if overridden.iter().any(|(address, _)| address == to) {
+            return Err(RpcError::server(format!("account {to} is already overridden")));
+        }
+    }
+    precompiles
+        .move_precompiles(moves)
+        .map_err(|MovePrecompileError::NotAPrecompile(address)| no_precompile(&address))?;
+    for (address, target) in overridden {
+        if target.is_none() && precompiles.get(address).is_some() {
+            precompiles.apply_precompile(address, |_| None);
+        }
+    }
+    Ok(())
+}
+
+/// An inspector that aborts execution when the client disconnects or the request times out.
+#[derive(Clone, Debug)]
+pub(crate) struct CancelInspector {
+    cancel: CancelToken,
+    step_count: u8,
+}
+
+impl<CTX> Inspector<CTX> for CancelInspector {
+    fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
+        // Check only every 256th instruction, because the check costs more than most instructions
+        // do.
+        self.step_count = self.step_count.wrapping_add(1);
+        if self.step_count == 0 && self.cancel.should_stop() {
+            // All parent frames halt in the same way. `run_with_inspector` reports the real reason.
+            interpreter.halt(InstructionResult::OutOfGas);
+            // Make the calling frame's next step check for cancellation again.
+            self.step_count = u8::MAX;
+        }
+    }
+}
+
+/// An inspector that records the opcode of the last step.
+struct LastOpcodeInspector(Option<u8>);
+
+impl<CTX> Inspector<CTX> for LastOpcodeInspector {
+    fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
+        self.0 = Some(interpreter.bytecode.opcode());
+    }
+}
+
+/// Returns geth's error text for an exceptional halt (`core/vm/errors.go`).
+/// [`Simulation::halt_text`] adds the opcode.
+pub(crate) fn halt_reason_text(reason: &HaltReason) -> String {
+    match reason {
+        HaltReason::OutOfGas(_) => "out of gas",
+        HaltReason::OpcodeNotFound | HaltReason::NotActivated => "invalid opcode",
+        HaltReason::InvalidFEOpcode => "invalid opcode: INVALID",
+        HaltReason::InvalidJump => "invalid jump destination",
+        HaltReason::StackUnderflow => "stack underflow",
+        HaltReason::StackOverflow => "stack limit reached 1024 (1023)",
+        HaltReason::OutOfOffset => "return data out of bounds",
+        HaltReason::CreateCollision => "contract address collision",
+        HaltReason::NonceOverflow => "nonce uint64 overflow",
+        HaltReason::CreateContractSizeLimit => "max code size exceeded",
+        HaltReason::CreateContractStartingWithEF => "invalid code: must not begin with 0xef",
+        HaltReason::CreateInitCodeSizeLimit => "max initcode size exceeded",
+        HaltReason::StateChangeDuringStaticCall | HaltReason::CallNotAllowedInsideStatic => {
+            "write protection"
+        }
+        HaltReason::OutOfFunds => "insufficient balance for transfer",
+        HaltReason::CallTooDeep => "max call depth exceeded",
+        HaltReason::OverflowPayment
+        | HaltReason::PrecompileError
+        | HaltReason::PrecompileErrorWithContext(_) => return reason.to_string(),
+    }
+    .to_owned()
+}
+
+/// Returns the price per gas that the sender must be able to pay, or zero if the request names
+/// none.
+pub(crate) fn request_fee_cap(request: &TransactionRequest) -> U256 {
+    U256::from(request.max_fee_per_gas.or(request.gas_price).unwrap_or(0))
+}

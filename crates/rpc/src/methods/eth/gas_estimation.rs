@@ -1,0 +1,259 @@
+//! `eth_estimateGas`: geth's binary search for the lowest gas limit that a call succeeds with.
+
+use crate::{
+    context::{api::RpcApi, fork_reads, workers::CancelToken},
+    error::{RpcError, RpcErrorKind, RpcResult},
+    methods::{
+        console::{ConsoleLogInspector, format_reverted_call},
+        declaration::state_read_at_param,
+        eth::call_simulation::{
+            AMSTERDAM_TX_GAS_LIMIT_MAX, CallSimulation, EthCallParams, request_fee_cap,
+        },
+        registry::{MethodRegistry, MethodRunMode},
+    },
+};
+use alloy_eips::{eip4844::DATA_GAS_PER_BLOB, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
+use alloy_primitives::{TxKind, U64, U256};
+use alloy_rpc_types_eth::TransactionRequest;
+use blockraft_api::ActivityLogKind;
+use revm::{
+    context::{
+        TxEnv,
+        result::{ExecutionResult, HaltReason, InvalidTransaction},
+    },
+    primitives::hardfork::SpecId,
+};
+
+/// Gas cost of a plain value transfer to an existing account.
+const VALUE_TRANSFER_GAS: u64 = 21_000;
+/// Minimum gas cost of a transaction from Amsterdam on (EIP-2780).
+const TX_GAS_MIN_AMSTERDAM: u64 = 12_000;
+/// Gas that a call with value gives its callee for free (EIP-150).
+const CALL_STIPEND_GAS: u64 = 2_300;
+
+pub(crate) fn register(module: &mut MethodRegistry) {
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "eth_estimateGas",
+        state_read_at_param(1),
+        estimate_gas,
+    );
+}
+
+pub(crate) fn estimate_gas(
+    api: &RpcApi,
+    (request, block, state_overrides, block_overrides): EthCallParams,
+    cancel: &CancelToken,
+) -> RpcResult<U64> {
+    let request = request.into_call_request()?;
+    let overrides = (state_overrides, block_overrides);
+    let mut simulation = match block.unwrap_or_default() {
+        id if !id.is_latest() => CallSimulation::at_block(api, id, overrides, cancel)?,
+        latest => {
+            // The head's state, but the number and time of the block that the transaction will be
+            // in.
+            let head = api.state_at(latest)?;
+            let mut header = api.next_header(&head.header);
+            let is_below_base_fee = header
+                .base_fee_per_gas
+                .is_some_and(|next| request_fee_cap(&request) < U256::from(next));
+            if is_below_base_fee && !api.has_test_methods() {
+                // A transaction may wait for the base fee to fall. geth checks against the head's
+                // base fee.
+                header.base_fee_per_gas = head.header.base_fee_per_gas.or(header.base_fee_per_gas);
+            }
+            CallSimulation::with_overrides(api, head.view, &header, overrides, cancel)?
+        }
+    };
+    let is_amsterdam = simulation.env.cfg_env.spec >= SpecId::AMSTERDAM;
+    let gas_min = if is_amsterdam { TX_GAS_MIN_AMSTERDAM } else { VALUE_TRANSFER_GAS };
+    let mut high = match request.gas {
+        Some(gas) if gas >= gas_min => gas,
+        _ => simulation.env.block_env.gas_limit,
+    };
+    if is_amsterdam {
+        // A transaction's gas beyond the cap is for state gas alone (EIP-8037), as in a block.
+        simulation.env.cfg_env.tx_gas_limit_cap = None;
+        high = high.min(AMSTERDAM_TX_GAS_LIMIT_MAX);
+    } else if simulation.env.cfg_env.spec >= SpecId::OSAKA
+        && !api.chain_spec().rules().ignores_tx_gas_cap
+    {
+        high = high.min(MAX_TX_GAS_LIMIT_OSAKA);
+    }
+    high =
+        high.min(affordable_gas_limit(&mut simulation, &request)?).min(simulation.call_gas_cap());
+    let tx = simulation.build_tx_env(request)?;
+    let mut search = GasLimitSearch { simulation, tx };
+
+    if search.is_plain_value_transfer()?
+        && let Some(gas) = search.value_transfer_gas(high)?
+    {
+        return Ok(U64::from(gas));
+    }
+    let estimate = search.bisect(high);
+    if api.activity_sender.is_some()
+        && let Err(error) = &estimate
+        && let RpcErrorKind::Revert(output) = error.kind()
+    {
+        search.print_revert(api, high, output);
+    }
+    estimate.map(U64::from)
+}
+
+/// Returns the highest gas limit that the sender can pay for.
+fn affordable_gas_limit(
+    simulation: &mut CallSimulation<'_>,
+    request: &TransactionRequest,
+) -> RpcResult<u64> {
+    let fee_cap = request_fee_cap(request);
+    if fee_cap.is_zero() {
+        return Ok(u64::MAX);
+    }
+    let sender = request.from.unwrap_or_default();
+    let balance = simulation.account(sender)?.balance;
+    // A sender that transfers its whole balance has nothing left for gas.
+    if request.value.is_some_and(|value| value >= balance) {
+        return Err(RpcError::insufficient_funds_for_transfer());
+    }
+    let blob_count = request.blob_versioned_hashes.as_ref().map_or(0, Vec::len) as u64;
+    let blob_cost = U256::from(blob_count * DATA_GAS_PER_BLOB)
+        * U256::from(request.max_fee_per_blob_gas.unwrap_or(0));
+    let available = (balance - request.value.unwrap_or_default()).checked_sub(blob_cost);
+    let available = available.ok_or_else(RpcError::insufficient_funds_for_transfer)?;
+    Ok((available / fee_cap).saturating_to())
+}
+
+/// The result of a run with one gas limit.
+enum GasLimitOutcome {
+    /// The gas limit is sufficient. `used` is the gas used after refunds, and `peak` the highest
+    /// usage.
+    Sufficient { used: u64, peak: u64 },
+    /// The gas limit is too low.
+    OutOfGas,
+    /// The transaction fails for a reason other than its gas limit.
+    Failed(RpcError),
+}
+
+/// Searches for the lowest gas limit with which a transaction succeeds.
+struct GasLimitSearch<'a> {
+    simulation: CallSimulation<'a>,
+    tx: TxEnv,
+}
+
+impl GasLimitSearch<'_> {
+    fn try_gas_limit(&mut self, gas_limit: u64) -> RpcResult<GasLimitOutcome> {
+        let tx = TxEnv { gas_limit, ..self.tx.clone() };
+        match self.simulation.run(tx.clone())? {
+            Ok(result) => Ok(classify_execution_result(&self.simulation, &result)),
+            Err(
+                InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
+                | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
+            ) => Ok(GasLimitOutcome::OutOfGas),
+            Err(invalid) => {
+                let text = self.simulation.invalid_tx_text(&invalid, &tx);
+                let text = format!("failed with {gas_limit} gas: {text}");
+                Ok(GasLimitOutcome::Failed(RpcError::server(text).with_kind(&invalid)))
+            }
+        }
+    }
+
+    /// Returns whether the transaction is a plain transfer, which executes no code.
+    fn is_plain_value_transfer(&mut self) -> RpcResult<bool> {
+        let TxKind::Call(to) = self.tx.kind else { return Ok(false) };
+        if !self.tx.data.is_empty() || !self.tx.authorization_list.is_empty() {
+            return Ok(false);
+        }
+        Ok(self.simulation.account(to)?.is_empty_code_hash())
+    }
+
+    /// Returns the gas of a transfer to an account without code; `None` if it fails with the
+    /// highest limit.
+    fn value_transfer_gas(&mut self, high: u64) -> RpcResult<Option<u64>> {
+        for gas in [VALUE_TRANSFER_GAS.min(high), high] {
+            if let GasLimitOutcome::Sufficient { peak, .. } = self.try_gas_limit(gas)? {
+                return Ok(Some(peak));
+            }
+        }
+        Ok(None)
+    }
+
+    fn bisect(&mut self, mut high: u64) -> RpcResult<u64> {
+        let (used, peak) = match self.try_gas_limit(high)? {
+            GasLimitOutcome::Sufficient { used, peak } => (used, peak),
+            GasLimitOutcome::Failed(error) => return Err(error),
+            GasLimitOutcome::OutOfGas => return Err(self.allowance_error(high)?),
+        };
+        let mut low = used.saturating_sub(1);
+        // The usual result: the peak, and the 1/64 that each call holds back (EIP-150).
+        let likely = (peak + CALL_STIPEND_GAS) * 64 / 63;
+        if likely < high {
+            self.narrow_bounds(likely, &mut low, &mut high)?;
+        }
+        while low + 1 < high {
+            // geth's error ratio of 1.5 %: an exact result is not worth further runs.
+            if u128::from(high - low) * 1_000 < u128::from(high) * 15 {
+                break;
+            }
+            let middle = low.midpoint(high).min(low.saturating_mul(2));
+            self.narrow_bounds(middle, &mut low, &mut high)?;
+        }
+        Ok(high)
+    }
+
+    /// Returns the error for a transaction that runs out of gas with the highest limit. State gas
+    /// makes ordinary deployments exceed a block, so that cause is named.
+    fn allowance_error(&mut self, high: u64) -> RpcResult<RpcError> {
+        let text = format!("gas required exceeds allowance ({high})");
+        let env = &self.simulation.env;
+        if env.cfg_env.spec >= SpecId::AMSTERDAM
+            && high == env.block_env.gas_limit
+            && let GasLimitOutcome::Sufficient { peak, .. } =
+                self.try_gas_limit(AMSTERDAM_TX_GAS_LIMIT_MAX)?
+        {
+            let text = format!("{text}: the transaction needs {peak} gas; raise --gas-limit");
+            return Ok(RpcError::server(text).with_kind(RpcErrorKind::EstimateAboveBlockLimit));
+        }
+        Ok(RpcError::server(text))
+    }
+
+    /// Prints why the transaction reverts, after its `console.log`. Clients do not send a
+    /// transaction whose estimate fails, so no block will print these lines.
+    fn print_revert(&mut self, api: &RpcApi, gas_limit: u64, output: &[u8]) {
+        let tx = TxEnv { gas_limit, ..self.tx.clone() };
+        let mut inspectors = (ConsoleLogInspector::default(), self.simulation.cancel_inspector());
+        if self.simulation.run_with_inspector(tx, &mut inspectors).is_ok()
+            && !fork_reads::has_guessed_base_value()
+        {
+            let mut lines = inspectors.0.into_lines();
+            lines.push(format_reverted_call("eth_estimateGas", &self.tx, output));
+            api.print_activity(
+                lines.into_iter().map(|text| ActivityLogKind::RevertedCall.line_with_text(text)),
+            );
+        }
+    }
+
+    fn narrow_bounds(&mut self, gas: u64, low: &mut u64, high: &mut u64) -> RpcResult<()> {
+        match self.try_gas_limit(gas)? {
+            GasLimitOutcome::Sufficient { .. } => *high = gas,
+            GasLimitOutcome::OutOfGas | GasLimitOutcome::Failed(_) => *low = gas,
+        }
+        Ok(())
+    }
+}
+
+fn classify_execution_result(
+    simulation: &CallSimulation<'_>,
+    result: &ExecutionResult,
+) -> GasLimitOutcome {
+    match result {
+        ExecutionResult::Success { gas, .. } => {
+            let peak = gas.total_gas_spent().max(gas.floor_gas());
+            GasLimitOutcome::Sufficient { used: gas.tx_gas_used(), peak }
+        }
+        ExecutionResult::Revert { output, .. } => GasLimitOutcome::Failed(RpcError::revert(output)),
+        ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. } => GasLimitOutcome::OutOfGas,
+        ExecutionResult::Halt { reason, .. } => {
+            GasLimitOutcome::Failed(simulation.halt_error(reason))
+        }
+    }
+}

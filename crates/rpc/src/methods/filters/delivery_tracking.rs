@@ -1,0 +1,173 @@
+//! Tracks which responses of a filter have reached their client through the cluster address.
+//!
+//! A forwarder repeats a request whose response it has lost, under the same [`ForwardedRequestId`]
+//! with a higher attempt. Every other response has therefore been delivered, and a member that
+//! takes a filter over repeats only the events of the retried request.
+
+use super::checkpoint::FilterCheckpoint;
+use crate::context::retry::request_stamp::ForwardedRequestId;
+use alloy_rpc_types_eth::Log;
+use blockraft_api::HeadHistoryCursor;
+use serde::{Deserialize, Serialize};
+
+/// The maximum number of tracked responses with events. A client rarely has more than one poll of a
+/// filter in flight.
+const DELIVERY_COUNT_MAX: usize = 8;
+
+/// The last forwarded requests whose responses had events, oldest first. Empty if the last such
+/// response was not forwarded.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct PollDeliveryTracker(Vec<TrackedPollResponse>);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct TrackedPollResponse {
+    request: ForwardedRequestId,
+    /// The first block of the response.
+    first_block: u64,
+    /// The removed logs of the response. Only the owner keeps them, and only for the last response.
+    #[serde(skip)]
+    removed: Vec<Log>,
+}
+
+/// The part of a filter's record that allows a take-over without repeated events.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct PollDeliveryRecord {
+    /// The position after the last response.
+    pub(super) end: FilterCheckpoint,
+    /// A change of the head up to which that response has taken unwinds into account.
+    pub(super) cursor: Option<HeadHistoryCursor>,
+    pub(super) deliveries: PollDeliveryTracker,
+}
+
+/// The relation of a poll to the earlier responses of its filter.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum PollDeliveryStatus {
+    /// It is not known whether the last response was delivered.
+    Untracked,
+    /// All earlier responses were delivered.
+    Continue,
+    /// The response to an earlier attempt was lost. It began with these removed logs, and at this
+    /// block.
+    Repeat { first_block: u64, removed: Vec<Log> },
+    /// A later attempt has already been served, so this response will be discarded.
+    Superseded,
+}
+
+impl PollDeliveryTracker {
+    /// Returns whether the forwarder of `request` has delivered each of these responses, or is
+    /// retrying its request.
+    pub(super) fn is_tracked_by(&self, request: ForwardedRequestId) -> bool {
+        self.0.last().is_some_and(|last| {
+            last.request.forwarder == request.forwarder
+                && last.request.lost_poll_count >= request.lost_poll_count
+        })
+    }
+
+    /// Classifies a poll, and forgets the responses that it repeats.
+    pub(super) fn classify_poll(&mut self, request: ForwardedRequestId) -> PollDeliveryStatus {
+        if !self.is_tracked_by(request) {
+            return PollDeliveryStatus::Untracked;
+        }
+        let Some(index) = self.0.iter().position(|it| it.request.sequence == request.sequence)
+        else {
+            return PollDeliveryStatus::Continue;
+        };
+        match self.0[index].request.attempt.cmp(&request.attempt) {
+            // Another poll of the same batch.
+            std::cmp::Ordering::Equal => PollDeliveryStatus::Continue,
+            std::cmp::Ordering::Greater => PollDeliveryStatus::Superseded,
+            std::cmp::Ordering::Less => PollDeliveryStatus::Repeat {
+                first_block: self.0[index].first_block,
+                removed: self.0.drain(index..).flat_map(|lost| lost.removed).collect(),
+            },
+        }
+    }
+
+    /// Records a response with events. `request` is `None` if it was not forwarded.
+    pub(super) fn record_response(
+        &mut self,
+        request: Option<ForwardedRequestId>,
+        first_block: u64,
+        removed: &[Log],
+    ) {
+        let Some(request) = request else { return self.0.clear() };
+        if !self.is_tracked_by(request) {
+            self.0.clear();
+        }
+        if let Some(last) = self.0.last_mut() {
+            if last.request == request {
+                return last.removed.extend_from_slice(removed);
+            }
+            last.removed = Vec::new();
+        }
+        if self.0.len() == DELIVERY_COUNT_MAX {
+            self.0.remove(0);
+        }
+        self.0.push(TrackedPollResponse { request, first_block, removed: removed.to_vec() });
+    }
+
+    /// Returns the first block of the last response, if that belongs to `request`.
+    pub(super) fn first_block_of(&self, request: ForwardedRequestId) -> Option<u64> {
+        self.0.last().filter(|last| last.request == request).map(|last| last.first_block)
+    }
+
+    /// Records that the blocks from `number` on were replaced.
+    pub(super) fn unwind(&mut self, number: u64) {
+        for delivery in &mut self.0 {
+            delivery.first_block = delivery.first_block.min(number);
+        }
+    }
+
+    /// Returns the record that other members need; `None` if no response is tracked.
+    pub(super) fn to_record(
+        &self,
+        cursor: Option<HeadHistoryCursor>,
+        end: impl FnOnce() -> FilterCheckpoint,
+    ) -> Option<PollDeliveryRecord> {
+        let copy = |it: &TrackedPollResponse| TrackedPollResponse { removed: Vec::new(), ..*it };
+        let deliveries = Self(self.0.iter().map(copy).collect());
+        (!self.0.is_empty()).then(|| PollDeliveryRecord { end: end(), cursor, deliveries })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{PollDeliveryStatus::*, *};
+
+    #[test]
+    fn poll_repeats_only_the_responses_that_its_forwarder_has_lost() {
+        let id = |sequence, attempt| ForwardedRequestId {
+            forwarder: 7,
+            sequence,
+            attempt,
+            lost_poll_count: 0,
+        };
+        let mut deliveries = PollDeliveryTracker::default();
+        assert_eq!(deliveries.classify_poll(id(1, 0)), Untracked);
+        // The second request is a batch with two polls.
+        for (request, first_block) in [(id(1, 0), 10), (id(2, 1), 20), (id(2, 1), 25)] {
+            deliveries.record_response(Some(request), first_block, &[]);
+        }
+        let repeat = |first_block| Repeat { first_block, removed: Vec::new() };
+        for (claim, request, expected) in [
+            ("the next request", id(3, 0), Continue),
+            ("a retry whose first attempt never ran", id(3, 1), Continue),
+            ("the same batch", id(2, 1), Continue),
+            ("a lost batch", id(2, 2), repeat(20)),
+            ("a lost request that another one overtook", id(1, 1), repeat(10)),
+            ("an abandoned attempt", id(2, 0), Superseded),
+            ("another forwarder", ForwardedRequestId { forwarder: 8, ..id(3, 0) }, Untracked),
+            (
+                "a forwarder that gave up",
+                ForwardedRequestId { lost_poll_count: 1, ..id(3, 0) },
+                Untracked,
+            ),
+        ] {
+            assert_eq!(deliveries.clone().classify_poll(request), expected, "{claim}");
+        }
+        deliveries.unwind(15);
+        assert_eq!(deliveries.classify_poll(id(2, 2)), repeat(15));
+        deliveries.record_response(None, 30, &[]);
+        assert_eq!(deliveries.classify_poll(id(3, 0)), Untracked);
+    }
+}

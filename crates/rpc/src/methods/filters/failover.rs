@@ -1,0 +1,507 @@
+//! Filters across members (decision 0030).
+//!
+//! One member owns a filter, and the others relay calls to it. The owner publishes a
+//! [`FilterRecord`] with the position before its last poll, whose response may never reach the
+//! client. A member that cannot reach the owner continues the filter from that record.
+//! `delivery_tracking.rs` avoids that repetition for polls through the cluster address.
+
+use super::{
+    FilterKind, FilterMethod, FilterProgressSnapshot, LocalFilters, filter_not_found_error,
+    has_events,
+    records::{FilterRecord, FilterRecordTable, MemberProcessId},
+};
+use crate::{
+    context::{
+        abandoned_reads::cancel_if_abandoned,
+        api::RpcApi,
+        retry::{
+            is_retried_request,
+            request_stamp::{ForwardedRequestId, forwarded_request_id},
+        },
+        workers::ReadCostClass,
+    },
+    error::{RpcError, RpcResult},
+    methods::registry::to_raw_json,
+};
+use alloy_primitives::{B64, U128};
+use futures::future::{join, join_all};
+use jsonrpsee::types::ErrorObjectOwned;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{json, value::RawValue};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The timeout for a short message, after which a member is treated as failed. A false positive
+/// repeats one poll's events.
+const PEER_TIMEOUT: Duration = Duration::from_millis(600);
+/// How long a call waits for the other members to store a record.
+const PUBLISH_TIMEOUT: Duration = Duration::from_millis(250);
+/// The interval between pings of an owner that is executing a call.
+const PING_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum time between two publications of a filter without events.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between removals of idle filters in a cluster. The same ticks also detect stalls.
+const CLUSTER_SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval between removals of idle filters on a standalone node.
+const STANDALONE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest pause of this process that counts as a stall. A load balancer may have given up on
+/// it by then.
+const STALL_DURATION_MIN: Duration = Duration::from_millis(1250);
+/// Time after a stall in which the requests that queued up during it arrive.
+const STALL_BACKLOG_WINDOW: Duration = Duration::from_millis(500);
+/// The maximum number of owner changes that one call follows.
+const OWNER_CHANGE_COUNT_MAX: usize = 4;
+
+/// A message about filters between members. Members of 0.3.0 and earlier refuse it.
+#[derive(Serialize, Deserialize)]
+enum FilterPeerMessage {
+    /// Requests the receiver's [`MemberProcessId`].
+    Ping,
+    /// Stores a record. Returns the receiver's record if that is newer.
+    Store(FilterRecord),
+    /// Requests a filter's record, if there is one.
+    Find(U128),
+    /// Requests a page of filter records.
+    List {
+        from: U128,
+    },
+    Remove(U128),
+    /// Relays a client's call to the filter's owner, which returns a [`FilterCallOutcome`].
+    Call(FilterCall),
+}
+
+/// A client's call about one filter.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct FilterCall {
+    id: U128,
+    method: FilterMethod,
+    /// The process that has the client's connection.
+    gateway: MemberProcessId,
+    is_retry: bool,
+    /// The id that the cluster address gave the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    request: Option<ForwardedRequestId>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum FilterCallOutcome<E> {
+    Served(Result<Box<RawValue>, E>),
+    /// This process does not have the filter.
+    NotOwner(MemberProcessId),
+}
+
+/// The filters of this member, and the records of all members' filters.
+pub(crate) struct ClusterFilters {
+    api: Arc<RpcApi>,
+    run_id: B64,
+    local: Arc<LocalFilters>,
+    records: Mutex<FilterRecordTable>,
+    stall_detector: Mutex<StallDetector>,
+}
+
+impl ClusterFilters {
+    pub(crate) fn new(api: Arc<RpcApi>) -> Self {
+        let stall_detector =
+            Mutex::new(StallDetector { ticked_at: Instant::now(), resumed_at: None });
+        Self {
+            api,
+            run_id: B64::random(),
+            local: Arc::default(),
+            records: Mutex::default(),
+            stall_detector,
+        }
+    }
+
+    /// Removes idle filters, and fetches each other member's records once. Never returns.
+    pub(crate) async fn run_maintenance(self: Arc<Self>) {
+        let sweep = async {
+            loop {
+                sleep(if self.peers().is_empty() {
+                    STANDALONE_SWEEP_INTERVAL
+                } else {
+                    CLUSTER_SWEEP_INTERVAL
+                })
+                .await;
+                let now = Instant::now();
+                self.stall_detector.lock().tick(now);
+                self.local.remove_idle(now);
+                self.records.lock().remove_idle(now, REFRESH_INTERVAL);
+            }
+        };
+        let fetch = async {
+            let mut fetched = BTreeSet::new();
+            let mut backoff = PING_INTERVAL;
+            loop {
+                for peer in self.peers() {
+                    if !fetched.contains(&peer) && self.fetch_records(peer).await.is_some() {
+                        fetched.insert(peer);
+                    }
+                }
+                sleep(backoff).await;
+                backoff = (backoff * 5 / 4).min(REFRESH_INTERVAL);
+            }
+        };
+        let ((), ()) = join(sweep, fetch).await;
+    }
+
+    /// Returns the response to another member's message; `None` if the text is not one.
+    pub(crate) async fn handle_peer_message(&self, text: &str) -> Option<String> {
+        use serde_json::to_string;
+        let response = match serde_json::from_str(text).ok()? {
+            FilterPeerMessage::Ping => to_string(&self.local_process()),
+            FilterPeerMessage::Store(record) => {
+                let id = record.id;
+                to_string(&if self.store_record(record) { None } else { self.record(id) })
+            }
+            FilterPeerMessage::Find(id) => to_string(&self.record(id)),
+            FilterPeerMessage::List { from } => {
+                let page = self.records.lock().page(from);
+                to_string(&page)
+            }
+            FilterPeerMessage::Remove(id) => {
+                self.remove(id);
+                to_string(&None::<FilterRecord>)
+            }
+            FilterPeerMessage::Call(call) => to_string(&match self.serve_if_owner(call).await {
+                Some(result) => {
+                    FilterCallOutcome::<ErrorObjectOwned>::Served(result.map_err(Into::into))
+                }
+                None => FilterCallOutcome::NotOwner(self.local_process()),
+            }),
+        };
+        response.ok()
+    }
+
+    /// Installs a filter that this member owns.
+    pub(super) async fn install(self: Arc<Self>, kind: FilterKind) -> RpcResult<U128> {
+        let criteria = match &kind {
+            FilterKind::Logs(criteria) => Some(criteria.clone()),
+            FilterKind::Blocks => None,
+            FilterKind::PendingTransactions { .. } => {
+                return Ok(self.local.install(&self.api, kind)?.0);
+            }
+        };
+        let (id, checkpoint) = self.local.install(&self.api, kind)?;
+        let owner = self.local_process();
+        self.publish_record(FilterRecord {
+            id,
+            criteria,
+            owner,
+            epoch: 0,
+            sequence: 0,
+            checkpoint,
+            delivered: None,
+            age_ms: 0,
+        })
+        .await;
+        Ok(id)
+    }
+
+    /// Executes a client's call at the filter's owner, and takes the filter over if the owner has
+    /// failed.
+    pub(super) async fn handle_client_call(
+        self: Arc<Self>,
+        id: U128,
+        method: FilterMethod,
+    ) -> RpcResult<Box<RawValue>> {
+        let local_process = self.local_process();
+        let is_retry = is_retried_request();
+        // The forwarder cannot track a response that a proxy in front of it has lost.
+        let request = forwarded_request_id().filter(|request| request.attempt > 0 || !is_retry);
+        let call = FilterCall { id, method, gateway: local_process, is_retry, request };
+        for _ in 0..OWNER_CHANGE_COUNT_MAX {
+            if self.may_be_abandoned(method) {
+                return to_raw_json(&[(); 0]);
+            }
+            if let Some(result) = self.serve_if_owner(call).await {
+                return result;
+            }
+            if self.record(id).is_none() {
+                self.broadcast(&FilterPeerMessage::Find(id), None, PEER_TIMEOUT).await;
+            }
+            let Some(FilterRecord { owner, epoch, .. }) = self.record(id) else {
+                return self.forward_to_creator(call).await;
+            };
+            let responder = if owner.member == local_process.member {
+                Some(local_process)
+            } else {
+                match self.relay_to_owner(owner.member, call).await {
+                    Some(FilterCallOutcome::Served(result)) => return result,
+                    Some(FilterCallOutcome::NotOwner(process)) => Some(process),
+                    None => None,
+                }
+            };
+            let failed_member = responder.is_none().then_some(owner.member);
+            self.broadcast(&FilterPeerMessage::Find(id), failed_member, PEER_TIMEOUT).await;
+            let Some(record) = self.record(id).filter(|it| (it.owner, it.epoch) == (owner, epoch))
+            else {
+                continue;
+            };
+            if responder != Some(owner) {
+                self.take_over(record, request).await?;
+            } else if !self.local.contains(id) {
+                // The owner is running, and has evicted or uninstalled the filter.
+                break;
+            }
+        }
+        method.unknown_filter_response()
+    }
+
+    /// Returns whether a call is a poll that may have waited out a stall of this process. Its
+    /// balancer has then retried it elsewhere, and events in this response would be lost.
+    fn may_be_abandoned(&self, method: FilterMethod) -> bool {
+        method == FilterMethod::Changes
+            && self.stall_detector.lock().may_have_backlog(Instant::now())
+            && !self.peers().is_empty()
+    }
+
+    /// Executes a call here; `None` unless this member owns the filter.
+    async fn serve_if_owner(&self, call: FilterCall) -> Option<RpcResult<Box<RawValue>>> {
+        let FilterCall { id, method, gateway, request, .. } = call;
+        let last_gateway = self.local.last_gateway(id)?;
+        if method == FilterMethod::Uninstall {
+            self.remove(id);
+            self.broadcast(&FilterPeerMessage::Remove(id), None, PUBLISH_TIMEOUT).await;
+            return Some(to_raw_json(&true));
+        }
+        let is_poll = method == FilterMethod::Changes;
+        let may_be_lost = match last_gateway
+            .filter(|last| ![gateway, self.local_process()].contains(last))
+        {
+            Some(last) if is_poll && !call.is_retry => self.ping(last.member).await != Some(last),
+            _ => call.is_retry,
+        };
+        let api = self.api.clone();
+        let local = self.local.clone();
+        let read = self.api.workers.run_read_in_class(ReadCostClass::General, move |cancel| {
+            if is_poll {
+                local.poll_changes(&api, id, gateway, request, may_be_lost, cancel)
+            } else {
+                local.all_logs(&api, id, cancel)
+            }
+        });
+        // A poll advances its filter, so it is never cancelled.
+        let result =
+            if is_poll { read.await } else { cancel_if_abandoned(&self.api.workers, read).await };
+        let result = match result {
+            Ok((response, position)) => {
+                let has_events = last_gateway.is_some() || (is_poll && has_events(&response));
+                self.refresh_record(id, position, has_events).await;
+                Ok(response)
+            }
+            Err(error) => Err(error),
+        };
+        // The publication may have revealed a newer owner.
+        self.local.contains(id).then_some(result)
+    }
+
+    /// Publishes a filter's checkpoint if one of its last two polls had events, or if its record is
+    /// old.
+    async fn refresh_record(&self, id: U128, position: FilterProgressSnapshot, has_events: bool) {
+        let FilterProgressSnapshot { sequence, checkpoint, delivered } = position;
+        if let Some(record) = self.record(id).filter(|record| record.owner == self.local_process())
+            && (has_events || Duration::from_millis(record.age_ms) >= REFRESH_INTERVAL)
+        {
+            self.publish_record(FilterRecord {
+                sequence,
+                checkpoint,
+                delivered,
+                age_ms: 0,
+                ..record
+            })
+            .await;
+        }
+    }
+
+    async fn take_over(
+        &self,
+        record: FilterRecord,
+        request: Option<ForwardedRequestId>,
+    ) -> RpcResult<()> {
+        // The owner may have reported blocks that this member has not applied yet. Without a
+        // leader, they are reported again.
+        let head = self.api.store.head_number();
+        if record.delivered.as_ref().is_some_and(|it| it.end.next_block > head + 1) {
+            let _no_leader = self.api.backend.read_barrier().await;
+        }
+        let unwind_count =
+            self.records.lock().unwind_count(record.id).ok_or_else(filter_not_found_error)?;
+        let api = self.api.clone();
+        let local = self.local.clone();
+        let adopted = record.clone();
+        self.api
+            .workers
+            .run_read_in_class(ReadCostClass::General, move |cancel| {
+                local.adopt(&api, adopted, unwind_count, request, cancel)
+            })
+            .await?;
+        let id = record.id;
+        let failed_member = record.owner.member;
+        let owner = self.local_process();
+        let record =
+            FilterRecord { owner, epoch: record.epoch + 1, sequence: 0, age_ms: 0, ..record };
+        if self.store_record(record.clone()) {
+            self.broadcast(&FilterPeerMessage::Store(record), Some(failed_member), PUBLISH_TIMEOUT)
+                .await;
+        } else if self.record(id).is_none_or(|newer| newer.owner != owner) {
+            self.local.uninstall(id);
+        }
+        Ok(())
+    }
+
+    /// Sends a call to the owner; `None` if it is dead or hangs. A call may take long, so pings
+    /// detect the hang.
+    async fn relay_to_owner(
+        &self,
+        owner: u64,
+        call: FilterCall,
+    ) -> Option<FilterCallOutcome<RpcError>> {
+        let hangs = async {
+            sleep(PING_INTERVAL).await;
+            while self.ping(owner).await.is_some() {
+                sleep(PING_INTERVAL).await;
+            }
+        };
+        let message = FilterPeerMessage::Call(call);
+        tokio::select! {
+            biased;
+            outcome = self.query_member(owner, &message) => outcome,
+            () = hangs => None,
+        }
+    }
+
+    /// Sends a call to the member that the id names. Filters of pending transactions, and those of
+    /// earlier releases, have no record.
+    async fn forward_to_creator(
+        &self,
+        FilterCall { id, method, .. }: FilterCall,
+    ) -> RpcResult<Box<RawValue>> {
+        #[derive(Deserialize)]
+        struct ForwardedCallResponse {
+            result: Option<Box<RawValue>>,
+            error: Option<RpcError>,
+        }
+        let member = (id & U128::from(u16::MAX)).to::<u64>();
+        if !self.peers().contains(&member) {
+            return method.unknown_filter_response();
+        }
+        let request = json!({ "jsonrpc": "2.0", "id": 1, "method": method.name(), "params": [id] });
+        match self.query_member(member, &request).await {
+            Some(ForwardedCallResponse { result: Some(result), .. }) => Ok(result),
+            Some(ForwardedCallResponse { error: Some(error), .. }) => Err(error),
+            _ => method.unknown_filter_response(),
+        }
+    }
+
+    async fn publish_record(&self, record: FilterRecord) {
+        self.store_record(record.clone());
+        self.broadcast(&FilterPeerMessage::Store(record), None, PUBLISH_TIMEOUT).await;
+    }
+
+    /// Sends a message to the other members, and stores the records that they return within
+    /// `time_limit`.
+    async fn broadcast(
+        &self,
+        message: &FilterPeerMessage,
+        except: Option<u64>,
+        time_limit: Duration,
+    ) {
+        let mut responses = Vec::new();
+        for peer in self.peers() {
+            if Some(peer) != except {
+                responses.push(timeout(
+                    time_limit,
+                    self.query_member::<Option<FilterRecord>>(peer, message),
+                ));
+            }
+        }
+        for response in join_all(responses).await {
+            if let Ok(Some(Some(record))) = response {
+                self.store_record(record);
+            }
+        }
+    }
+
+    async fn fetch_records(&self, peer: u64) -> Option<()> {
+        let mut next = Some(U128::ZERO);
+        while let Some(from) = next {
+            let page: Vec<FilterRecord> =
+                timeout(PEER_TIMEOUT, self.query_member(peer, &FilterPeerMessage::List { from }))
+                    .await
+                    .ok()??;
+            next = page.last().and_then(|record| record.id.checked_add(U128::ONE));
+            for record in page {
+                self.store_record(record);
+            }
+        }
+        Some(())
+    }
+
+    async fn ping(&self, member: u64) -> Option<MemberProcessId> {
+        timeout(PEER_TIMEOUT, self.query_member(member, &FilterPeerMessage::Ping)).await.ok()?
+    }
+
+    async fn query_member<T: DeserializeOwned>(
+        &self,
+        member: u64,
+        message: &(impl Serialize + Sync),
+    ) -> Option<T> {
+        let request = serde_json::to_string(message).ok()?;
+        serde_json::from_str(&self.api.backend.forward_to_member(member, request).await?).ok()
+    }
+
+    /// Stores a record, and returns whether it is the newest. This member gives up a filter that
+    /// has another owner.
+    fn store_record(&self, record: FilterRecord) -> bool {
+        let id = record.id;
+        let owner = record.owner;
+        let local_process = self.local_process();
+        let mut records = self.records.lock();
+        let was_local_owner = records.get(id).is_some_and(|known| known.owner == local_process);
+        let is_newest = records.insert(&self.api, record);
+        if is_newest && was_local_owner && owner != local_process {
+            self.local.uninstall(id);
+        }
+        is_newest
+    }
+
+    fn remove(&self, id: U128) {
+        self.local.uninstall(id);
+        self.records.lock().remove(id);
+    }
+
+    fn record(&self, id: U128) -> Option<FilterRecord> {
+        self.records.lock().get(id)
+    }
+
+    fn local_process(&self) -> MemberProcessId {
+        MemberProcessId { member: self.api.cluster_status.borrow().node_id, run: self.run_id }
+    }
+
+    fn peers(&self) -> BTreeSet<u64> {
+        let cluster = self.api.cluster_status.borrow();
+        cluster.members.iter().map(|member| member.id).filter(|id| *id != cluster.node_id).collect()
+    }
+}
+
+/// Detects that this process was paused, from the gaps between regular ticks.
+struct StallDetector {
+    ticked_at: Instant,
+    resumed_at: Option<Instant>,
+}
+
+impl StallDetector {
+    fn tick(&mut self, now: Instant) {
+        if now - self.ticked_at >= STALL_DURATION_MIN {
+            self.resumed_at = Some(now);
+        }
+        self.ticked_at = now;
+    }
+
+    /// Returns whether a request that is handled now may have arrived during a stall.
+    fn may_have_backlog(&self, now: Instant) -> bool {
+        now - self.ticked_at >= STALL_DURATION_MIN
+            || self.resumed_at.is_some_and(|at| now - at < STALL_BACKLOG_WINDOW)
+    }
+}

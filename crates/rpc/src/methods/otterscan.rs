@@ -1,0 +1,618 @@
+//! The `ots_…` methods of the Otterscan explorer (API level 8), and the one `erigon_` method that
+//! it needs.
+
+use crate::{
+    context::{
+        api::RpcApi,
+        convert,
+        workers::{CancelToken, evm_timeout_error},
+    },
+    error::{RpcError, RpcResult},
+    methods::{
+        declaration::{
+            BlockParamLocation, ForkRoute, LOCAL_READ, MINED_TX_READ, MethodDeclaration,
+            OtterscanBlockQuery, OtterscanSearchDirection, OtterscanTraceQuery,
+            read_with_block_param,
+        },
+        eth::reexecution::reexecute_transaction,
+        params::RpcParam,
+        registry::{MethodRegistry, MethodRunMode},
+        trace::{
+            block_call_traces, block_reward_amounts, call_traces_with_created_addresses,
+            transaction_call_traces,
+        },
+    },
+};
+use alloy_consensus::Transaction as _;
+use alloy_eips::{BlockId, BlockNumberOrTag};
+use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_rpc_types_eth::{BlockTransactions, Header};
+use alloy_rpc_types_trace::{
+    otterscan::{
+        BlockDetails, ContractCreator, InternalIssuance, InternalOperation, OperationType,
+        OtsBlock, TraceEntry,
+    },
+    parity::{
+        Action, CallType, CreationMethod, LocalizedTransactionTrace, RewardType, TransactionTrace,
+    },
+};
+use blockraft_api::Quantity;
+use blockraft_primitives::{
+    Receipt, SealedBlock, StateReader, Transaction,
+    limits::{RPC_EVM_TIMEOUT_MS, RPC_TRACE_FILTER_COUNT_MAX},
+};
+use blockraft_storage::{SearchOrder, StateView};
+use revm::context::result::ExecutionResult;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// The version of the Otterscan API, which the explorer requests first.
+const OTTERSCAN_API_LEVEL: u64 = 8;
+/// The time after which a search returns a short page; the rest of a call's time is for the block
+/// that is running.
+const SEARCH_TIME_BUDGET: Duration = Duration::from_millis(RPC_EVM_TIMEOUT_MS / 2);
+/// The maximum number of blocks that are searched for a contract's creation. Its address may have
+/// received ether in earlier ones.
+const CREATION_BLOCK_COUNT_MAX: usize = 64;
+
+pub(crate) fn register(module: &mut MethodRegistry) {
+    let block = |index, result| {
+        read_with_block_param(BlockParamLocation::Index(index), ForkRoute::OtterscanBlock(result))
+    };
+    let trace = |result| MethodDeclaration {
+        fork_route: ForkRoute::OtterscanTrace(result),
+        ..MINED_TX_READ
+    };
+    let search = |direction| MethodDeclaration {
+        fork_route: ForkRoute::OtterscanSearch(direction),
+        ..LOCAL_READ
+    };
+    module
+        .add(MethodRunMode::Inline, "ots_getApiLevel", LOCAL_READ, |_, ()| Ok(OTTERSCAN_API_LEVEL));
+    module.add(
+        MethodRunMode::Read,
+        "erigon_getHeaderByNumber",
+        block(0, OtterscanBlockQuery::Header),
+        header_by_number,
+    );
+    module.add(
+        MethodRunMode::Read,
+        "ots_hasCode",
+        block(1, OtterscanBlockQuery::HasCode),
+        has_code,
+    );
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "ots_getInternalOperations",
+        trace(OtterscanTraceQuery::InternalOperations),
+        internal_operations,
+    );
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "ots_getTransactionError",
+        trace(OtterscanTraceQuery::RevertData),
+        transaction_error,
+    );
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "ots_traceTransaction",
+        trace(OtterscanTraceQuery::Calls),
+        trace_transaction,
+    );
+    module.add(
+        MethodRunMode::LONG_BULK_READ,
+        "ots_getBlockDetails",
+        block(0, OtterscanBlockQuery::Details),
+        |api, (block,): (OtterscanBlockNumberOrTag,)| block_details(api, block.0),
+    );
+    module.add(
+        MethodRunMode::LONG_BULK_READ,
+        "ots_getBlockDetailsByHash",
+        block(0, OtterscanBlockQuery::Details),
+        |api, (hash,): (B256,)| block_details(api, hash.into()),
+    );
+    module.add(
+        MethodRunMode::LONG_BULK_READ,
+        "ots_getBlockTransactions",
+        block(0, OtterscanBlockQuery::Transactions),
+        block_transactions,
+    );
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "ots_searchTransactionsBefore",
+        search(OtterscanSearchDirection::Before),
+        search_before,
+    );
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "ots_searchTransactionsAfter",
+        search(OtterscanSearchDirection::After),
+        search_after,
+    );
+    module.add(
+        MethodRunMode::Read,
+        "ots_getTransactionBySenderAndNonce",
+        LOCAL_READ,
+        tx_hash_by_sender_and_nonce,
+    );
+    module.add_cancellable(
+        MethodRunMode::EvmCall,
+        "ots_getContractCreator",
+        LOCAL_READ,
+        contract_creator,
+    );
+}
+
+/// A block parameter as Otterscan sends it: a decimal number, or a tag.
+struct OtterscanBlockNumberOrTag(BlockId);
+
+impl RpcParam for OtterscanBlockNumberOrTag {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        match <BlockNumberOrTag as RpcParam>::decode(index, json) {
+            Ok(tag) => Ok(Self(tag.into())),
+            Err(error) => {
+                Quantity::decode(index, json).map(|number| Self(number.0.into())).or(Err(error))
+            }
+        }
+    }
+}
+
+/// A block id or a decimal number; the head if absent.
+struct OtterscanBlockNumberOrId(BlockId);
+
+impl RpcParam for OtterscanBlockNumberOrId {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        Ok(Self(match json.parse::<u64>() {
+            Ok(number) => number.into(),
+            Err(_) => Option::<BlockId>::decode(index, json)?.unwrap_or_default(),
+        }))
+    }
+}
+
+fn tx_hash_by_sender_and_nonce(
+    api: &RpcApi,
+    (sender, Quantity(nonce)): (Address, Quantity),
+) -> RpcResult<Option<B256>> {
+    let located = api.find_transaction_by_nonce(sender, nonce)?;
+    Ok(located.map(|(_, it)| *it.transaction.tx_hash()))
+}
+
+fn header_by_number(
+    api: &RpcApi,
+    (OtterscanBlockNumberOrTag(id),): (OtterscanBlockNumberOrTag,),
+) -> RpcResult<Option<Header>> {
+    Ok(api.header(id)?.map(|header| convert::to_rpc_header(&header)))
+}
+
+fn has_code(
+    api: &RpcApi,
+    (address, block): (Address, OtterscanBlockNumberOrId),
+) -> RpcResult<bool> {
+    Ok(api
+        .state_view_at(Some(block.0))?
+        .account(address)?
+        .is_some_and(|account| account.has_code()))
+}
+
+/// Returns a transaction's value transfers, contract creations and self-destructs below its
+/// top-level call.
+fn internal_operations(
+    api: &RpcApi,
+    (hash,): (B256,),
+    cancel: &CancelToken,
+) -> RpcResult<Option<Vec<InternalOperation>>> {
+    let calls = transaction_call_traces(api, &hash, cancel)?;
+    Ok(calls.map(to_internal_operations))
+}
+
+/// Returns the internal operations among a transaction's calls.
+pub(crate) fn to_internal_operations(
+    calls: Vec<LocalizedTransactionTrace>,
+) -> Vec<InternalOperation> {
+    without_reverted_calls(calls).filter_map(|call| to_internal_operation(&call.trace)).collect()
+}
+
+/// Removes the calls that have failed, and all calls below them.
+fn without_reverted_calls(
+    calls: Vec<LocalizedTransactionTrace>,
+) -> impl Iterator<Item = LocalizedTransactionTrace> {
+    let mut failed: Option<Vec<usize>> = None;
+    calls.into_iter().filter(move |call| {
+        let address = &call.trace.trace_address;
+        let is_below =
+            |failed: &Vec<usize>| address.len() > failed.len() && address.starts_with(failed);
+        if !failed.as_ref().is_some_and(is_below) {
+            failed = call.trace.error.is_some().then(|| address.clone());
+        }
+        failed.is_none()
+    })
+}
+
+fn to_internal_operation(call: &TransactionTrace) -> Option<InternalOperation> {
+    if call.trace_address.is_empty() {
+        return None;
+    }
+    let (r#type, from, to, value) = match &call.action {
+        Action::Call(action) if action.call_type == CallType::Call && !action.value.is_zero() => {
+            (OperationType::OpTransfer, action.from, action.to, action.value)
+        }
+        Action::Create(action) => {
+            let created = call.result.as_ref()?.created_contract()?;
+            let kind = match action.creation_method {
+                CreationMethod::Create2 => OperationType::OpCreate2,
+                _ => OperationType::OpCreate,
+            };
+            (kind, action.from, created, action.value)
+        }
+        Action::Selfdestruct(action) => {
+            (OperationType::OpSelfDestruct, action.address, action.refund_address, action.balance)
+        }
+        Action::Call(_) | Action::Reward(_) => return None,
+    };
+    Some(InternalOperation { r#type, from, to, value })
+}
+
+/// Returns the revert data of a transaction; empty if it succeeded.
+fn transaction_error(
+    api: &RpcApi,
+    (hash,): (B256,),
+    cancel: &CancelToken,
+) -> RpcResult<Option<Bytes>> {
+    let Some(located) = api.find_transaction(&hash)? else { return Ok(None) };
+    if located.1.receipt.status.coerce_status() {
+        return Ok(Some(Bytes::new()));
+    }
+    let result = reexecute_transaction(api, &located, cancel)?;
+    Ok(Some(match result {
+        ExecutionResult::Revert { output, .. } => output,
+        _ => Bytes::new(),
+    }))
+}
+
+fn trace_transaction(
+    api: &RpcApi,
+    (hash,): (B256,),
+    cancel: &CancelToken,
+) -> RpcResult<Option<Vec<TraceEntry>>> {
+    let Some((calls, addresses)) = call_traces_with_created_addresses(api, &hash, cancel)? else {
+        return Ok(None);
+    };
+    let mut entries: Vec<_> = calls.into_iter().filter_map(to_trace_entry).collect();
+    let creations = entries.iter_mut().filter(|entry| entry.r#type.starts_with("CREATE"));
+    for (creation, address) in creations.zip(addresses) {
+        creation.to = address;
+    }
+    Ok(Some(entries))
+}
+
+pub(crate) fn to_trace_entry(call: TransactionTrace) -> Option<TraceEntry> {
+    let depth = call.trace_address.len() as u32;
+    let created = call.result.as_ref().and_then(|result| result.created_contract());
+    let output = call.result.map(|result| result.into_output()).unwrap_or_default();
+    let (kind, from, to, value, input) = match call.action {
+        Action::Call(action) => {
+            let kind = match action.call_type {
+                CallType::CallCode => "CALLCODE",
+                CallType::DelegateCall => "DELEGATECALL",
+                CallType::StaticCall => "STATICCALL",
+                _ => "CALL",
+            };
+            let has_value = matches!(action.call_type, CallType::Call | CallType::CallCode);
+            (kind, action.from, action.to, has_value.then_some(action.value), action.input)
+        }
+        Action::Create(action) => {
+            let kind = match action.creation_method {
+                CreationMethod::Create2 => "CREATE2",
+                _ => "CREATE",
+            };
+            (kind, action.from, created.unwrap_or_default(), Some(action.value), action.init)
+        }
+        Action::Selfdestruct(action) => {
+            let from = action.address;
+            let to = action.refund_address;
+            ("SELFDESTRUCT", from, to, Some(action.balance), Bytes::new())
+        }
+        Action::Reward(_) => return None,
+    };
+    Some(TraceEntry { r#type: kind.to_owned(), depth, from, to, value, input, output })
+}
+
+fn block_details(api: &RpcApi, id: BlockId) -> RpcResult<Option<BlockDetails>> {
+    let Some(block) = api.block(id)? else { return Ok(None) };
+    let mut issuance = InternalIssuance::default();
+    for (reward_type, value) in block_reward_amounts(&api.chain_spec(), &block) {
+        match reward_type {
+            RewardType::Block => issuance.block_reward += value,
+            RewardType::Uncle => issuance.uncle_reward += value,
+        }
+    }
+    issuance.issuance = issuance.block_reward + issuance.uncle_reward;
+    let fees = (0..block.transactions.len()).map(|index| gas_fee_paid(&block, index)).sum();
+    Ok(Some(BlockDetails::new(convert::to_rpc_block(&block, false), issuance, fees)))
+}
+
+#[derive(Serialize)]
+struct BlockTransactionsPage {
+    fullblock: OtsBlock,
+    receipts: Vec<Value>,
+}
+
+/// Returns a page of a block's transactions; page 0 has the last ones.
+fn block_transactions(
+    api: &RpcApi,
+    (OtterscanBlockNumberOrTag(id), Quantity(page), Quantity(size)): (
+        OtterscanBlockNumberOrTag,
+        Quantity,
+        Quantity,
+    ),
+) -> RpcResult<Option<BlockTransactionsPage>> {
+    let Some(block) = api.block(id)? else { return Ok(None) };
+    let count = block.transactions.len();
+    let end =
+        count.saturating_sub(usize::try_from(page.saturating_mul(size)).unwrap_or(usize::MAX));
+    let start = end.saturating_sub(usize::try_from(size).unwrap_or(usize::MAX));
+    let mut full = convert::to_rpc_block(&block, false);
+    full.transactions = BlockTransactions::Full(
+        (start..end).map(|i| convert::to_rpc_transaction(&block, i)).collect(),
+    );
+    let fullblock = OtsBlock { block: full, transaction_count: count };
+    // The block page reads no logs.
+    let without_logs = |index| {
+        let mut receipt = receipt_with_timestamp(api, &block, index, 0)?;
+        receipt["logs"] = Value::Null;
+        receipt["logsBloom"] = Value::Null;
+        Ok(receipt)
+    };
+    let receipts = (start..end).map(without_logs).collect::<RpcResult<_>>()?;
+    Ok(Some(BlockTransactionsPage { fullblock, receipts }))
+}
+
+/// Returns a receipt with the time of its block. `first_log` is the index in the block of its first
+/// log.
+fn receipt_with_timestamp(
+    api: &RpcApi,
+    block: &SealedBlock,
+    index: usize,
+    first_log: usize,
+) -> RpcResult<Value> {
+    let receipt = convert::to_rpc_receipt(&api.chain_spec(), block, index, first_log);
+    let mut value = serde_json::to_value(receipt).map_err(RpcError::internal)?;
+    value["timestamp"] = json!(block.header.timestamp);
+    Ok(value)
+}
+
+/// A page of the transactions that involve an account, newest first.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct TransactionSearchPage {
+    txs: Vec<alloy_rpc_types_eth::Transaction>,
+    receipts: Vec<Value>,
+    /// Whether this page includes the newest results.
+    first_page: bool,
+    /// Whether this page includes the oldest results.
+    last_page: bool,
+}
+
+/// Returns a page of an account's transactions before a block; 0 starts at the head.
+fn search_before(
+    api: &RpcApi,
+    (address, Quantity(below), size): (Address, Quantity, Quantity),
+    cancel: &CancelToken,
+) -> RpcResult<TransactionSearchPage> {
+    let size = page_size(size);
+    let next = api.store.head_number() + 1;
+    let first_page = below == 0 || below >= next;
+    let end = if first_page { next } else { below };
+    let (found, is_exhausted) =
+        search_account_transactions(api, address, 1..end, SearchOrder::Descending, size, cancel)?;
+    build_search_page(api, found, first_page, is_exhausted)
+}
+
+/// Returns a page of an account's transactions after a block; 0 starts at the genesis.
+fn search_after(
+    api: &RpcApi,
+    (address, Quantity(above), size): (Address, Quantity, Quantity),
+    cancel: &CancelToken,
+) -> RpcResult<TransactionSearchPage> {
+    let size = page_size(size);
+    let (mut found, is_exhausted) = search_account_transactions(
+        api,
+        address,
+        above.saturating_add(1)..u64::MAX,
+        SearchOrder::Ascending,
+        size,
+        cancel,
+    )?;
+    found.reverse();
+    build_search_page(api, found, is_exhausted, above == 0)
+}
+
+fn page_size(Quantity(size): Quantity) -> usize {
+    usize::try_from(size).unwrap_or(usize::MAX).min(RPC_TRACE_FILTER_COUNT_MAX)
+}
+
+type BlockWithMatchingTxs = (Arc<SealedBlock>, BTreeSet<usize>);
+
+/// Searches the blocks that the index lists for an account until the page is complete. Blocks are
+/// not split, so the page may have a few more transactions. Also returns whether all blocks were
+/// searched.
+fn search_account_transactions(
+    api: &RpcApi,
+    address: Address,
+    blocks: Range<u64>,
+    order: SearchOrder,
+    wanted_count: usize,
+    cancel: &CancelToken,
+) -> RpcResult<(Vec<BlockWithMatchingTxs>, bool)> {
+    let mut found = Vec::new();
+    let mut count = 0;
+    let started_at = Instant::now();
+    for number in api.store.blocks_with_account(address, blocks, order)? {
+        if is_page_complete(count, wanted_count, started_at.elapsed()) {
+            return Ok((found, false));
+        }
+        if cancel.should_stop() {
+            return Err(evm_timeout_error());
+        }
+        let Some(block) = api.store.block(number?)? else { continue };
+        let indices = tx_indices_involving(api, &block, address, cancel)?;
+        count += indices.len();
+        if !indices.is_empty() {
+            found.push((block, indices));
+        }
+    }
+    Ok((found, true))
+}
+
+/// Returns the indices of a block's transactions that involve an account. The block is re-executed
+/// only if code may have reached the account, and only while its state is retained.
+fn tx_indices_involving(
+    api: &RpcApi,
+    block: &SealedBlock,
+    address: Address,
+    cancel: &CancelToken,
+) -> RpcResult<BTreeSet<usize>> {
+    let mut all_indices = 0..block.transactions.len();
+    let is_named = |index: &usize| {
+        let tx = &block.transactions[*index];
+        tx.signer() == address
+            || tx.to() == Some(address)
+            || creates_contract_at(tx, address)
+            || block.receipts[*index].logs.iter().any(|log| log.address == address)
+    };
+    let mut indices: BTreeSet<usize> = all_indices.clone().filter(is_named).collect();
+    let needs_calls = block.number() > api.store.oldest_state_block()
+        && all_indices
+            .any(|index| !block.is_plain_value_transfer(index) && !indices.contains(&index))
+        && !is_balance_change_explained_by(api, block, address, &indices)?;
+    if needs_calls {
+        let calls = block_call_traces(api, block, cancel)?.into_iter();
+        let involved = calls.filter(|call| call.contains_address(address));
+        indices.extend(involved.filter_map(|call| call.transaction_position).map(|i| i as usize));
+    }
+    Ok(indices)
+}
+
+/// Returns whether the account has no code, and the transactions at `indices` explain the change of
+/// its balance in the block.
+fn is_balance_change_explained_by(
+    api: &RpcApi,
+    block: &SealedBlock,
+    address: Address,
+    indices: &BTreeSet<usize>,
+) -> RpcResult<bool> {
+    let before = api.store.state_view(block.number() - 1)?.account(address)?;
+    let after = api.store.state_view_with_edits(block.number(), None)?.account(address)?;
+    let mut balance = before.map_or(U256::ZERO, |account| account.balance);
+    for &index in indices {
+        let tx = &block.transactions[index];
+        let has_moved = block.receipts[index].status.coerce_status();
+        let value = if has_moved { tx.value() } else { U256::ZERO };
+        if tx.signer() == address {
+            balance = balance.wrapping_sub(value).wrapping_sub(gas_fee_paid(block, index));
+        }
+        if tx.to() == Some(address) {
+            balance = balance.wrapping_add(value);
+        }
+    }
+    Ok(!indices.is_empty()
+        && after.is_some_and(|account| !account.has_code() && account.balance == balance))
+}
+
+fn creates_contract_at(tx: &Transaction, address: Address) -> bool {
+    tx.is_create() && tx.signer().create(tx.nonce()) == address
+}
+
+/// Returns the gas fee that a transaction paid, in wei.
+fn gas_fee_paid(block: &SealedBlock, index: usize) -> U256 {
+    U256::from(block.transaction_gas_used(index)) * U256::from(block.effective_gas_price(index))
+}
+
+/// Returns whether a search may stop with `count` transactions. The explorer continues from the
+/// last transaction of a page, so it accepts a short page but not an empty one.
+fn is_page_complete(count: usize, wanted_count: usize, elapsed: Duration) -> bool {
+    count >= wanted_count || (count > 0 && elapsed >= SEARCH_TIME_BUDGET)
+}
+
+fn build_search_page(
+    api: &RpcApi,
+    found: Vec<BlockWithMatchingTxs>,
+    first_page: bool,
+    last_page: bool,
+) -> RpcResult<TransactionSearchPage> {
+    let mut txs = Vec::new();
+    let mut receipts = Vec::new();
+    for (block, indices) in &found {
+        let mut log_count = 0;
+        let mut count_logs = |receipt: &Receipt| {
+            log_count += receipt.logs.len();
+            log_count - receipt.logs.len()
+        };
+        let first_logs: Vec<usize> = block.receipts.iter().map(&mut count_logs).collect();
+        for index in indices.iter().rev() {
+            txs.push(convert::to_rpc_transaction(block, *index));
+            receipts.push(receipt_with_timestamp(api, block, *index, first_logs[*index])?);
+        }
+    }
+    Ok(TransactionSearchPage { txs, receipts, first_page, last_page })
+}
+
+/// Returns the transaction that gave an account its code; `None` for an account without code, and
+/// for a genesis contract.
+fn contract_creator(
+    api: &RpcApi,
+    (address,): (Address,),
+    cancel: &CancelToken,
+) -> RpcResult<Option<ContractCreator>> {
+    let has_code =
+        |view: &StateView| Ok(view.account(address)?.is_some_and(|account| account.has_code()));
+    let number = match api.find_first_block_where(has_code) {
+        Ok(Some(number)) => number,
+        Ok(None) => return Ok(None),
+        // The state of that time is pruned.
+        Err(error) => return find_direct_creation(api, address)?.map(Some).ok_or(error),
+    };
+    let Some(block) = api.store.block(number)?.filter(|_| !api.is_genesis(number)) else {
+        return Ok(None);
+    };
+    let created = |call: &TransactionTrace| {
+        call.result.as_ref().and_then(|result| result.created_contract()) == Some(address)
+    };
+    let calls = block_call_traces(api, &block, cancel)?;
+    let creation = without_reverted_calls(calls).find(|call| created(&call.trace));
+    Ok(creation.and_then(|call| {
+        let Action::Create(action) = call.trace.action else { return None };
+        Some(ContractCreator { hash: call.transaction_hash?, creator: action.from })
+    }))
+}
+
+/// Finds the transaction that created a contract directly, among the first blocks that name it. It
+/// needs no state.
+fn find_direct_creation(api: &RpcApi, address: Address) -> RpcResult<Option<ContractCreator>> {
+    let blocks = api.store.blocks_with_account(address, 0..u64::MAX, SearchOrder::Ascending)?;
+    for number in blocks.take(CREATION_BLOCK_COUNT_MAX) {
+        let Some(block) = api.store.block(number?)? else { continue };
+        if let Some(tx) = block.transactions.iter().find(|tx| creates_contract_at(tx, address)) {
+            return Ok(Some(ContractCreator { hash: *tx.tx_hash(), creator: tx.signer() }));
+        }
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_otterscan_search_returns_a_partial_but_nonempty_page() {
+        let early = Duration::ZERO;
+        let late = SEARCH_TIME_BUDGET;
+        for (count, elapsed, expected) in
+            [(25, early, true), (1, early, false), (1, late, true), (0, late, false)]
+        {
+            assert_eq!(is_page_complete(count, 25, elapsed), expected, "{count} {elapsed:?}");
+        }
+    }
+}

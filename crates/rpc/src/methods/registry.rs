@@ -1,0 +1,581 @@
+//! Registers typed functions as jsonrpsee methods, each with its [`MethodDeclaration`].
+//!
+//! A method takes the [`RpcApi`] and a tuple of its parameters (see [`params`]). Only decoding and
+//! encoding are generic; the code that runs a method is compiled once. A registration holds nothing
+//! of a node until it is bound, so the forwarder and the reference read the same table as a server.
+
+use super::{
+    declaration::MethodDeclaration,
+    params::{self, FromParams},
+};
+use crate::{
+    context::{
+        abandoned_reads::cancel_if_abandoned,
+        api::RpcApi,
+        fork_reads::{self, TrialScope},
+        workers::{CancelToken, ReadCostClass},
+    },
+    error::{RpcError, RpcResult},
+};
+use blockraft_upstream::TrialRunStateReader;
+use futures::{
+    FutureExt,
+    future::{BoxFuture, ready},
+};
+use http::Extensions;
+use jsonrpsee::{
+    MethodCallback, MethodResponse, ResponsePayload,
+    types::{Id, Params, error::OVERSIZED_RESPONSE_CODE},
+};
+use serde::Serialize;
+use serde_json::value::{RawValue, to_raw_value};
+use std::{
+    any::type_name,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// Where a synchronous method runs. Its result is encoded on the same thread.
+#[derive(Clone, Copy)]
+pub(crate) enum MethodRunMode {
+    /// Runs on the connection's task. For results that are in memory.
+    Inline,
+    /// Runs on the connection's task if a thread is spare, otherwise on a worker for short reads.
+    /// For reads of a few values.
+    ShortRead,
+    /// Runs like [`Self::ShortRead`] if the predicate holds, otherwise like [`Self::Read`]. The
+    /// predicate must not read a block's body.
+    ShortReadIf(fn(&RpcApi, &Params<'_>) -> bool),
+    /// Runs like [`Self::ShortRead`] if the predicate holds, otherwise on a dedicated worker. For
+    /// reads of one transaction or receipt.
+    TransactionRead(fn(&RpcApi, &Params<'_>) -> bool),
+    /// Runs like [`Self::ShortRead`] if the predicate holds, otherwise on a worker for bulk reads.
+    /// For reads of a whole block or the mempool.
+    BulkRead(fn(&RpcApi, &Params<'_>) -> bool),
+    /// Runs on a read worker. The method runs again if the head was replaced meanwhile.
+    Read,
+    /// Runs once on a read worker. For reads of many blocks, which check their [`CancelToken`].
+    Scan,
+    /// Runs like [`Self::Scan`]. While the read workers are busy, a call for which the predicate
+    /// holds runs on a worker for small searches. The predicate runs there too, so its cost must be
+    /// bounded.
+    Search(fn(&RpcApi, &Params<'_>, &CancelToken) -> bool),
+    /// Runs on a call worker, within the time limit of `eth_call`. For the EVM and the trie.
+    EvmCall,
+    /// Runs like [`Self::EvmCall`], for methods that obey `timeout`. Fewer of them are started at
+    /// once.
+    Trace,
+}
+
+impl MethodRunMode {
+    /// A bulk read that always runs on a worker.
+    pub(crate) const LONG_BULK_READ: Self = Self::BulkRead(|_, _| false);
+}
+
+/// The name of a method, or an array of its name and aliases.
+pub(crate) trait MethodNames {
+    fn names(&self) -> &[&'static str];
+}
+
+impl MethodNames for &'static str {
+    fn names(&self) -> &[&'static str] {
+        std::slice::from_ref(self)
+    }
+}
+
+impl<const N: usize> MethodNames for [&'static str; N] {
+    fn names(&self) -> &[&'static str] {
+        self
+    }
+}
+
+/// Whether an added method has its own declaration, or inherits that of the method that it
+/// replaces.
+#[derive(Clone, Copy)]
+pub(crate) enum DeclarationSource {
+    New(MethodDeclaration),
+    /// The method takes the place and the declaration of a registered one.
+    Replacement,
+}
+
+impl From<MethodDeclaration> for DeclarationSource {
+    fn from(declaration: MethodDeclaration) -> Self {
+        Self::New(declaration)
+    }
+}
+
+/// The parts of a running node that methods use, by their type.
+#[derive(Clone, Default)]
+pub(crate) struct MethodServices(Extensions);
+
+impl MethodServices {
+    pub(crate) fn api(&self) -> &Arc<RpcApi> {
+        self.get()
+    }
+
+    pub(crate) fn get<S: Send + Sync + 'static>(&self) -> &S {
+        self.0.get().expect("a service is provided before its methods are bound")
+    }
+}
+
+/// Creates the callback of a method for one node.
+type CallbackFactory = dyn Fn(&MethodServices) -> MethodCallback + Send + Sync;
+
+/// A registered method: its declaration, and the factory of its callback.
+#[derive(Clone)]
+pub(crate) struct RegisteredMethod {
+    pub(crate) declaration: MethodDeclaration,
+    /// The Rust type of the parameters, with which tests check the declaration.
+    pub(crate) params_type: &'static str,
+    pub(crate) has_long_responses: bool,
+    callback_factory: Arc<CallbackFactory>,
+}
+
+/// The registered methods by name.
+#[derive(Clone, Default)]
+pub(crate) struct MethodTable(BTreeMap<&'static str, RegisteredMethod>);
+
+impl MethodTable {
+    pub(crate) fn get(&self, name: &str) -> Option<&RegisteredMethod> {
+        self.0.get(name)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, &RegisteredMethod)> {
+        self.0.iter().map(|(name, method)| (*name, method))
+    }
+
+    pub(crate) fn method_names(&self) -> impl Iterator<Item = &'static str> {
+        self.0.keys().copied()
+    }
+}
+
+/// The methods of a port, and the services that they use.
+#[derive(Clone, Default)]
+pub(crate) struct MethodRegistry {
+    pub(crate) methods: MethodTable,
+    services: MethodServices,
+}
+
+/// A synchronous method with its decoding and encoding.
+type SyncMethodHandler = dyn Fn(&BoundSyncMethod, &Params<'_>, &CancelToken, &ResponseEncoder<'_>) -> MethodResponse
+    + Send
+    + Sync;
+/// An asynchronous method with its decoding and encoding. The error is that of its parameters.
+type AsyncMethodHandler = dyn Fn(
+        &MethodServices,
+        Arc<RpcApi>,
+        &Params<'_>,
+        ResponseEncoder<'static>,
+    ) -> RpcResult<BoxFuture<'static, MethodResponse>>
+    + Send
+    + Sync;
+
+impl MethodRegistry {
+    pub(crate) fn api(&self) -> &Arc<RpcApi> {
+        self.services.api()
+    }
+
+    /// Makes a service available to the methods that take its type.
+    pub(crate) fn provide_service<S: Clone + Send + Sync + 'static>(&mut self, service: S) {
+        self.services.0.insert(service);
+    }
+
+    /// Adds a synchronous method.
+    pub(crate) fn add<P: FromParams, T: Serialize>(
+        &mut self,
+        run_mode: MethodRunMode,
+        names: impl MethodNames,
+        declared: impl Into<DeclarationSource>,
+        method: impl Fn(&RpcApi, P) -> RpcResult<T> + Send + Sync + 'static,
+    ) {
+        self.add_typed(run_mode, names, declared, move |bound, params, _| {
+            method(&bound.api, params)
+        });
+    }
+
+    /// Adds a synchronous method that uses a service.
+    pub(crate) fn add_with_service<S: Send + Sync + 'static, P: FromParams, T: Serialize>(
+        &mut self,
+        run_mode: MethodRunMode,
+        names: impl MethodNames,
+        declared: impl Into<DeclarationSource>,
+        method: impl Fn(&S, &RpcApi, P) -> RpcResult<T> + Send + Sync + 'static,
+    ) {
+        self.add_typed(run_mode, names, declared, move |bound, params, _| {
+            method(bound.services.get(), &bound.api, params)
+        });
+    }
+
+    /// Adds a synchronous method that may run long, and checks its [`CancelToken`].
+    pub(crate) fn add_cancellable<P: FromParams, T: Serialize>(
+        &mut self,
+        run_mode: MethodRunMode,
+        names: impl MethodNames,
+        declared: impl Into<DeclarationSource>,
+        method: impl Fn(&RpcApi, P, &CancelToken) -> RpcResult<T> + Send + Sync + 'static,
+    ) {
+        self.add_typed(run_mode, names, declared, move |bound, params, cancel| {
+            method(&bound.api, params, cancel)
+        });
+    }
+
+    /// Adds an asynchronous method. It runs on the connection's task, so it must not block.
+    pub(crate) fn add_async<P: FromParams, T: Serialize, F>(
+        &mut self,
+        names: impl MethodNames,
+        declared: impl Into<DeclarationSource>,
+        method: impl Fn(Arc<RpcApi>, P) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = RpcResult<T>> + Send + 'static,
+    {
+        self.add_typed_async(names, declared, move |_, api, params| method(api, params));
+    }
+
+    /// Adds an asynchronous method that uses a service.
+    pub(crate) fn add_async_with_service<S, P: FromParams, T: Serialize, F>(
+        &mut self,
+        names: impl MethodNames,
+        declared: impl Into<DeclarationSource>,
+        method: impl Fn(Arc<RpcApi>, S, P) -> F + Send + Sync + 'static,
+    ) where
+        S: Clone + Send + Sync + 'static,
+        F: Future<Output = RpcResult<T>> + Send + 'static,
+    {
+        self.add_typed_async(names, declared, move |services, api, params| {
+            method(api, services.get::<S>().clone(), params)
+        });
+    }
+
+    /// Adds a method whose callback decodes its own parameters, of type `P`.
+    pub(crate) fn add_callback<P>(
+        &mut self,
+        name: &'static str,
+        declaration: MethodDeclaration,
+        bind: impl Fn(&MethodServices) -> MethodCallback + Send + Sync + 'static,
+    ) {
+        self.insert(&[name], declaration.into(), type_name::<P>(), false, Arc::new(bind));
+    }
+
+    /// Passes the callback of every method through `wrap` when it is bound.
+    pub(crate) fn wrap_callbacks(
+        &mut self,
+        wrap: fn(&Arc<RpcApi>, &str, MethodCallback) -> MethodCallback,
+    ) {
+        for (&name, method) in &mut self.methods.0 {
+            let inner = method.callback_factory.clone();
+            method.callback_factory =
+                Arc::new(move |services| wrap(services.api(), name, inner(services)));
+        }
+    }
+
+    /// Returns each method with its callback for this node.
+    pub(crate) fn bind_callbacks(
+        &self,
+    ) -> impl Iterator<Item = (&'static str, &RegisteredMethod, MethodCallback)> {
+        self.methods
+            .iter()
+            .map(|(name, method)| (name, method, (method.callback_factory)(&self.services)))
+    }
+
+    /// Returns the methods of the namespaces that the configuration enables.
+    pub(crate) fn with_enabled_namespaces(&self) -> Self {
+        let api = self.api();
+        let namespace = |method: &'static str| method.split(['_', '.']).next().unwrap_or_default();
+        let known: BTreeSet<&str> = self.methods.method_names().map(namespace).collect();
+        for unknown in api.namespaces.iter().filter(|name| !known.contains(name.as_str())) {
+            tracing::warn!(%unknown, ?known, "ignoring an unknown RPC namespace; check --http.api");
+        }
+        let mut served = self.clone();
+        served.methods.0.retain(|name, _| api.serves_namespace(namespace(name)));
+        served
+    }
+
+    fn add_typed<P: FromParams, T: Serialize>(
+        &mut self,
+        run_mode: MethodRunMode,
+        names: impl MethodNames,
+        declared: impl Into<DeclarationSource>,
+        method: impl Fn(&BoundSyncMethod, P, &CancelToken) -> RpcResult<T> + Send + Sync + 'static,
+    ) {
+        let handler: Arc<SyncMethodHandler> = Arc::new(move |bound, params, cancel, responder| {
+            responder.respond(match params::parse_with_server_rules(&bound.api, params) {
+                Ok(params) => method(bound, params, cancel),
+                Err(error) => Err(error),
+            })
+        });
+        let is_long = !matches!(run_mode, MethodRunMode::Inline | MethodRunMode::ShortRead);
+        self.insert(
+            names.names(),
+            declared.into(),
+            type_name::<P>(),
+            is_long,
+            sync_callback_factory(run_mode, handler),
+        );
+    }
+
+    fn add_typed_async<P: FromParams, T: Serialize, F>(
+        &mut self,
+        names: impl MethodNames,
+        declared: impl Into<DeclarationSource>,
+        method: impl Fn(&MethodServices, Arc<RpcApi>, P) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = RpcResult<T>> + Send + 'static,
+    {
+        let handler: Arc<AsyncMethodHandler> = Arc::new(move |services, api, params, responder| {
+            let params = params::parse_with_server_rules(&api, params)?;
+            let result = method(services, api, params);
+            Ok(Box::pin(async move { responder.respond(result.await) }))
+        });
+        self.insert(
+            names.names(),
+            declared.into(),
+            type_name::<P>(),
+            false,
+            async_callback_factory(handler),
+        );
+    }
+
+    fn insert(
+        &mut self,
+        names: &[&'static str],
+        declared: DeclarationSource,
+        params_type: &'static str,
+        has_long_responses: bool,
+        callback_factory: Arc<CallbackFactory>,
+    ) {
+        for name in names {
+            let declaration = match (declared, self.methods.get(name)) {
+                (DeclarationSource::New(declaration), None) => declaration,
+                (DeclarationSource::Replacement, Some(replaced)) => replaced.declaration,
+                (DeclarationSource::New(_), Some(_)) => panic!("{name} is declared twice"),
+                (DeclarationSource::Replacement, None) => panic!("{name} replaces no method"),
+            };
+            let callback_factory = callback_factory.clone();
+            let method =
+                RegisteredMethod { declaration, params_type, has_long_responses, callback_factory };
+            self.methods.0.insert(name, method);
+        }
+    }
+}
+
+fn sync_callback_factory(
+    run_mode: MethodRunMode,
+    handler: Arc<SyncMethodHandler>,
+) -> Arc<CallbackFactory> {
+    Arc::new(move |services| {
+        let api = services.api().clone();
+        let method = Arc::new(BoundSyncMethod {
+            api,
+            services: services.clone(),
+            run_mode,
+            handler: handler.clone(),
+        });
+        match run_mode {
+            MethodRunMode::Inline => {
+                MethodCallback::Sync(Arc::new(move |id, params, bytes_max, _| {
+                    method.handle(
+                        &params,
+                        &CancelToken::NEVER,
+                        &ResponseEncoder::new(id, bytes_max),
+                    )
+                }))
+            }
+            _ => MethodCallback::Async(Arc::new(move |id, params, _, bytes_max, _| {
+                method.clone().call(params, ResponseEncoder::new(id, bytes_max)).boxed()
+            })),
+        }
+    })
+}
+
+fn async_callback_factory(handler: Arc<AsyncMethodHandler>) -> Arc<CallbackFactory> {
+    Arc::new(move |services| {
+        let api = services.api().clone();
+        let services = services.clone();
+        let handler = handler.clone();
+        MethodCallback::Async(Arc::new(move |id, params, _, bytes_max, _| {
+            handler(&services, api.clone(), &params, ResponseEncoder::new(id.clone(), bytes_max))
+                .unwrap_or_else(|error| ready(error.into_response(id)).boxed())
+        }))
+    })
+}
+
+/// A synchronous method that is bound to a node.
+struct BoundSyncMethod {
+    api: Arc<RpcApi>,
+    services: MethodServices,
+    run_mode: MethodRunMode,
+    handler: Arc<SyncMethodHandler>,
+}
+
+impl BoundSyncMethod {
+    fn handle(
+        &self,
+        params: &Params<'_>,
+        cancel: &CancelToken,
+        responder: &ResponseEncoder<'_>,
+    ) -> MethodResponse {
+        (self.handler)(self, params, cancel, responder)
+    }
+
+    async fn call(
+        self: Arc<Self>,
+        params: Params<'static>,
+        responder: ResponseEncoder<'static>,
+    ) -> MethodResponse {
+        let Self { api, run_mode, .. } = &*self;
+        if let Some(base) = api.fork_backend() {
+            let id = responder.id.clone();
+            let attempt = |trial| {
+                let responder = ResponseEncoder::new(id.clone(), responder.bytes_max);
+                self.clone().call_on_worker(params.clone(), responder, Some(trial), false)
+            };
+            let response = Box::pin(fork_reads::retry_until_fetched(
+                &base,
+                TrialRunStateReader::new(&base),
+                attempt,
+            ))
+            .await;
+            return response.unwrap_or_else(|error| error.into_response(id));
+        }
+        let is_short = match run_mode {
+            MethodRunMode::Inline | MethodRunMode::ShortRead => true,
+            MethodRunMode::ShortReadIf(is_short)
+            | MethodRunMode::TransactionRead(is_short)
+            | MethodRunMode::BulkRead(is_short) => is_short(api, &params),
+            MethodRunMode::Read
+            | MethodRunMode::Scan
+            | MethodRunMode::Search(_)
+            | MethodRunMode::EvmCall
+            | MethodRunMode::Trace => false,
+        };
+        if is_short {
+            // Do not block here during a multi-step head change. Only a worker thread may wait for
+            // it.
+            let read = || {
+                Ok(api.store.try_read_with_stable_head(|| {
+                    self.handle(&params, &CancelToken::NEVER, &responder)
+                }))
+            };
+            match api.workers.try_read_inline(read).await {
+                Ok(Some(response)) => return response,
+                Ok(None) => {}
+                Err(error) => return responder.error_response(error),
+            }
+        }
+        let id = responder.id.clone();
+        let response = Box::pin(self.call_on_worker(params, responder, None, is_short)).await;
+        response.unwrap_or_else(|error| error.into_response(id))
+    }
+
+    async fn call_on_worker(
+        self: Arc<Self>,
+        params: Params<'static>,
+        responder: ResponseEncoder<'static>,
+        trial: Option<Arc<TrialRunStateReader>>,
+        is_short: bool,
+    ) -> RpcResult<MethodResponse> {
+        let workers = &self.api.workers;
+        if let MethodRunMode::Search(is_small) = self.run_mode
+            && workers.is_busy(ReadCostClass::General)
+        {
+            let method = self.clone();
+            let params = params.clone();
+            let responder = responder.clone();
+            let search = workers.run_read_in_class(ReadCostClass::SmallSearch, move |cancel| {
+                let is_small = is_small(&method.api, &params, cancel);
+                Ok(is_small.then(|| method.handle(&params, cancel, &responder)))
+            });
+            if let Some(response) = Box::pin(cancel_if_abandoned(workers, search)).await? {
+                return Ok(response);
+            }
+        }
+        let method = self.clone();
+        let work = move |cancel: &CancelToken| {
+            let _scope = trial.map(TrialScope::enter);
+            let call = || method.handle(&params, cancel, &responder);
+            Ok(if matches!(method.run_mode, MethodRunMode::Scan | MethodRunMode::Search(_)) {
+                call()
+            } else {
+                method.api.store.read_with_stable_head(call)
+            })
+        };
+        let response = async {
+            let class = match self.run_mode {
+                MethodRunMode::EvmCall => return workers.run_call(work).await,
+                MethodRunMode::Trace => return workers.run_trace(work).await,
+                _ if is_short => ReadCostClass::Lookup,
+                MethodRunMode::TransactionRead(_) => ReadCostClass::SingleTransaction,
+                MethodRunMode::BulkRead(_) => ReadCostClass::Bulk,
+                _ => ReadCostClass::General,
+            };
+            workers.run_read_in_class(class, work).await
+        };
+        cancel_if_abandoned(workers, response).await
+    }
+}
+
+/// Encodes the response to one call.
+#[derive(Clone)]
+pub(crate) struct ResponseEncoder<'a> {
+    id: Id<'a>,
+    bytes_max: usize,
+}
+
+impl<'a> ResponseEncoder<'a> {
+    pub(crate) fn new(id: Id<'a>, bytes_max: usize) -> Self {
+        Self { id, bytes_max }
+    }
+
+    /// Encodes a result as a response. Encoding stops as soon as the response exceeds its size
+    /// limit.
+    pub(crate) fn respond<T: Serialize>(&self, result: RpcResult<T>) -> MethodResponse {
+        match result {
+            Ok(value) => {
+                let payload = ResponsePayload::success(&value);
+                self.replace_oversize_error(MethodResponse::response(
+                    self.id.clone(),
+                    payload,
+                    self.bytes_max,
+                ))
+            }
+            Err(error) => self.error_response(error),
+        }
+    }
+
+    fn error_response(&self, error: RpcError) -> MethodResponse {
+        error.into_response(self.id.clone())
+    }
+
+    /// Replaces jsonrpsee's error for an oversized response with geth's.
+    fn replace_oversize_error(&self, response: MethodResponse) -> MethodResponse {
+        match response.as_error_code() {
+            Some(OVERSIZED_RESPONSE_CODE) => {
+                self.error_response(RpcError::response_too_large(self.bytes_max))
+            }
+            _ => response,
+        }
+    }
+}
+
+/// Encodes a value as JSON without a size limit. The caller must have bounded its size.
+pub(crate) fn to_raw_json(value: &impl Serialize) -> RpcResult<Box<RawValue>> {
+    to_raw_value(value).map_err(RpcError::internal)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn response_encoding_stops_at_the_size_limit() {
+        struct InfiniteSequence;
+        impl Serialize for InfiniteSequence {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_seq(std::iter::repeat("0x00"))
+            }
+        }
+        let response = ResponseEncoder::new(Id::Number(7), 1000).respond(Ok(InfiniteSequence));
+        let error = r#"{"code":-32003,"message":"response too large: more than 1000 bytes"}"#;
+        assert_eq!(response.to_string(), format!(r#"{{"jsonrpc":"2.0","id":7,"error":{error}}}"#));
+    }
+}

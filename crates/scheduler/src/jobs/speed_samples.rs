@@ -1,0 +1,90 @@
+//! Measures how fast members execute, relative to this node on the same block. If this node took
+//! longer than predicted for its own shares, the prediction was wrong, and the other members are
+//! neither slow nor late.
+
+use super::{
+    ExecutionJobId,
+    worker_table::{SAMPLE_RUN_US_MIN, WorkerTable},
+};
+use blockraft_primitives::NodeId;
+
+/// Run times of the latest job.
+#[derive(Debug, Default)]
+pub(super) struct WorkerSpeedSamples {
+    job: Option<ExecutionJobId>,
+    /// Remote run times that arrived before this node had finished a local share.
+    deferred_samples: Vec<RunTimeSample>,
+    /// The actual and predicted run times of this node's own shares, in microseconds.
+    local_times: Option<(u64, u64)>,
+    /// The actual and predicted local run times of the last job whose local shares ran long enough
+    /// to measure.
+    reference_times: Option<(u64, u64)>,
+}
+
+/// The measured run time of one work unit on a member.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RunTimeSample {
+    pub(super) node: NodeId,
+    pub(super) run_us: u64,
+    /// Predicted cost on this node.
+    pub(super) cost_us: u64,
+}
+
+impl WorkerSpeedSamples {
+    /// Resets the samples for a new job.
+    pub(super) fn start_job(&mut self, job: ExecutionJobId) {
+        self.job = Some(job);
+        self.deferred_samples.clear();
+        self.local_times = None;
+    }
+
+    /// Records the actual and the predicted run time of a local share. Its job may be closed by
+    /// now.
+    pub(super) fn record_local_run(
+        &mut self,
+        job: ExecutionJobId,
+        elapsed_us: u64,
+        predicted_us: u64,
+        workers: &mut WorkerTable,
+    ) {
+        if self.job != Some(job) {
+            return;
+        }
+        let (elapsed_before_us, predicted_before_us) = self.local_times.unwrap_or_default();
+        let elapsed_us = elapsed_before_us.saturating_add(elapsed_us);
+        let predicted_us = predicted_before_us.saturating_add(predicted_us);
+        self.local_times = Some((elapsed_us, predicted_us));
+        if elapsed_us.min(predicted_us) > 0 && elapsed_us.max(predicted_us) >= SAMPLE_RUN_US_MIN {
+            self.reference_times = self.local_times;
+        }
+        for sample in std::mem::take(&mut self.deferred_samples) {
+            self.update_worker_speed(sample, true, workers);
+        }
+    }
+
+    /// Records the run time that a member reported with its result.
+    pub(super) fn record_remote_run(
+        &mut self,
+        sample: RunTimeSample,
+        in_time: bool,
+        workers: &mut WorkerTable,
+    ) {
+        if in_time && self.local_times.is_none() {
+            self.deferred_samples.push(sample);
+        } else {
+            self.update_worker_speed(sample, in_time, workers);
+        }
+    }
+
+    /// Corrects a predicted cost by the error of this node's last predictions.
+    pub(super) fn corrected_cost_us(&self, cost_us: u64) -> u64 {
+        let (elapsed, predicted) = self.reference_times.unwrap_or((1, 1));
+        let cost_us = u128::from(cost_us) * u128::from(elapsed) / u128::from(predicted);
+        u64::try_from(cost_us).unwrap_or(u64::MAX)
+    }
+
+    fn update_worker_speed(&self, sample: RunTimeSample, in_time: bool, workers: &mut WorkerTable) {
+        let RunTimeSample { node, run_us, cost_us } = sample;
+        workers.record_speed(node, run_us, self.corrected_cost_us(cost_us), in_time);
+    }
+}

@@ -1,0 +1,349 @@
+//! The messages that members exchange outside Raft, and their encoding.
+//!
+//! A message is `version, kind, payload`. Transactions travel as in the log
+//! ([`AdmitBatch::encode`]: sender and EIP-2718 bytes), so their senders are not recovered again.
+//! Headers are RLP, everything else is postcard. The transport adds framing, deadlines and the
+//! identity of the peer.
+
+use crate::{
+    PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, SubtrieHashTask, WorkUnit,
+    WorkUnitId, WorkUnitResult, WorkUnitTask,
+    sender_recovery::{decode_senders, decode_signed_hashes, encode_senders, encode_signed_hashes},
+};
+use alloy_consensus::Header;
+use alloy_primitives::{Address, B256, Bytes};
+use alloy_rlp::Decodable;
+use blockraft_ecrecover::SignedHash;
+use blockraft_primitives::{
+    AdmissionBatch, LogEntry, LogEntryDecodeError, NodeId, PartitionSet, SubmittedPayload,
+};
+use blockraft_txpool::{PoolError, TxBatchRefusal};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::sync::Arc;
+
+/// The version of the encoding of peer messages. Any change of the bytes changes this and the
+/// golden files in `testdata/wire`.
+pub const PEER_MESSAGE_VERSION: u8 = 2;
+
+const KIND_SUBMIT: u8 = 1;
+const KIND_STATUS: u8 = 2;
+const KIND_VERDICTS: u8 = 3;
+const KIND_REFUSED: u8 = 4;
+const KIND_STATUS_RESPONSE: u8 = 5;
+const KIND_PROPOSE: u8 = 16;
+const KIND_PROPOSED: u8 = 17;
+const KIND_EXECUTE: u8 = 18;
+const KIND_EXECUTED: u8 = 19;
+const KIND_WORK_UNIT_REFUSED: u8 = 20;
+const KIND_EXECUTE_PAYLOAD: u8 = 21;
+const KIND_HASH_SUBTRIES: u8 = 22;
+const KIND_SUBTRIES_HASHED: u8 = 23;
+const KIND_RECOVER_SENDERS: u8 = 32;
+const KIND_RECOVERED_SENDERS: u8 = 33;
+const KIND_READ_INDEX: u8 = 48;
+const KIND_READ_INDEX_RESPONSE: u8 = 49;
+const KIND_FETCH_PAYLOAD: u8 = 50;
+const KIND_PAYLOAD: u8 = 51;
+
+/// A request from one member to another, outside Raft.
+#[derive(Clone, Debug, PartialEq)]
+pub enum PeerRequest {
+    /// Admit these transactions to the pool. Only the leader serves this; another member responds
+    /// with [`Response::Refused`].
+    SubmitTransactions(AdmissionBatch),
+    /// Report the node's id, its Raft state and its head block.
+    Status,
+    /// Propose this encoded log entry on behalf of a consensus client. Only the leader serves this.
+    /// The entry is decoded first, because an undecodable committed entry would stop every member.
+    ProposeEntry(Bytes),
+    /// Execute a share of a block's transactions.
+    ExecuteWorkUnit(WorkUnit),
+    /// Recover the signers of these hashes.
+    RecoverSenders(Vec<SignedHash>),
+    /// Return the read index: a member that has applied it has everything that is committed now.
+    /// Only the leader serves this.
+    ReadIndex,
+    /// Return the payload with this hash, which a consensus client has sent.
+    FetchPayload(B256),
+}
+
+/// A member's response to a [`PeerRequest`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum PeerResponse {
+    /// The batch is committed and applied: one verdict per transaction, in batch order.
+    AdmissionVerdicts(Vec<Result<(), PoolError>>),
+    /// The batch was not checked, or its outcome is unknown.
+    Refused(TxBatchRefusal),
+    /// The response to [`Request::Status`].
+    Status(PeerNodeStatus),
+    /// The entry is committed and applied.
+    Proposed {
+        /// Whether the entry was valid on the current chain.
+        accepted: bool,
+    },
+    /// The response to [`Request::ExecuteWorkUnit`] when the transactions were executed.
+    WorkUnitExecuted(WorkUnitResult),
+    /// The response to [`Request::ExecuteWorkUnit`] when the subtries were hashed.
+    SubtriesHashed(WorkUnitResult),
+    /// The response to [`Request::ExecuteWorkUnit`] when the member refused the work unit.
+    WorkUnitRefused(RefusedWorkUnit),
+    /// The response to [`Request::RecoverSenders`]: the sender of each signature, or `None` if it
+    /// is invalid.
+    RecoveredSenders(Vec<Option<Address>>),
+    /// The response to [`Request::ReadIndex`].
+    ReadIndex {
+        /// The log index that a member must apply before it serves the read.
+        index: u64,
+    },
+    /// The response to [`Request::FetchPayload`]; `None` if the member does not have the payload.
+    Payload(Option<SubmittedPayload>),
+}
+
+/// A node's view of itself and the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerNodeStatus {
+    /// The id of the responding node.
+    pub node: NodeId,
+    /// Raft term.
+    pub term: u64,
+    /// The leader, if the node knows it.
+    pub leader: Option<NodeId>,
+    /// Index of the last log entry applied.
+    pub applied_index: u64,
+    /// Height of the last block applied.
+    pub head_number: u64,
+    /// The hash of the head block.
+    pub head_hash: B256,
+}
+
+/// An error while decoding a message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PeerMessageError {
+    /// The message is shorter than its version and kind bytes.
+    #[error("message is too short")]
+    TooShort,
+    /// The message has an unsupported encoding version.
+    #[error("message version {got} is not supported, expected {PEER_MESSAGE_VERSION}")]
+    UnsupportedVersion {
+        /// The message's version byte.
+        got: u8,
+    },
+    /// A message kind that is not valid in this direction.
+    #[error("unexpected message kind {got}")]
+    UnexpectedKind {
+        /// The message's kind byte.
+        got: u8,
+    },
+    /// The payload does not decode.
+    #[error("malformed message: {0}")]
+    MalformedPayload(#[from] postcard::Error),
+    /// The payload has trailing bytes.
+    #[error("malformed message: {count} bytes left over")]
+    TrailingBytes {
+        /// The number of trailing bytes.
+        count: usize,
+    },
+    /// The transactions do not decode.
+    #[error("malformed batch: {0}")]
+    MalformedBatch(String),
+    /// A header or a payload does not decode.
+    #[error("malformed header or payload: {0}")]
+    MalformedRlp(#[from] alloy_rlp::Error),
+    /// The length is not a multiple of the size of a signature or sender.
+    #[error("malformed list of signatures or senders")]
+    MalformedSenderRecovery,
+    /// The entry is of a kind that only the leader itself may propose.
+    #[error("only entries of a consensus client can be proposed from another node")]
+    ForbiddenEntry,
+}
+
+impl From<LogEntryDecodeError> for PeerMessageError {
+    fn from(error: LogEntryDecodeError) -> Self {
+        Self::MalformedBatch(error.to_string())
+    }
+}
+
+impl PeerRequest {
+    /// Encodes the request.
+    pub fn encode(&self) -> Bytes {
+        match self {
+            Self::SubmitTransactions(batch) => frame_message(KIND_SUBMIT, &batch.encode()),
+            Self::Status => frame_message(KIND_STATUS, &[]),
+            Self::ProposeEntry(entry) => frame_message(KIND_PROPOSE, entry),
+            Self::ExecuteWorkUnit(WorkUnit { id, task: WorkUnitTask::Pool(work) }) => {
+                frame_message(KIND_EXECUTE, &to_postcard(&(id, work)))
+            }
+            Self::ExecuteWorkUnit(WorkUnit { id, task: WorkUnitTask::Payload(work) }) => {
+                let header = alloy_rlp::encode(&*work.header);
+                let batch = AdmissionBatch { transactions: work.transactions.clone() }.encode();
+                let id = to_postcard(id);
+                [&[PEER_MESSAGE_VERSION, KIND_EXECUTE_PAYLOAD], &id[..], &header, &batch]
+                    .concat()
+                    .into()
+            }
+            Self::ExecuteWorkUnit(WorkUnit { id, task: WorkUnitTask::Subtries(work) }) => {
+                let header = to_postcard(&(id, work.partitions));
+                [&[PEER_MESSAGE_VERSION, KIND_HASH_SUBTRIES], &header[..], &work.changes]
+                    .concat()
+                    .into()
+            }
+            Self::RecoverSenders(signed) => {
+                frame_message(KIND_RECOVER_SENDERS, &encode_signed_hashes(signed))
+            }
+            Self::ReadIndex => frame_message(KIND_READ_INDEX, &[]),
+            Self::FetchPayload(hash) => frame_message(KIND_FETCH_PAYLOAD, hash.as_slice()),
+        }
+    }
+
+    /// Decodes a request.
+    pub fn decode(bytes: &[u8]) -> Result<Self, PeerMessageError> {
+        match unframe_message(bytes)? {
+            (KIND_SUBMIT, payload) => {
+                Ok(Self::SubmitTransactions(AdmissionBatch::decode(payload)?))
+            }
+            (KIND_STATUS, []) => Ok(Self::Status),
+            (KIND_STATUS, rest) => Err(PeerMessageError::TrailingBytes { count: rest.len() }),
+            (KIND_PROPOSE, entry) => match LogEntry::decode(entry)? {
+                LogEntry::Payload(_)
+                | LogEntry::Forkchoice(_)
+                | LogEntry::SubmittedPayload(_)
+                | LogEntry::NewHead(_) => Ok(Self::ProposeEntry(Bytes::copy_from_slice(entry))),
+                LogEntry::Admit(_)
+                | LogEntry::Block(_)
+                | LogEntry::InstantBlock(_)
+                | LogEntry::Settings(_)
+                | LogEntry::EvictTransactions { .. }
+                | LogEntry::ExpireTransactions { .. }
+                | LogEntry::BaseValues(_)
+                | LogEntry::Leadership { .. }
+                | LogEntry::Development(_) => Err(PeerMessageError::ForbiddenEntry),
+            },
+            (KIND_EXECUTE, payload) => {
+                let (id, task): (WorkUnitId, PoolExecutionTask) = from_postcard(payload)?;
+                Ok(Self::ExecuteWorkUnit(WorkUnit { id, task: WorkUnitTask::Pool(task) }))
+            }
+            (KIND_EXECUTE_PAYLOAD, payload) => {
+                let (id, mut rest) = postcard::take_from_bytes::<WorkUnitId>(payload)?;
+                let header = Arc::new(Header::decode(&mut rest)?);
+                let transactions = AdmissionBatch::decode(rest)?.transactions;
+                let task = WorkUnitTask::Payload(PayloadExecutionTask { header, transactions });
+                Ok(Self::ExecuteWorkUnit(WorkUnit { id, task }))
+            }
+            (KIND_HASH_SUBTRIES, payload) => {
+                let ((id, partitions), changes) =
+                    postcard::take_from_bytes::<(WorkUnitId, PartitionSet)>(payload)?;
+                let changes = Bytes::copy_from_slice(changes);
+                let task = WorkUnitTask::Subtries(SubtrieHashTask { partitions, changes });
+                Ok(Self::ExecuteWorkUnit(WorkUnit { id, task }))
+            }
+            (KIND_RECOVER_SENDERS, payload) => decode_signed_hashes(payload)
+                .map(Self::RecoverSenders)
+                .ok_or(PeerMessageError::MalformedSenderRecovery),
+            (KIND_READ_INDEX, []) => Ok(Self::ReadIndex),
+            (KIND_READ_INDEX, rest) => Err(PeerMessageError::TrailingBytes { count: rest.len() }),
+            (KIND_FETCH_PAYLOAD, hash) => match B256::try_from(hash) {
+                Ok(hash) => Ok(Self::FetchPayload(hash)),
+                Err(_) => Err(alloy_rlp::Error::UnexpectedLength.into()),
+            },
+            (got, _) => Err(PeerMessageError::UnexpectedKind { got }),
+        }
+    }
+}
+
+impl PeerResponse {
+    /// Encodes the response.
+    pub fn encode(&self) -> Bytes {
+        match self {
+            Self::AdmissionVerdicts(verdicts) => {
+                frame_message(KIND_VERDICTS, &to_postcard(verdicts))
+            }
+            Self::Refused(refusal) => frame_message(KIND_REFUSED, &to_postcard(refusal)),
+            Self::Status(status) => frame_message(KIND_STATUS_RESPONSE, &to_postcard(status)),
+            Self::Proposed { accepted } => frame_message(KIND_PROPOSED, &to_postcard(accepted)),
+            Self::WorkUnitExecuted(response) => encode_work_unit_result(KIND_EXECUTED, response),
+            Self::SubtriesHashed(response) => {
+                encode_work_unit_result(KIND_SUBTRIES_HASHED, response)
+            }
+            Self::WorkUnitRefused(refused) => {
+                frame_message(KIND_WORK_UNIT_REFUSED, &to_postcard(refused))
+            }
+            Self::RecoveredSenders(senders) => {
+                frame_message(KIND_RECOVERED_SENDERS, &encode_senders(senders))
+            }
+            Self::ReadIndex { index } => {
+                frame_message(KIND_READ_INDEX_RESPONSE, &to_postcard(index))
+            }
+            Self::Payload(payload) => frame_message(
+                KIND_PAYLOAD,
+                &payload.as_ref().map(alloy_rlp::encode).unwrap_or_default(),
+            ),
+        }
+    }
+
+    /// Decodes a response.
+    pub fn decode(bytes: &[u8]) -> Result<Self, PeerMessageError> {
+        match unframe_message(bytes)? {
+            (KIND_VERDICTS, payload) => from_postcard(payload).map(Self::AdmissionVerdicts),
+            (KIND_REFUSED, payload) => from_postcard(payload).map(Self::Refused),
+            (KIND_STATUS_RESPONSE, payload) => from_postcard(payload).map(Self::Status),
+            (KIND_PROPOSED, payload) => {
+                from_postcard(payload).map(|accepted| Self::Proposed { accepted })
+            }
+            (KIND_EXECUTED, payload) => {
+                decode_work_unit_result(payload).map(Self::WorkUnitExecuted)
+            }
+            (KIND_SUBTRIES_HASHED, payload) => {
+                decode_work_unit_result(payload).map(Self::SubtriesHashed)
+            }
+            (KIND_WORK_UNIT_REFUSED, payload) => from_postcard(payload).map(Self::WorkUnitRefused),
+            (KIND_RECOVERED_SENDERS, payload) => decode_senders(payload)
+                .map(Self::RecoveredSenders)
+                .ok_or(PeerMessageError::MalformedSenderRecovery),
+            (KIND_READ_INDEX_RESPONSE, payload) => {
+                from_postcard(payload).map(|index| Self::ReadIndex { index })
+            }
+            (KIND_PAYLOAD, []) => Ok(Self::Payload(None)),
+            (KIND_PAYLOAD, payload) => {
+                Ok(Self::Payload(Some(alloy_rlp::decode_exact::<SubmittedPayload>(payload)?)))
+            }
+            (got, _) => Err(PeerMessageError::UnexpectedKind { got }),
+        }
+    }
+}
+
+/// Encodes a work unit's result: id, member and duration as postcard, followed by the raw result.
+fn encode_work_unit_result(kind: u8, response: &WorkUnitResult) -> Bytes {
+    let header = to_postcard(&(response.unit_id, response.executor, response.run_us));
+    [&[PEER_MESSAGE_VERSION, kind], &header[..], &response.result].concat().into()
+}
+
+fn decode_work_unit_result(payload: &[u8]) -> Result<WorkUnitResult, PeerMessageError> {
+    let (header, result) = postcard::take_from_bytes::<(WorkUnitId, NodeId, u64)>(payload)?;
+    let (unit_id, executor, run_us) = header;
+    Ok(WorkUnitResult { unit_id, executor, run_us, result: Bytes::copy_from_slice(result) })
+}
+
+fn frame_message(kind: u8, payload: &[u8]) -> Bytes {
+    [&[PEER_MESSAGE_VERSION, kind], payload].concat().into()
+}
+
+fn unframe_message(bytes: &[u8]) -> Result<(u8, &[u8]), PeerMessageError> {
+    match bytes {
+        [PEER_MESSAGE_VERSION, kind, payload @ ..] => Ok((*kind, payload)),
+        [] | [PEER_MESSAGE_VERSION] => Err(PeerMessageError::TooShort),
+        [got, ..] => Err(PeerMessageError::UnsupportedVersion { got: *got }),
+    }
+}
+
+fn to_postcard(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("a value without borrowed lengths serializes into memory")
+}
+
+fn from_postcard<T: DeserializeOwned>(payload: &[u8]) -> Result<T, PeerMessageError> {
+    let (value, rest) = postcard::take_from_bytes(payload)?;
+    if rest.is_empty() {
+        Ok(value)
+    } else {
+        Err(PeerMessageError::TrailingBytes { count: rest.len() })
+    }
+}

@@ -1,0 +1,182 @@
+//! Extracts hints: the features of a call that may determine which locations it writes.
+//!
+//! A call's hints are its kind alone, and its kind combined with each of: the sender, an argument
+//! word, an unordered pair of adjacent address arguments, and an address further inside the input.
+//! Positions are ignored, so a token holder is the same hint as payer and as payee.
+//!
+//! Hints and locations are identified by fingerprints. A collision only makes a prediction less
+//! accurate.
+
+use super::{cost_model::VALUE_TRANSFER_GAS, flat_lists::FlatLists};
+use alloy_consensus::Transaction as _;
+use alloy_primitives::{Address, B256, U256, map::HashMap};
+use blockraft_primitives::Transaction;
+
+/// Number of leading argument words that are hints.
+const HINT_ARGUMENT_COUNT_MAX: usize = 12;
+/// Maximum number of [nested addresses](nested_addresses) that are hints.
+const NESTED_ADDRESS_COUNT_MAX: usize = 32;
+/// Number of leading argument bytes that are searched for nested addresses.
+const ADDRESS_SEARCH_BYTES_MAX: usize = 8 * 1024;
+
+/// The part of a call that a hint combines with the call's kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CallFeature {
+    /// The callee and selector alone, in a call without address arguments.
+    Callee,
+    /// The sender, an address argument or a pair of them, with its fingerprint.
+    Address(u32),
+    /// A [nested address](nested_addresses), with the id of the hint for its call's kind alone.
+    NestedAddress(u64),
+    /// Any other argument, such as an amount or an identifier, with the id of the parameter in
+    /// which it first occurs.
+    Number(u64),
+    /// A feature that implies no conflict until one has been observed.
+    Other,
+}
+
+impl CallFeature {
+    pub(super) const fn is_address(self) -> bool {
+        matches!(self, Self::Address(_) | Self::NestedAddress(_))
+    }
+}
+
+/// A feature of calls in a block that may predict which locations they write.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ConflictHint {
+    pub(super) id: u64,
+    pub(super) feature: CallFeature,
+    /// A conflict key for the callee's storage that belongs to the feature. All selectors of the
+    /// callee share it.
+    pub(super) key: u32,
+    /// Number of calls that have the hint.
+    pub(super) call_count: u32,
+}
+
+/// The hints of a sequence of transactions.
+#[derive(Debug, Default)]
+pub(super) struct BlockConflictHints {
+    /// The distinct hints, in order of first occurrence.
+    pub(super) distinct: Vec<ConflictHint>,
+    /// The positions in `distinct` of each transaction's hints.
+    pub(super) by_transaction: FlatLists,
+}
+
+impl BlockConflictHints {
+    pub(super) fn new<'a>(transactions: impl Iterator<Item = &'a Transaction>) -> Self {
+        let Self { mut distinct, mut by_transaction } = Self::default();
+        let mut positions: HashMap<u64, u32> = HashMap::default();
+        let mut tx_hints = Vec::new();
+        for tx in transactions {
+            visit_hints(tx, |hint| {
+                let position = *positions.entry(hint.id).or_insert_with(|| {
+                    distinct.push(hint);
+                    distinct.len() as u32 - 1
+                });
+                if !tx_hints.contains(&position) {
+                    tx_hints.push(position);
+                    distinct[position as usize].call_count += 1;
+                }
+            });
+            by_transaction.push(tx_hints.drain(..));
+        }
+        Self { distinct, by_transaction }
+    }
+}
+
+/// Returns the recipient of a transaction that may run the recipient's code.
+pub(super) fn callee(tx: &Transaction) -> Option<Address> {
+    tx.to().filter(|_| !tx.input().is_empty() || tx.gas_limit() > VALUE_TRANSFER_GAS)
+}
+
+/// Returns a transaction's recipient, and the addresses among its leading arguments.
+pub(super) fn referenced_accounts(tx: &Transaction) -> impl Iterator<Item = Address> {
+    let arguments = tx.input().get(4..).unwrap_or_default();
+    let words = arguments.as_chunks::<32>().0.iter().take(HINT_ARGUMENT_COUNT_MAX);
+    let addresses = words.filter(|word| looks_like_address(word));
+    tx.to().into_iter().chain(addresses.map(|word| Address::from_word(B256::new(*word))))
+}
+
+/// Visits the hints of a transaction, beginning with the most general one.
+fn visit_hints(tx: &Transaction, mut visit: impl FnMut(ConflictHint)) {
+    let Some(callee) = callee(tx).map(hash_address) else { return };
+    let (selector, arguments) = tx.input().split_at(tx.input().len().min(4));
+    let kind = mix_hash(callee, selector.iter().fold(1, |all, byte| (all << 8) | u64::from(*byte)));
+    let mut add = |value: u64, feature: CallFeature| {
+        // Most transactions without input are plain transfers, which do not conflict at their
+        // recipient.
+        let feature = if selector.is_empty() { CallFeature::Other } else { feature };
+        visit(ConflictHint {
+            id: mix_hash(kind, value),
+            feature,
+            key: mix_hash(callee, value) as u32,
+            call_count: 0,
+        });
+    };
+    let words = arguments.as_chunks::<32>().0.iter().take(HINT_ARGUMENT_COUNT_MAX);
+    add(
+        0,
+        if words.clone().any(looks_like_address) {
+            CallFeature::Other
+        } else {
+            CallFeature::Callee
+        },
+    );
+    let mut previous = None;
+    for (position, word) in (1..).zip(words) {
+        let value = hash_word(word);
+        let address = looks_like_address(word).then_some(value);
+        let number = CallFeature::Number(mix_hash(kind, position));
+        add(value, address.map_or(number, |_| CallFeature::Address(value as u32)));
+        if let Some((first, second)) = std::mem::replace(&mut previous, address).zip(address) {
+            let pair = first.wrapping_add(second);
+            add(pair, CallFeature::Address(pair as u32));
+        }
+    }
+    for word in nested_addresses(arguments).take(NESTED_ADDRESS_COUNT_MAX) {
+        add(hash_word(word), CallFeature::NestedAddress(mix_hash(kind, 0)));
+    }
+    let sender = hash_address(tx.signer());
+    add(sender, CallFeature::Address(sender as u32));
+}
+
+/// Returns the addresses that are not among the leading argument words: those of batches, and those
+/// of wrapped calls, which each selector shifts by four bytes.
+fn nested_addresses(arguments: &[u8]) -> impl Iterator<Item = &[u8; 32]> {
+    let (chunks, _) = arguments[..arguments.len().min(ADDRESS_SEARCH_BYTES_MAX)].as_chunks::<4>();
+    chunks.windows(8).enumerate().filter_map(|(position, word)| {
+        // A small number and the padding after it would pass `is_address` at some position.
+        let is_found = word[3] != [0; 4]
+            && word[..3] == [[0; 4]; 3]
+            && !word[4..].contains(&[0; 4])
+            && (position % 8 != 0 || position / 8 >= HINT_ARGUMENT_COUNT_MAX);
+        word.as_flattened().first_chunk().filter(|_| is_found)
+    })
+}
+
+/// Returns whether a word looks like an address. A number has the same form, but is rarely this
+/// large.
+fn looks_like_address(word: &[u8; 32]) -> bool {
+    word[..12] == [0; 12] && word[12..16] != [0; 4]
+}
+
+/// Returns the fingerprint of a storage slot, or of the account itself.
+pub(super) fn location_fingerprint(address: Address, slot: Option<U256>) -> u32 {
+    let account = hash_address(address);
+    slot.map_or(account, |slot| slot.into_limbs().into_iter().fold(account, mix_hash)) as u32
+}
+
+fn hash_address(address: Address) -> u64 {
+    hash_word(&address.into_word().0)
+}
+
+fn hash_word(word: &[u8; 32]) -> u64 {
+    word.as_chunks().0.iter().copied().map(u64::from_be_bytes).fold(1, mix_hash)
+}
+
+/// Combines two values with a folded multiplication. It has no random seed, so that plans are
+/// reproducible.
+const fn mix_hash(state: u64, value: u64) -> u64 {
+    let product = (state.rotate_left(23) ^ value) as u128 * 0x9e37_79b9_7f4a_7c15;
+    (product >> 64) as u64 ^ product as u64
+}

@@ -1,0 +1,84 @@
+//! Finds the members that may run a group: the owners of the partitions of its accounts.
+//!
+//! A group may be anchored at one of its senders, or at an account that it calls or names in its
+//! input. Otherwise all transactions of one relayer would go to one member. An independent
+//! transaction that is its sender's only one in the block is always anchored at that sender.
+
+use super::{AvailableWorker, call_hints::referenced_accounts};
+use crate::partition_map::{PartitionId, PartitionMap};
+use alloy_primitives::{
+    Address,
+    map::{AddressMap, AddressSet},
+};
+use blockraft_primitives::Transaction;
+use std::cell::RefCell;
+
+/// The partition of one of a group's accounts, whose owner may execute the group.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct GroupAnchor {
+    pub(super) partition: PartitionId,
+    /// The position of the partition's owner among the workers.
+    pub(super) worker: usize,
+}
+
+/// The possible anchors of a block's groups.
+#[derive(Debug)]
+pub(super) struct GroupAnchorResolver<'a> {
+    transactions: &'a [Transaction],
+    partition_map: &'a PartitionMap,
+    workers: &'a [AvailableWorker],
+    repeated_senders: AddressSet,
+    /// The anchors of the accounts that have been hashed; `None` if the owner is not a worker.
+    by_account: RefCell<AddressMap<Option<GroupAnchor>>>,
+}
+
+impl<'a> GroupAnchorResolver<'a> {
+    pub(super) fn new(
+        transactions: &'a [Transaction],
+        partition_map: &'a PartitionMap,
+        workers: &'a [AvailableWorker],
+    ) -> Self {
+        let repeated_senders = repeated_senders(transactions);
+        Self {
+            transactions,
+            partition_map,
+            workers,
+            repeated_senders,
+            by_account: RefCell::default(),
+        }
+    }
+
+    /// Returns at most one anchor per worker for the group with these indices, senders first.
+    pub(super) fn anchors_of_group(&self, indices: &[usize]) -> Vec<GroupAnchor> {
+        let group = indices.iter().map(|index| &self.transactions[*index]);
+        let may_move =
+            |tx: &&Transaction| indices.len() > 1 || self.repeated_senders.contains(&tx.signer());
+        let named = group.clone().filter(may_move).flat_map(referenced_accounts);
+        let accounts = group.map(|tx| tx.signer()).chain(named);
+        let mut anchors: Vec<GroupAnchor> = Vec::new();
+        for anchor in accounts.filter_map(|account| self.anchor_of_account(account)) {
+            if anchors.iter().all(|known| known.worker != anchor.worker) {
+                anchors.push(anchor);
+            }
+            if anchors.len() == self.workers.len() {
+                break;
+            }
+        }
+        anchors
+    }
+
+    fn anchor_of_account(&self, account: Address) -> Option<GroupAnchor> {
+        *self.by_account.borrow_mut().entry(account).or_insert_with(|| {
+            let partition = PartitionId::of_address(account);
+            let owner = self.partition_map.owner(partition);
+            let worker = self.workers.iter().position(|worker| worker.node == owner)?;
+            Some(GroupAnchor { partition, worker })
+        })
+    }
+}
+
+/// Returns the senders of more than one of these transactions.
+pub(super) fn repeated_senders(transactions: &[Transaction]) -> AddressSet {
+    let mut seen = AddressSet::with_capacity_and_hasher(transactions.len(), Default::default());
+    transactions.iter().map(|tx| tx.signer()).filter(|sender| !seen.insert(*sender)).collect()
+}

@@ -1,0 +1,143 @@
+//! Assigns groups to workers, and packs each worker's groups into shares.
+
+use super::{
+    AvailableWorker, DistributionPlan, ExecutionShare, TxGroupSummary,
+    conflict_groups::{ConflictGroup, PredictedConflicts},
+    group_anchors::{GroupAnchor, GroupAnchorResolver},
+    saves_enough_time,
+};
+use blockraft_primitives::{NodeId, limits::WORK_UNIT_QUEUE_LEN_MAX};
+use std::cmp::Reverse;
+
+/// Minimum work that justifies a share for another thread of a worker, in nanoseconds.
+const THREAD_SHARE_NS_MIN: u64 = 2_000_000;
+/// Minimum work that justifies a further share for the same thread, in nanoseconds.
+const QUEUED_SHARE_NS_MIN: u64 = 10_000_000;
+/// Maximum number of shares per thread. The last share delays the end by at most this fraction.
+const SHARES_PER_THREAD_MAX: u64 = 8;
+/// The delay that is accepted to keep a group on an owner, in percent of an equal share.
+const OWNER_SLACK_PERCENT: u64 = 10;
+
+/// Places a block's groups of transactions on workers.
+#[derive(Debug)]
+pub(super) struct GroupPlacer<'a> {
+    /// The available workers, beginning with this node.
+    pub(super) workers: &'a [AvailableWorker],
+    /// Number of shares that each worker runs at a time.
+    pub(super) threads: u64,
+    /// The time that the first worker needs for other duties.
+    pub(super) reserved_ns: u64,
+    /// The partition owners that may run each group; `None` if the workers are threads, which own
+    /// no partitions.
+    pub(super) anchors: Option<&'a GroupAnchorResolver<'a>>,
+    /// Whether groups stay with an owner regardless of its load.
+    pub(super) is_by_partition: bool,
+}
+
+/// A plan with its predicted times.
+#[derive(Debug)]
+pub(super) struct TimedPlacement {
+    pub(super) plan: DistributionPlan,
+    /// The time at which the last worker finishes.
+    pub(super) finish_ns: u64,
+    /// The time at which the first worker finishes.
+    pub(super) local_finish_ns: u64,
+    /// The cost of re-executions that result from cutting groups.
+    pub(super) stale_ns: u64,
+}
+
+impl GroupPlacer<'_> {
+    /// Places a block. A group that exceeds an equal share is cut if that saves time despite the
+    /// stale outcomes.
+    pub(super) fn place(&self, conflicts: &PredictedConflicts) -> TimedPlacement {
+        let groups = conflicts.groups(u64::MAX);
+        let total_ns: u64 = groups.iter().map(|group| group.cost_ns).sum();
+        let equal_ns = total_ns / self.workers.len() as u64 / self.threads;
+        let is_uneven = groups.first().is_some_and(|largest| largest.cost_ns > equal_ns);
+        let whole = self.assign(groups, conflicts.tx_count(), equal_ns);
+        if !is_uneven {
+            return whole;
+        }
+        let mut cut = self.assign(conflicts.groups(equal_ns / 2), conflicts.tx_count(), equal_ns);
+        cut.stale_ns = conflicts.stale_ns(cut.plan.shares.iter().map(|share| &share.indices[..]));
+        if saves_enough_time(cut.finish_ns + cut.stale_ns, whole.finish_ns) { cut } else { whole }
+    }
+
+    /// Gives each group, in descending order of cost, to the owner that would finish it first.
+    fn assign(&self, groups: Vec<ConflictGroup>, tx_count: usize, equal_ns: u64) -> TimedPlacement {
+        let with_anchors = |group: ConflictGroup| {
+            let anchors = self.anchors.map(|anchors| anchors.anchors_of_group(&group.indices));
+            (group, anchors.unwrap_or_default())
+        };
+        let mut groups: Vec<(ConflictGroup, Vec<GroupAnchor>)> =
+            groups.into_iter().map(with_anchors).collect();
+        if self.is_by_partition {
+            // Groups with a single owner go first, so that the others can even out the load.
+            groups.sort_by_key(|(_, anchors)| anchors.len() != 1);
+        }
+        let slack_ns = equal_ns * OWNER_SLACK_PERCENT / 100;
+        let mut busy_ns: Vec<u64> = self.workers.iter().map(|worker| worker.overhead_ns).collect();
+        busy_ns[0] += self.reserved_ns;
+        let mut assigned: Vec<Vec<ConflictGroup>> =
+            self.workers.iter().map(|_| Vec::new()).collect();
+        let mut plan = DistributionPlan { shares: Vec::new(), groups: vec![None; tx_count] };
+        let mut finish_ns = 0;
+        for (group, anchors) in groups {
+            let thread_ns = group.cost_ns / self.threads;
+            let end_ns = |worker: usize| {
+                let slowness = self.workers[worker].slowness_permille;
+                busy_ns[worker] + thread_ns.saturating_mul(slowness) / 1000
+            };
+            let soonest = (0..self.workers.len()).min_by_key(|worker| end_ns(*worker)).unwrap_or(0);
+            let anchor_partition = anchors
+                .into_iter()
+                .min_by_key(|anchor_partition| end_ns(anchor_partition.worker))
+                .filter(|anchor_partition| {
+                    self.is_by_partition
+                        || end_ns(anchor_partition.worker) <= end_ns(soonest) + slack_ns
+                });
+            let worker =
+                anchor_partition.map_or(soonest, |anchor_partition| anchor_partition.worker);
+            busy_ns[worker] = end_ns(worker);
+            finish_ns = finish_ns.max(busy_ns[worker]);
+            let anchor_partition =
+                anchor_partition.map(|anchor_partition| anchor_partition.partition);
+            let summary = TxGroupSummary { size: group.indices.len() as u32, anchor_partition };
+            group.indices.iter().for_each(|index| plan.groups[*index] = Some(summary));
+            assigned[worker].push(group);
+        }
+        for (worker, groups) in self.workers.iter().zip(assigned) {
+            plan.shares.extend(self.pack_into_shares(worker.node, groups));
+        }
+        // A share runs on one thread, however many are idle.
+        let finish_ns = plan.shares.iter().map(|share| share.cost_ns).fold(finish_ns, u64::max);
+        TimedPlacement { plan, finish_ns, local_finish_ns: busy_ns[0], stale_ns: 0 }
+    }
+
+    /// Packs a worker's groups into shares of similar cost, the most expensive first. Shares beyond
+    /// one per thread wait in a queue, from which a faster worker can take them; a strict placement
+    /// by partition therefore has none.
+    fn pack_into_shares(
+        &self,
+        node: NodeId,
+        mut groups: Vec<ConflictGroup>,
+    ) -> Vec<ExecutionShare> {
+        let total_ns: u64 = groups.iter().map(|group| group.cost_ns).sum();
+        let slots = self.threads.min(WORK_UNIT_QUEUE_LEN_MAX as u64);
+        let count_min = (total_ns / THREAD_SHARE_NS_MIN).clamp(1, slots);
+        let count_max = if self.is_by_partition { slots } else { slots * SHARES_PER_THREAD_MAX };
+        let count = (total_ns / QUEUED_SHARE_NS_MIN).clamp(count_min, count_max) as usize;
+        let empty = ExecutionShare { node, indices: Vec::new(), cost_ns: 0 };
+        let mut shares = vec![empty; count.min(groups.len())];
+        groups.sort_by_key(|group| Reverse(group.cost_ns));
+        for group in groups {
+            let share = shares.iter_mut().min_by_key(|share| share.cost_ns);
+            let share = share.expect("there is a share if there is a group");
+            share.cost_ns += group.cost_ns;
+            share.indices.extend(group.indices);
+        }
+        shares.iter_mut().for_each(|share| share.indices.sort_unstable());
+        shares.sort_by_key(|share| Reverse(share.cost_ns));
+        shares
+    }
+}

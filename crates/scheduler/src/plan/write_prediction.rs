@@ -1,0 +1,345 @@
+//! Predicts the locations that calls will write.
+//!
+//! Each [hint](BlockConflictHints) predicts the intersection of the write sets of its recent calls.
+//! A holder thus predicts its balance, a token pair its pool, and a token that is traded in many
+//! pools nothing.
+//!
+//! A number that has not been seen yet, such as the id of a new auction, groups its calls if
+//! earlier values of its parameter predicted locations.
+
+use super::{
+    ObservedWrite, OutcomeFormat,
+    call_hints::{BlockConflictHints, CallFeature, callee, location_fingerprint},
+    conflict_groups::PredictedConflicts,
+    flat_lists::FlatLists,
+};
+use alloy_consensus::Transaction as _;
+use alloy_primitives::map::{HashMap, HashSet};
+use blockraft_primitives::{Transaction, limits::WRITE_HINT_TABLE_BYTES_MAX};
+use std::{cmp::Reverse, collections::BTreeMap};
+
+/// Number of calls after which an intersection is trusted.
+const TRUSTED_CALL_COUNT: u32 = 3;
+/// Number of calls after which a new intersection begins, so that a prediction can gain locations
+/// again.
+const OBSERVATION_WINDOW_CALL_COUNT: u32 = 32;
+/// Maximum number of locations that one hint predicts.
+const PREDICTED_LOCATION_COUNT_MAX: usize = 8;
+/// Maximum number of hints in each of the two generations. A hash table allocates less than 2.5
+/// times the size of its entries.
+const HINTS_PER_GENERATION_MAX: usize =
+    WRITE_HINT_TABLE_BYTES_MAX / 5 / size_of::<(u64, HintWriteStats)>();
+
+/// The learned writes of recently seen hints. When the young generation is full, it replaces the
+/// old one.
+#[derive(Clone, Debug, Default)]
+pub(super) struct WritePredictor {
+    young: HashMap<u64, HintWriteStats>,
+    old: HashMap<u64, HintWriteStats>,
+}
+
+/// The observations of one hint, or the classification of one parameter.
+#[derive(Clone, Copy, Debug, Default)]
+struct HintWriteStats {
+    prediction: WritePrediction,
+    /// The intersection of the write sets in the current window.
+    common_writes: Option<StateLocationSet>,
+    /// Number of calls in the current window.
+    call_count: u32,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum WritePrediction {
+    /// Too few calls have been observed.
+    #[default]
+    Unknown,
+    /// The calls write no common location.
+    Independent,
+    /// The calls write common locations. Those that a more frequent hint predicts are omitted.
+    Writes(StateLocationSet),
+    /// Calls with the same value of this parameter write common locations.
+    KeyParameter,
+}
+
+/// A small set of location fingerprints.
+#[derive(Clone, Copy, Debug, Default)]
+struct StateLocationSet {
+    values: [u32; PREDICTED_LOCATION_COUNT_MAX],
+    len: u8,
+}
+
+impl WritePredictor {
+    /// Predicts the conflicts among a block's transactions, which have these costs.
+    ///
+    /// A sender's account is a key only if one of its transactions is expected to read it exactly.
+    /// Otherwise its transactions commute with each other, and with payments to it.
+    pub(super) fn predict_conflicts(
+        &self,
+        transactions: &[Transaction],
+        costs_ns: Vec<u64>,
+        format: OutcomeFormat,
+    ) -> PredictedConflicts {
+        let hints = BlockConflictHints::new(transactions.iter());
+        let sender_key = |tx: &Transaction| location_fingerprint(tx.signer(), None);
+        let senders: HashSet<u32> = transactions.iter().map(sender_key).collect();
+        let hint_keys = self.keys_by_hint(&hints, &costs_ns, &senders);
+        let hint_keys: Vec<&[u32]> = hint_keys.iter().collect();
+        let is_exact = |tx: &&Transaction| match format {
+            OutcomeFormat::Current => observes_sender(tx),
+            OutcomeFormat::Legacy { fee_recipient } => tx.signer() != fee_recipient,
+        };
+        let exact: HashSet<u32> = transactions.iter().filter(is_exact).map(sender_key).collect();
+        let mut keys = FlatLists::default();
+        for (tx, tx_hints) in transactions.iter().zip(hints.by_transaction.iter()) {
+            if format == (OutcomeFormat::Legacy { fee_recipient: tx.signer() }) {
+                keys.push([]);
+                continue;
+            }
+            let paid =
+                tx.to().filter(|_| !tx.value().is_zero()).map(|to| location_fingerprint(to, None));
+            let accounts = paid.into_iter().chain([sender_key(tx)]);
+            let hinted = tx_hints.iter().flat_map(|hint| hint_keys[*hint as usize]).copied();
+            keys.push(accounts.filter(|account| exact.contains(account)).chain(hinted));
+        }
+        let mut conflicts = PredictedConflicts::new(&keys, costs_ns);
+        if let OutcomeFormat::Legacy { fee_recipient } = format {
+            conflicts.add_legacy_constraints(transactions, fee_recipient);
+        }
+        conflicts
+    }
+
+    /// Returns the conflict keys of each distinct hint.
+    fn keys_by_hint(
+        &self,
+        hints: &BlockConflictHints,
+        costs_ns: &[u64],
+        senders: &HashSet<u32>,
+    ) -> FlatLists {
+        let total_ns: u64 = costs_ns.iter().sum();
+        let mut work_ns = vec![0; hints.distinct.len()];
+        for (tx_hints, cost_ns) in hints.by_transaction.iter().zip(costs_ns) {
+            tx_hints.iter().for_each(|hint| work_ns[*hint as usize] += cost_ns);
+        }
+        let mut keys = FlatLists::default();
+        for (hint, work_ns) in hints.distinct.iter().zip(work_ns) {
+            let prediction = self.stats_of(hint.id).prediction;
+            // An unverified assumption must not serialize most of the block.
+            let is_minor = work_ns <= total_ns / 2;
+            let has_key = match (prediction, hint.feature) {
+                (WritePrediction::Unknown, CallFeature::Callee) => is_minor,
+                (WritePrediction::Unknown, CallFeature::Address(it)) => {
+                    is_minor || senders.contains(&it)
+                }
+                // In the first block of a kind, the tokens in batches would join most of them.
+                (WritePrediction::Unknown, CallFeature::NestedAddress(kind)) if is_minor => {
+                    !matches!(self.stats_of(kind).prediction, WritePrediction::Unknown)
+                }
+                (WritePrediction::Unknown, CallFeature::Number(parameter))
+                    if hint.call_count > 1 =>
+                {
+                    is_minor
+                        && matches!(
+                            self.stats_of(parameter).prediction,
+                            WritePrediction::KeyParameter
+                        )
+                }
+                // The key links these calls to the callee's other kinds, which may still be
+                // unknown.
+                (WritePrediction::Writes(_), feature) => feature.is_address(),
+                _ => false,
+            };
+            let locations = match &prediction {
+                WritePrediction::Writes(locations) => locations.as_slice(),
+                WritePrediction::Unknown
+                | WritePrediction::Independent
+                | WritePrediction::KeyParameter => &[],
+            };
+            keys.push(locations.iter().copied().chain(has_key.then_some(hint.key)));
+        }
+        keys
+    }
+
+    /// Learns from the writes of a block's successful transactions.
+    pub(super) fn learn(&mut self, transactions: &[Transaction], writes: &[ObservedWrite]) {
+        let (calls, write_sets) = write_sets(transactions, writes);
+        let hints = BlockConflictHints::new(calls.into_iter());
+        let mut records: Vec<_> =
+            hints.distinct.iter().map(|hint| self.stats_of(hint.id)).collect();
+        for (tx_hints, written) in hints.by_transaction.iter().zip(write_sets.iter()) {
+            for hint in tx_hints {
+                records[*hint as usize].observe(hints.distinct[*hint as usize].feature, written);
+            }
+        }
+        records.iter_mut().for_each(HintWriteStats::finish_block);
+        attribute_locations(&hints, &mut records);
+        let parameters = classify_parameters(&hints, &records);
+        for (id, record) in hints.distinct.iter().map(|hint| hint.id).zip(records).chain(parameters)
+        {
+            if self.young.len() >= HINTS_PER_GENERATION_MAX {
+                std::mem::swap(&mut self.young, &mut self.old);
+                self.young.clear();
+            }
+            self.young.insert(id, record);
+        }
+    }
+
+    fn stats_of(&self, id: u64) -> HintWriteStats {
+        self.young.get(&id).or_else(|| self.old.get(&id)).copied().unwrap_or_default()
+    }
+}
+
+/// Returns whether a transaction probably observes its sender's account: it creates a contract,
+/// runs the sender's delegated code, or has an authorization with the sender's next nonce.
+fn observes_sender(tx: &Transaction) -> bool {
+    let mut authorizations = tx.authorization_list().into_iter().flatten();
+    tx.is_create()
+        || tx.to() == Some(tx.signer()) && !tx.input().is_empty()
+        || authorizations.any(|authorization| authorization.nonce == tx.nonce().wrapping_add(1))
+}
+
+/// Returns the calls among the writers, and the locations that each wrote besides its sender's
+/// account.
+fn write_sets<'a>(
+    transactions: &'a [Transaction],
+    writes: &[ObservedWrite],
+) -> (Vec<&'a Transaction>, FlatLists) {
+    let mut calls = Vec::new();
+    let mut sets = FlatLists::default();
+    for tx_writes in writes.chunk_by(|a, b| a.0 == b.0) {
+        let Some(tx) = transactions.get(tx_writes[0].0).filter(|tx| callee(tx).is_some()) else {
+            continue;
+        };
+        let others =
+            tx_writes.iter().filter(|(_, address, slot)| slot.is_some() || *address != tx.signer());
+        sets.push(others.map(|(_, address, slot)| location_fingerprint(*address, *slot)));
+        calls.push(tx);
+    }
+    // An intersection begins with the first few locations of a set, which must include the
+    // contended ones.
+    let has_long_set = sets.iter().any(|set| set.len() > PREDICTED_LOCATION_COUNT_MAX);
+    (calls, if has_long_set { sort_by_frequency(&sets) } else { sets })
+}
+
+/// Sorts each set so that the locations with the most writers come first.
+fn sort_by_frequency(sets: &FlatLists) -> FlatLists {
+    let mut counts: HashMap<u32, u32> = HashMap::default();
+    sets.iter().flatten().for_each(|location| *counts.entry(*location).or_default() += 1);
+    let mut sorted = FlatLists::default();
+    let mut ranked = Vec::new();
+    for set in sets.iter() {
+        ranked.extend(set.iter().map(|location| (Reverse(counts[location]), *location)));
+        ranked.sort_unstable();
+        sorted.push(ranked.drain(..).map(|(_, location)| location));
+    }
+    sorted
+}
+
+/// Attributes each location to the most frequent of a call's hints that predicts it. Otherwise a
+/// trader would predict its last pool, and would join that pool's group to the group of its next
+/// one.
+fn attribute_locations(hints: &BlockConflictHints, records: &mut [HintWriteStats]) {
+    let mut ranked = Vec::new();
+    let mut taken = Vec::new();
+    for tx_hints in hints.by_transaction.iter() {
+        ranked.extend(tx_hints.iter().map(|hint| *hint as usize));
+        ranked.sort_by_key(|hint| Reverse(hints.distinct[*hint].call_count));
+        taken.clear();
+        for hint in ranked.drain(..) {
+            let WritePrediction::Writes(locations) = &mut records[hint].prediction else {
+                continue;
+            };
+            locations.retain(|location| !taken.contains(location));
+            if hints.distinct[hint].call_count >= TRUSTED_CALL_COUNT {
+                taken.extend_from_slice(locations.as_slice());
+            }
+        }
+    }
+}
+
+/// Returns a record for each parameter whose values recur in a block. It is a key if most of those
+/// values predict locations.
+fn classify_parameters(
+    hints: &BlockConflictHints,
+    records: &[HintWriteStats],
+) -> Vec<(u64, HintWriteStats)> {
+    let mut votes: BTreeMap<u64, i64> = BTreeMap::new();
+    for (hint, record) in hints.distinct.iter().zip(records) {
+        if let CallFeature::Number(parameter) = hint.feature
+            && hint.call_count >= TRUSTED_CALL_COUNT
+        {
+            let is_key = matches!(record.prediction, WritePrediction::Writes(set) if set.len > 0);
+            *votes.entry(parameter).or_default() += if is_key { 1 } else { -1 };
+        }
+    }
+    let classify = |(parameter, votes): (u64, i64)| {
+        let prediction =
+            if votes > 0 { WritePrediction::KeyParameter } else { WritePrediction::Independent };
+        (parameter, HintWriteStats { prediction, ..HintWriteStats::default() })
+    };
+    votes.into_iter().map(classify).collect()
+}
+
+impl HintWriteStats {
+    fn observe(&mut self, feature: CallFeature, written: &[u32]) {
+        self.call_count += 1;
+        match &mut self.common_writes {
+            // A call without effect, such as a transfer of zero tokens, does not make a holder's
+            // other calls independent.
+            _ if written.is_empty() && feature.is_address() => {}
+            Some(common) => common.retain(|location| written.contains(location)),
+            None => self.common_writes = Some(StateLocationSet::new(written.iter())),
+        }
+    }
+
+    fn finish_block(&mut self) {
+        if self.call_count >= TRUSTED_CALL_COUNT {
+            let common = self.common_writes.filter(|common| common.len > 0);
+            self.prediction = common.map_or(WritePrediction::Independent, WritePrediction::Writes);
+        }
+        if self.call_count >= OBSERVATION_WINDOW_CALL_COUNT {
+            self.common_writes = None;
+            self.call_count = 0;
+        }
+    }
+}
+
+impl StateLocationSet {
+    /// Creates a set of the first [`PREDICTED_LOCATION_COUNT_MAX`] locations.
+    fn new<'a>(locations: impl Iterator<Item = &'a u32>) -> Self {
+        let mut set = Self::default();
+        for (value, location) in set.values.iter_mut().zip(locations) {
+            *value = *location;
+            set.len += 1;
+        }
+        set
+    }
+
+    fn as_slice(&self) -> &[u32] {
+        &self.values[..usize::from(self.len)]
+    }
+
+    fn retain(&mut self, keep: impl Fn(&u32) -> bool) {
+        *self = Self::new(self.as_slice().iter().filter(|location| keep(location)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::tests::{CONTRACT, call, number};
+
+    #[test]
+    fn cache_of_predicted_storage_writes_is_bounded_and_keeps_entries_in_use() {
+        let mut model = WritePredictor::default();
+        let regular = [call(1, &[])];
+        for round in 0..3 * HINTS_PER_GENERATION_MAX as u64 / 12 {
+            let words: Vec<_> = (0..12).map(|offset| number(12 * round + offset)).collect();
+            model.learn(&[call(1, &words)], &[(0, CONTRACT, None)]);
+        }
+        let buckets = (model.young.capacity() + model.old.capacity()) * 8 / 7;
+        assert!(buckets * (size_of::<(u64, HintWriteStats)>() + 1) <= WRITE_HINT_TABLE_BYTES_MAX);
+        assert_eq!(model.old.len(), HINTS_PER_GENERATION_MAX);
+        let kind = BlockConflictHints::new(regular.iter()).distinct[0];
+        assert!(matches!(model.stats_of(kind.id).prediction, WritePrediction::Writes(_)));
+    }
+}

@@ -1,0 +1,118 @@
+//! Delays admission verdicts that refuse a transaction until a quorum has confirmed the leader's
+//! term, as Raft's read barrier does in the node.
+
+use crate::{
+    block_production::SubmittingGateway,
+    invariants::SimulationObservation,
+    mutants::ChainSimulationMutant,
+    node::{
+        NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
+        SimulatedPeerPacket,
+    },
+};
+use blockraft_primitives::NodeId;
+use blockraft_replica::UnmergedAdmissionVerdicts;
+use blockraft_txpool::{PoolError, TxBatchRefusal};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How long admission verdicts wait for a quorum to confirm the leader's term.
+const LEADER_CONFIRMATION_TIMEOUT_MS: u64 = 200;
+
+/// The admission verdicts that wait for a confirmation of the leader's term, by an id that is never
+/// reused.
+#[derive(Debug, Default)]
+pub(crate) struct PendingLeaderConfirmations {
+    pub(crate) waiting: BTreeMap<u64, UnconfirmedAdmissionVerdicts>,
+    next_id: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct UnconfirmedAdmissionVerdicts {
+    submitter: SubmittingGateway,
+    verdicts: Vec<Result<(), PoolError>>,
+    term: u64,
+    decided_at: u64,
+    confirmed_by: BTreeSet<NodeId>,
+}
+
+impl SimulatedNode {
+    /// Sends admission verdicts to their submitter. If they depend on this member still leading, a
+    /// quorum confirms its term first.
+    pub(crate) fn send_verdicts(
+        &mut self,
+        submitter: SubmittingGateway,
+        pending: UnmergedAdmissionVerdicts,
+        ctx: &mut NodeEventContext<'_>,
+    ) {
+        let needs_confirmation = pending.needs_leader_confirmation()
+            && self.chain.config.mutant != Some(ChainSimulationMutant::RefusalUnconfirmed);
+        let verdicts = pending.merge(&self.chain);
+        let term = self.raft.term();
+        let held = UnconfirmedAdmissionVerdicts {
+            submitter,
+            verdicts,
+            term,
+            decided_at: ctx.now,
+            confirmed_by: BTreeSet::new(),
+        };
+        if !needs_confirmation {
+            return self.release_verdicts(held, ctx);
+        }
+        let id = self.confirmations.next_id;
+        self.confirmations.next_id += 1;
+        self.confirmations.waiting.insert(id, held);
+        let members = self.raft.members().all_ids().into_iter();
+        ctx.effects.extend(members.map(|to| SimulatedNodeEffect::SendPacket {
+            to,
+            packet: SimulatedPeerPacket::TermRequest { id },
+        }));
+        ctx.schedule(
+            LEADER_CONFIRMATION_TIMEOUT_MS..=LEADER_CONFIRMATION_TIMEOUT_MS,
+            SimulatedNodeEvent::ConfirmationTimeout { id },
+        );
+        self.on_term_response(self.id, id, term, ctx);
+    }
+
+    /// Handles a member's term, in response to the confirmation `id`.
+    pub(crate) fn on_term_response(
+        &mut self,
+        from: NodeId,
+        id: u64,
+        term: u64,
+        ctx: &mut NodeEventContext<'_>,
+    ) {
+        let waiting = &mut self.confirmations.waiting;
+        let Some(held) = waiting.get_mut(&id).filter(|held| held.term == term) else { return };
+        held.confirmed_by.insert(from);
+        if self.raft.is_leader()
+            && self.raft.members().is_quorum(|id| held.confirmed_by.contains(&id))
+            && let Some(held) = waiting.remove(&id)
+        {
+            self.release_verdicts(held, ctx);
+        }
+    }
+
+    pub(crate) fn on_confirmation_timeout(&mut self, id: u64, ctx: &mut NodeEventContext<'_>) {
+        if let Some(held) = self.confirmations.waiting.remove(&id) {
+            self.respond_to_gateway(
+                held.submitter,
+                Err(TxBatchRefusal::NotLeader { leader: None }),
+                ctx,
+            );
+        }
+    }
+
+    fn release_verdicts(
+        &mut self,
+        held: UnconfirmedAdmissionVerdicts,
+        ctx: &mut NodeEventContext<'_>,
+    ) {
+        if held.verdicts.iter().any(Result::is_err) {
+            ctx.observer.observe(&SimulationObservation::RefusalSent {
+                term: held.term,
+                decided_at: held.decided_at,
+            });
+        }
+        self.respond_to_gateway(held.submitter, Ok(held.verdicts), ctx);
+    }
+}

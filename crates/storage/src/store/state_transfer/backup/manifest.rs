@@ -1,0 +1,213 @@
+//! The manifest of a backup folder, and the names and order of a backup's files.
+
+use crate::{
+    StorageError,
+    datadir::{self, layout::is_fixed_width_number, write_file_durably},
+    error::{damaged_backup_error, unreadable_backup_error},
+    store::state_transfer::{
+        BlockNumberAndHash, StateMachinePosition, StateTransferPart, StateTransferPlan,
+        backup_file::{BackupFileReader, OpenedBackupFile},
+    },
+};
+use alloy_primitives::hex;
+use serde::{Deserialize, Serialize};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+const MANIFEST_FILE_NAME: &str = "manifest.json";
+const PART_FILE_EXTENSION: &str = ".parts";
+
+/// The list of files that make up the backup in a folder.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct BackupManifest {
+    pub(super) plan: StateTransferPlan,
+    /// The file that holds the genesis. It is absent in a backup of an earlier release.
+    pub(super) genesis: Option<ManifestFileEntry>,
+    pub(super) state: ManifestFileEntry,
+    pub(super) blocks: Vec<BackupBlockFile>,
+    pub(super) position: ManifestFileEntry,
+}
+
+/// The name, size and checksum of one file in a backup folder.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct ManifestFileEntry {
+    pub(super) name: String,
+    pub(super) bytes: u64,
+    /// The crc32c of the file; absent if an earlier release wrote it.
+    pub(super) checksum: Option<u32>,
+}
+
+/// A backup file that holds a range of blocks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct BackupBlockFile {
+    pub(super) file: ManifestFileEntry,
+    pub(super) first: u64,
+    pub(super) last: BlockNumberAndHash,
+    /// The block above which the backup has diffs.
+    pub(super) base: u64,
+}
+
+/// The files of a backup, in the order of their parts.
+#[derive(Clone, Debug)]
+pub(super) struct BackupFileList {
+    /// The path of each file, with its checksum if a manifest records one.
+    files: Vec<(PathBuf, Option<u32>)>,
+    /// Overrides the plan's first block: older blocks may have been added since the plan was
+    /// written.
+    pub(super) first_block: Option<u64>,
+}
+
+impl BackupFileList {
+    pub(super) fn single(path: &Path) -> Self {
+        Self { files: vec![(path.to_owned(), None)], first_block: None }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.files.len()
+    }
+
+    pub(super) fn open(&self, index: usize) -> Result<BackupFileReader, StorageError> {
+        open_part_file(&self.files[index].0)
+    }
+
+    /// Fails unless a file that was read to its end is the one that the manifest lists.
+    pub(super) fn verify_checksum(
+        &self,
+        index: usize,
+        file: &BackupFileReader,
+    ) -> Result<(), StorageError> {
+        match self.files[index].1 {
+            Some(checksum) if checksum != file.digest().checksum => Err(damaged_backup_error(
+                file.path(),
+                format!("the file's checksum does not match the one in {MANIFEST_FILE_NAME}"),
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the files of the backup in `folder`.
+pub(super) fn list_backup_files(folder: &Path) -> Result<BackupFileList, StorageError> {
+    let missing = || damaged_backup_error(&folder.join(MANIFEST_FILE_NAME), "it is missing");
+    BackupManifest::read(folder)?.ok_or_else(missing)?.checked_file_list(|name| folder.join(name))
+}
+
+impl BackupManifest {
+    /// Reads a folder's manifest. Returns `None` if the folder holds no backup.
+    pub(super) fn read(folder: &Path) -> Result<Option<Self>, StorageError> {
+        let path = folder.join(MANIFEST_FILE_NAME);
+        match fs::read(&path) {
+            Ok(bytes) => {
+                serde_json::from_slice(&bytes).map(Some).map_err(|e| damaged_backup_error(&path, e))
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let is_part = |path: &PathBuf| {
+                    is_backup_file(path) && path.to_string_lossy().ends_with(PART_FILE_EXTENSION)
+                };
+                if datadir::list_dir(folder)?.iter().any(is_part) {
+                    Err(damaged_backup_error(&path, "it is missing"))
+                } else {
+                    Ok(None)
+                }
+            }
+            Err(error) => Err(unreadable_backup_error(&path, error)),
+        }
+    }
+
+    fn file_entries(&self) -> impl Iterator<Item = &ManifestFileEntry> {
+        let blocks = self.blocks.iter().map(|blocks| &blocks.file);
+        self.genesis.iter().chain([&self.state]).chain(blocks).chain([&self.position])
+    }
+
+    /// Returns the files at the paths that `current_path` gives. Fails if one is missing or has
+    /// another length.
+    pub(super) fn checked_file_list(
+        &self,
+        path_of: impl Fn(&str) -> PathBuf,
+    ) -> Result<BackupFileList, StorageError> {
+        let check = |entry: &ManifestFileEntry| {
+            let path = path_of(&entry.name);
+            let problem = match fs::metadata(&path) {
+                Ok(metadata) if metadata.is_dir() => "it is a directory".to_owned(),
+                Ok(metadata) if metadata.len() == entry.bytes => {
+                    return Ok((path, entry.checksum));
+                }
+                Ok(metadata) => {
+                    format!(
+                        "it has {} bytes, and {MANIFEST_FILE_NAME} lists {}",
+                        metadata.len(),
+                        entry.bytes
+                    )
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    format!("it is missing, and {MANIFEST_FILE_NAME} lists it")
+                }
+                Err(error) => return Err(unreadable_backup_error(&path, error)),
+            };
+            Err(damaged_backup_error(&path, problem))
+        };
+        let files = self.file_entries().map(check).collect::<Result<_, _>>()?;
+        Ok(BackupFileList { files, first_block: Some(self.plan.first_block) })
+    }
+
+    pub(super) fn read_position(
+        &self,
+        folder: &Path,
+    ) -> Result<StateMachinePosition, StorageError> {
+        let path = folder.join(&self.position.name);
+        let mut parts = open_part_file(&path)?;
+        while let Some(part) = parts.read_part()? {
+            if let StateTransferPart::Position(position) = part {
+                return Ok(position);
+            }
+        }
+        Err(damaged_backup_error(&path, "the backup does not record a Raft log position"))
+    }
+
+    /// Makes this the folder's manifest, and removes the files that it does not list.
+    pub(super) fn write_and_remove_unlisted(&self, folder: &Path) -> Result<(), StorageError> {
+        let json = serde_json::to_vec_pretty(self).expect("a manifest is plain data");
+        write_file_durably(&folder.join(MANIFEST_FILE_NAME), &json)?;
+        for path in datadir::list_dir(folder)? {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            if is_backup_file(&path) && self.file_entries().all(|file| file.name != name) {
+                datadir::remove_file_if_exists(&path)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the name of a backup file: its kind, a block number, and the start of that block's hash.
+pub(super) fn part_file_name(kind: &str, block: BlockNumberAndHash) -> String {
+    let (number, hash) = block;
+    format!("{kind}-{number:012}-{}{PART_FILE_EXTENSION}", hex::encode(&hash[..4]))
+}
+
+/// Returns whether a file has a name that [`part_file_name`] returns, or a temporary form of one.
+fn is_backup_file(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let Some((stem, suffix)) = name.split_once(PART_FILE_EXTENSION) else { return false };
+    let (["genesis" | "state", number, hash] | ["blocks" | "position", _, number, hash]) =
+        stem.split('-').collect::<Vec<_>>()[..]
+    else {
+        return false;
+    };
+    let is_attempt = |text: &str| text.chars().all(|c| c == '.' || c.is_ascii_digit());
+    is_fixed_width_number(number, 12)
+        && hex::decode(hash).is_ok_and(|hash| hash.len() == 4)
+        && (suffix.is_empty()
+            || suffix.strip_suffix(datadir::TEMPORARY_SUFFIX).is_some_and(is_attempt))
+        && !path.is_dir()
+}
+
+pub(super) fn open_part_file(path: &Path) -> Result<BackupFileReader, StorageError> {
+    match BackupFileReader::open(path)? {
+        OpenedBackupFile::Parts(reader) => Ok(reader),
+        OpenedBackupFile::LegacySnapshot(_) => {
+            Err(damaged_backup_error(path, "the file does not belong to this backup"))
+        }
+    }
+}

@@ -1,0 +1,380 @@
+//! Checks that a backup can be restored, without writing anything.
+//!
+//! The first pass checks the order of the parts, the chain of blocks, the position, and the state
+//! root at the base block. It also merges the diffs, which follow the state. A second pass
+//! hashes the state with these diffs applied, for the root at the last block. Diffs that do not fit
+//! into memory take further passes, each for a range of partitions.
+
+use super::{
+    BackupProgressMeter,
+    part_sequence::BackupPartSequence,
+    state_root::{MergedStateChanges, StreamingStateHasher},
+};
+use crate::{
+    BlockRecord, StorageError,
+    chain::ChainMeta,
+    store::state_transfer::{
+        BlockNumberAndHash, EncodedBlockRange, EncodedStateRange, StateKeyCursor,
+        StateMachinePosition, StateTransferPart, StateTransferPlan,
+        download::decode_diffs_above_base, unexpected_part_error,
+    },
+};
+use alloy_primitives::B256;
+use blockraft_primitives::{
+    ClusterGenesis, DevelopmentChainState, LogPosition, PoolTransactionRecord, ReplicatedSettings,
+    SettingsRecord, StateDiff,
+};
+use blockraft_trie::{SubtrieRoot, assemble_state_root};
+use std::{fmt::Display, path::Path, sync::mpsc::Receiver};
+
+/// Maximum number of changed slots that one pass holds in memory, at about 75 bytes each. An
+/// account counts as two.
+const CHANGED_KEY_COUNT_MAX: usize = 1 << 22;
+/// Maximum size of a streamed backup's state that is buffered in memory for the second pass.
+const BUFFERED_STATE_BYTES_MAX: usize = 256 << 20;
+
+/// A summary of a backup that has passed verification.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VerifiedBackup {
+    /// The hash of the genesis block.
+    pub genesis_hash: B256,
+    /// The first block in the backup after the genesis block.
+    pub first_block: u64,
+    /// The last block in the backup.
+    pub head: BlockNumberAndHash,
+    /// The last log entry that the backed-up state has applied.
+    pub applied_position: Option<LogPosition>,
+    /// The last block whose state root was recomputed. It is below the head for a large stream,
+    /// which can be read only once, and `None` where the backup's format or a missing genesis
+    /// allows no such check.
+    pub last_verified_root_block: Option<u64>,
+}
+
+impl VerifiedBackup {
+    /// Describes a snapshot file of an earlier release whose hash has been verified.
+    pub(super) fn from_legacy_snapshot(
+        meta: &ChainMeta,
+        genesis: Option<&ClusterGenesis>,
+    ) -> Result<Self, StorageError> {
+        verify_genesis_hash(meta.genesis, genesis)?;
+        Ok(Self {
+            genesis_hash: meta.genesis,
+            first_block: 1,
+            head: meta.head,
+            applied_position: meta.applied.position,
+            last_verified_root_block: None,
+        })
+    }
+}
+
+/// Verifies a backup in files, which it reads once for each pass.
+pub(super) fn verify_backup_files(
+    mut backup: BackupPartSequence,
+    genesis: Option<&ClusterGenesis>,
+    meter: &mut BackupProgressMeter<'_>,
+) -> Result<VerifiedBackup, StorageError> {
+    let (mut verified, next) = run_first_pass(&mut backup, genesis, meter, &mut |_| {})?;
+    if next.is_some() {
+        verified.last_verified_root_block = Some(verified.head.0);
+    }
+    run_head_root_passes(&backup, next, meter).map(|()| verified)
+}
+
+/// Runs the first pass over a file that is still being written. `written` yields once for each
+/// complete part, and is closed after the last. Returns the arguments for [`run_head_root_passes`].
+pub(super) fn verify_growing_file(
+    path: &Path,
+    written: Receiver<()>,
+) -> Result<(BackupPartSequence, Option<HeadStateRootPass>), StorageError> {
+    // Once the channel is closed, the file is complete and nothing needs to wait.
+    let wait_for_part = || written.recv().unwrap_or_default();
+    wait_for_part();
+    let mut backup = BackupPartSequence::open_file(path)?;
+    wait_for_part();
+    let mut ignore = |_| {};
+    let mut meter = BackupProgressMeter::new(0, 0, &mut ignore);
+    let (_, next) = run_first_pass(&mut backup, None, &mut meter, &mut |_| wait_for_part())?;
+    Ok((backup, next))
+}
+
+/// Runs `next` and the passes that follow it, which check the root at the last block.
+pub(super) fn run_head_root_passes(
+    backup: &BackupPartSequence,
+    mut next: Option<HeadStateRootPass>,
+    meter: &mut BackupProgressMeter<'_>,
+) -> Result<(), StorageError> {
+    while let Some(mut pass) = next {
+        let mut reopened = backup.reopen()?.ok_or_else(unexpected_part_error)?;
+        while pass.needs_parts()
+            && let Some(part) = reopened.read_part()?
+        {
+            meter.record_part(&part);
+            pass.add_part(&part).map_err(|error| reopened.attribute_to_current_file(error))?;
+        }
+        next = pass.finish()?;
+    }
+    Ok(())
+}
+
+/// Verifies a backup that can be read only once. The root at the last block is checked if state and
+/// diffs fit into memory.
+pub(super) fn verify_backup_stream(
+    mut backup: BackupPartSequence,
+    genesis: Option<&ClusterGenesis>,
+    meter: &mut BackupProgressMeter<'_>,
+) -> Result<VerifiedBackup, StorageError> {
+    let mut state = Some(Vec::new());
+    let mut bytes = 0;
+    let mut retain = |part: StateTransferPart| {
+        let StateTransferPart::State(range) = &part else { return };
+        bytes += range.diff.len();
+        match &mut state {
+            Some(parts) if bytes <= BUFFERED_STATE_BYTES_MAX => parts.push(part),
+            _ => state = None,
+        }
+    };
+    let (mut verified, pass) = run_first_pass(&mut backup, genesis, meter, &mut retain)?;
+    if let Some((mut pass, state)) = pass.filter(|pass| pass.next_pass_changes.is_none()).zip(state)
+    {
+        for part in &state {
+            meter.record_part(part);
+            pass.add_part(part)?;
+        }
+        pass.finish()?;
+        verified.last_verified_root_block = Some(verified.head.0);
+    }
+    Ok(verified)
+}
+
+fn run_first_pass(
+    backup: &mut BackupPartSequence,
+    genesis: Option<&ClusterGenesis>,
+    meter: &mut BackupProgressMeter<'_>,
+    after_part: &mut dyn FnMut(StateTransferPart),
+) -> Result<(VerifiedBackup, Option<HeadStateRootPass>), StorageError> {
+    let embedded = backup.genesis.take();
+    let mut verifier = BackupVerifier::new(backup.plan, embedded.as_ref().or(genesis))?;
+    meter.set_next_block(backup.plan.first_block);
+    while let Some(part) = backup.read_part()? {
+        meter.record_part(&part);
+        verifier.add_part(&part).map_err(|error| backup.attribute_to_current_file(error))?;
+        after_part(part);
+    }
+    verifier.finish().map_err(|error| backup.attribute_to_current_file(error))
+}
+
+/// The first pass of a backup's verification. It checks the parts that follow the plan, and the
+/// state root at the base block.
+pub(super) struct BackupVerifier<'a> {
+    plan: StateTransferPlan,
+    genesis: Option<&'a ClusterGenesis>,
+    /// The start of the next range of the state; `None` after the last.
+    cursor: Option<StateKeyCursor>,
+    hasher: StreamingStateHasher,
+    /// The state root in the header of the base block, once that is known.
+    base_root: Option<B256>,
+    /// The last block so far, and its state root.
+    last_block: Option<(BlockNumberAndHash, B256)>,
+    changes: MergedStateChanges,
+    /// The head that the position names, once that has arrived.
+    head: Option<BlockNumberAndHash>,
+    /// The log entry that the position names.
+    applied: Option<LogPosition>,
+}
+
+impl<'a> BackupVerifier<'a> {
+    pub(super) fn new(
+        plan: StateTransferPlan,
+        genesis: Option<&'a ClusterGenesis>,
+    ) -> Result<Self, StorageError> {
+        verify_genesis_hash(plan.genesis, genesis)?;
+        let base = genesis.filter(|_| plan.base.1 == plan.genesis);
+        Ok(Self {
+            plan,
+            genesis,
+            cursor: Some(StateKeyCursor::START),
+            hasher: StreamingStateHasher::new(MergedStateChanges::new(0, 0)),
+            base_root: base.map(|genesis| genesis.header.state_root),
+            last_block: None,
+            changes: MergedStateChanges::new(0, CHANGED_KEY_COUNT_MAX),
+            head: None,
+            applied: None,
+        })
+    }
+
+    pub(super) fn add_part(&mut self, part: &StateTransferPart) -> Result<(), StorageError> {
+        match (part, self.cursor) {
+            _ if self.head.is_some() => {
+                Err(StorageError::corrupt("", "the file has unexpected trailing data"))
+            }
+            (StateTransferPart::State(range), Some(expected)) if range.from == expected => {
+                self.cursor = range.next;
+                self.hasher.add_range(&decode_state_range(range)?)
+            }
+            (StateTransferPart::Blocks(range), None) => self.add_blocks(range),
+            (StateTransferPart::BaseValues(_), None) => Ok(()),
+            (StateTransferPart::Position(position), None) => self.add_position(position),
+            _ => Err(unexpected_part_error()),
+        }
+    }
+
+    /// Checks the root at the base. Returns the next pass if the backup has diffs.
+    pub(super) fn finish(
+        self,
+    ) -> Result<(VerifiedBackup, Option<HeadStateRootPass>), StorageError> {
+        let head = self.head.ok_or_else(|| StorageError::corrupt("", "the file is truncated"))?;
+        let StateTransferPlan { genesis: genesis_hash, first_block, base, .. } = self.plan;
+        match self.base_root {
+            Some(expected) => verify_state_root(&self.hasher.finish()?, base.0, expected)?,
+            None if base.1 == genesis_hash => {}
+            None => return Err(unexpected_part_error()),
+        }
+        let last_verified_root_block = self.base_root.map(|_| base.0);
+        let pass = self.last_block.filter(|_| head.0 > base.0).map(|(_, state_root)| {
+            HeadStateRootPass::new(self.changes, base.0, (head.0, state_root), Vec::new())
+        });
+        Ok((
+            VerifiedBackup {
+                genesis_hash,
+                first_block,
+                head,
+                applied_position: self.applied,
+                last_verified_root_block,
+            },
+            pass,
+        ))
+    }
+
+    fn add_blocks(&mut self, range: &EncodedBlockRange) -> Result<(), StorageError> {
+        let StateTransferPlan { genesis, first_block, base, .. } = self.plan;
+        let records = BlockRecord::decode_all(&range.records)?;
+        for record in &records {
+            let number = record.number();
+            let hash = record.hash();
+            let follows = match self.last_block {
+                Some(((last, parent), _)) => number == last + 1 && record.parent_hash() == parent,
+                None if base.1 == genesis => {
+                    number == first_block && record.parent_hash() == genesis
+                }
+                None => number == first_block,
+            };
+            if !follows || (number == base.0 && hash != base.1) {
+                let problem = "it does not continue the blocks before it";
+                return Err(StorageError::corrupt(format!("block {number}"), problem));
+            }
+            if number == base.0 {
+                self.base_root = Some(record.state_root());
+            }
+            self.last_block = Some(((number, hash), record.state_root()));
+        }
+        decode_diffs_above_base(base.0, range, &records)?
+            .iter()
+            .for_each(|(_, _, diff)| self.changes.add_diff(diff));
+        Ok(())
+    }
+
+    fn add_position(&mut self, position: &StateMachinePosition) -> Result<(), StorageError> {
+        if position.head != self.last_block.map_or(self.plan.base, |(last, _)| last) {
+            return Err(unexpected_part_error());
+        }
+        let settings: SettingsRecord =
+            serde_json::from_slice(&position.settings).map_err(invalid_position_error)?;
+        if let Some(genesis) = self.genesis {
+            ReplicatedSettings::new(genesis, settings).map_err(invalid_position_error)?;
+        }
+        DevelopmentChainState::from_bytes(&position.development).map_err(invalid_position_error)?;
+        for record in &position.pool {
+            PoolTransactionRecord::decode(record).map_err(invalid_position_error)?;
+        }
+        self.head = Some(position.head);
+        self.applied = position.applied.position;
+        Ok(())
+    }
+}
+
+/// A later pass of a backup's verification. It hashes some partitions of the state at the last
+/// block, and merges the diffs for the next pass.
+pub(super) struct HeadStateRootPass {
+    hasher: StreamingStateHasher,
+    next_pass_changes: Option<MergedStateChanges>,
+    is_state_complete: bool,
+    base: u64,
+    /// The number and the state root of the last block.
+    head: (u64, B256),
+    /// The roots from earlier passes.
+    roots: Vec<SubtrieRoot>,
+}
+
+impl HeadStateRootPass {
+    fn new(
+        changes: MergedStateChanges,
+        base: u64,
+        head: (u64, B256),
+        roots: Vec<SubtrieRoot>,
+    ) -> Self {
+        let next_pass_changes = changes.for_next_partitions();
+        let hasher = StreamingStateHasher::new(changes);
+        Self { hasher, next_pass_changes, is_state_complete: false, base, head, roots }
+    }
+
+    /// Returns whether the remaining parts are still needed.
+    pub(super) fn needs_parts(&self) -> bool {
+        !self.is_state_complete || self.next_pass_changes.is_some()
+    }
+
+    pub(super) fn add_part(&mut self, part: &StateTransferPart) -> Result<(), StorageError> {
+        match (part, &mut self.next_pass_changes) {
+            (StateTransferPart::State(range), _) => {
+                self.is_state_complete = range.next.is_none();
+                self.hasher.add_range(&decode_state_range(range)?)?;
+            }
+            (StateTransferPart::Blocks(range), Some(changes)) if range.last > self.base => {
+                let records = BlockRecord::decode_all(&range.records)?;
+                let diffs = decode_diffs_above_base(self.base, range, &records)?;
+                diffs.iter().for_each(|(_, _, diff)| changes.add_diff(diff));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the next pass, or checks the root if this was the last one.
+    pub(super) fn finish(mut self) -> Result<Option<Self>, StorageError> {
+        self.roots.extend(self.hasher.finish()?);
+        match self.next_pass_changes {
+            Some(changes) => Ok(Some(Self::new(changes, self.base, self.head, self.roots))),
+            None => verify_state_root(&self.roots, self.head.0, self.head.1).map(|()| None),
+        }
+    }
+}
+
+fn verify_genesis_hash(got: B256, genesis: Option<&ClusterGenesis>) -> Result<(), StorageError> {
+    match genesis.map(ClusterGenesis::hash) {
+        Some(expected) if expected != got => {
+            Err(StorageError::SnapshotGenesisMismatch { got, expected })
+        }
+        _ => Ok(()),
+    }
+}
+
+fn verify_state_root(
+    roots: &[SubtrieRoot],
+    block: u64,
+    expected: B256,
+) -> Result<(), StorageError> {
+    let got = assemble_state_root(roots).expect("the passes cover every partition once");
+    if got == expected {
+        Ok(())
+    } else {
+        Err(StorageError::BackupStateRootMismatch { block, got, expected })
+    }
+}
+
+fn decode_state_range(range: &EncodedStateRange) -> Result<StateDiff, StorageError> {
+    alloy_rlp::decode_exact(&range.diff)
+        .map_err(|error| StorageError::corrupt("the state", error.to_string()))
+}
+
+fn invalid_position_error(error: impl Display) -> StorageError {
+    StorageError::corrupt("the position", error.to_string())
+}

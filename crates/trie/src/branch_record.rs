@@ -1,0 +1,132 @@
+//! Records: the on-disk form of heavy branches.
+//!
+//! The *weight* of a node is the number of accounts and slots below it. A node is *heavy* above
+//! [`LIGHT_WEIGHT_MAX`]. Each heavy branch has a record under its path; a light node is computed
+//! from the flat state.
+//!
+//! ```text
+//! mask of children (2), mask of inline children (2), for each child: weight (1), reference (32)
+//! ```
+
+use crate::{
+    node_rlp::NodeRef,
+    source::{KeyPrefixRange, TriePath},
+};
+
+/// Maximum weight of a light node, which bounds the flat state reads needed to reload one. A higher
+/// value would shrink the table but slow down access to cold keys.
+const LIGHT_WEIGHT_MAX: u8 = 64;
+const RECORD_CHILD_BYTES: usize = 1 + 32;
+
+/// A replacement of all records in the on-disk branch table below one trie path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BranchTableUpdate {
+    /// The path prefix whose records are replaced.
+    pub prefix: TriePath,
+    /// The new records, sorted by path. `None` keeps the existing records that start with that
+    /// path.
+    pub records: Vec<(TriePath, Option<Vec<u8>>)>,
+}
+
+/// The number of accounts and slots below a node, saturating at the smallest heavy value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NodeWeight(u8);
+
+impl NodeWeight {
+    pub(crate) const ZERO: Self = Self(0);
+    pub(crate) const ONE: Self = Self(1);
+
+    pub(crate) const fn is_heavy(self) -> bool {
+        self.0 > LIGHT_WEIGHT_MAX
+    }
+
+    pub(crate) fn saturating_add(self, other: Self) -> Self {
+        Self(self.0.saturating_add(other.0).min(LIGHT_WEIGHT_MAX + 1))
+    }
+}
+
+/// A heavy branch as stored on disk: the reference and weight of each child, indexed by nibble.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BranchRecord(pub(crate) [Option<(NodeRef, NodeWeight)>; 16]);
+
+impl BranchRecord {
+    fn encode(&self) -> Vec<u8> {
+        let mut mask = 0u16;
+        let mut inline = 0u16;
+        let mut out = Vec::with_capacity(4 + 16 * RECORD_CHILD_BYTES);
+        out.extend_from_slice(&[0; 4]);
+        for (digit, child) in self.0.iter().enumerate() {
+            let Some((node, weight)) = child else { continue };
+            mask |= 1 << digit;
+            inline |= u16::from(node.is_inline()) << digit;
+            out.push(weight.0);
+            out.extend_from_slice(node.bytes());
+        }
+        out[..2].copy_from_slice(&mask.to_be_bytes());
+        out[2..4].copy_from_slice(&inline.to_be_bytes());
+        out
+    }
+
+    /// Decodes a record, or returns `None` if the bytes are malformed.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (mask, rest) = bytes.split_first_chunk()?;
+        let (inline, mut rest) = rest.split_first_chunk()?;
+        let mask = u16::from_be_bytes(*mask);
+        let inline = u16::from_be_bytes(*inline);
+        let mut children = [None; 16];
+        for digit in (0..16).filter(|digit| mask & (1 << digit) != 0) {
+            let (weight, node);
+            (weight, rest) = rest.split_first()?;
+            (node, rest) = rest.split_first_chunk::<32>()?;
+            let is_inline = inline & (1 << digit) != 0;
+            if *weight == 0 || is_inline && !(0xc0..0xc0 + 31).contains(&node[0]) {
+                return None;
+            }
+            children[digit] = Some((NodeRef::from_stored(node, is_inline), NodeWeight(*weight)));
+        }
+        (rest.is_empty() && mask.count_ones() >= 2).then_some(Self(children))
+    }
+
+    pub(crate) fn weight(&self) -> NodeWeight {
+        self.0
+            .iter()
+            .flatten()
+            .fold(NodeWeight::ZERO, |sum, (_, weight)| sum.saturating_add(*weight))
+    }
+}
+
+impl BranchTableUpdate {
+    pub(crate) fn new(span: &KeyPrefixRange) -> Self {
+        Self { prefix: span.path(), records: Vec::new() }
+    }
+
+    pub(crate) fn retain_existing(&mut self, span: &KeyPrefixRange) {
+        self.records.push((span.path(), None));
+    }
+
+    /// Adds a record if it has at least two children and their total weight is heavy.
+    pub(crate) fn push_if_heavy(&mut self, span: &KeyPrefixRange, record: &BranchRecord) {
+        if record.0.iter().flatten().count() >= 2 && record.weight().is_heavy() {
+            self.records.push((span.path(), Some(record.encode())));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_primitives::{B256, hex};
+
+    #[test]
+    fn trie_record_encoding_is_stable_and_rejects_malformed_bytes() {
+        let mut children = [None; 16];
+        children[1] = Some((NodeRef::from_hash(B256::repeat_byte(0xaa)), NodeWeight(65)));
+        children[15] = Some((NodeRef::from_inline_rlp(&[0xc2, 0x20, 0x01]), NodeWeight::ONE));
+        let bytes = BranchRecord(children).encode();
+        let expected = format!("8002800041{}01c22001{}", "aa".repeat(32), "00".repeat(29));
+        assert_eq!(hex::encode(&bytes), expected);
+        assert_eq!(BranchRecord::decode(&bytes).map(|record| record.0), Some(children));
+        assert!((0..bytes.len()).all(|len| BranchRecord::decode(&bytes[..len]).is_none()));
+        assert!(BranchRecord::decode(&[&bytes[..], &[0]].concat()).is_none());
+    }
+}

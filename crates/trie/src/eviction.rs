@@ -1,0 +1,79 @@
+//! Keeps a disk-backed trie within its memory limit: advances its logical clock, collects branch
+//! records to flush, and evicts nodes incrementally.
+
+use crate::{
+    BuiltSubtrie, StateTrie, TrieSource, branch_record::BranchTableUpdate,
+    partitioned_trie::SUBTRIES_PER_ROW, source::KeyPrefixRange, state_trie::EvictionCursor,
+    subtrie::EvictionBounds, tick::TrieTick,
+};
+use std::sync::Arc;
+
+/// The result of [`StateTrie::evict`].
+#[derive(Clone, Copy, Debug)]
+pub struct EvictionStep {
+    /// The number of bytes of memory that this step freed.
+    pub freed_bytes: usize,
+    /// The partition that this step completed, if any.
+    pub finished_partition: Option<u8>,
+}
+
+impl StateTrie {
+    /// Creates a trie of loaded partitions; the others are empty. Stubs are reloaded from `source`.
+    pub fn open(
+        partitions: impl IntoIterator<Item = BuiltSubtrie>,
+        source: Arc<dyn TrieSource>,
+    ) -> Self {
+        let clock = TrieTick(TrieTick::LOADED.0 + 1);
+        Self { source: Some(source), clock, ..Self::from_subtries(partitions) }
+    }
+
+    /// Returns the number of keys written or proved since the trie was created, as a measure of its
+    /// growth.
+    pub const fn touched_key_count(&self) -> u64 {
+        self.touched_key_count
+    }
+
+    /// Hashes pending changes and advances the clock. The returned tick is at least that of every
+    /// change so far, and below that of every later one.
+    pub fn advance_clock(&mut self) -> TrieTick {
+        self.root();
+        let next = self.clock.0.checked_add(1).expect("a tick stands for many keys");
+        std::mem::replace(&mut self.clock, TrieTick(next))
+    }
+
+    /// Returns the changes to a partition's records between the tick `since` and the last
+    /// [`Self::advance_clock`]. They also apply to records of any later tick. The trie must not
+    /// have changed since the last tick.
+    pub fn branch_records_since(&mut self, prefix: u8, since: TrieTick) -> BranchTableUpdate {
+        let mut update = BranchTableUpdate::new(&KeyPrefixRange::partition(prefix));
+        self.accounts.subtrie_mut(prefix).collect_records(None, since, &mut update);
+        update
+    }
+
+    /// Evicts the nodes of the next partition, round-robin. A partition with large contracts takes
+    /// 16 steps. The source's flat state must have all changes up to `persisted`, and its table
+    /// those up to each partition's entry in `flushed`; nodes with later changes stay in memory.
+    /// The root and all proofs are unaffected.
+    pub fn evict(&mut self, persisted: TrieTick, flushed: &[TrieTick; 256]) -> EvictionStep {
+        self.root();
+        let EvictionCursor { prefix, row } = self.eviction_cursor;
+        let bounds = EvictionBounds { persisted, flushed: flushed[usize::from(prefix)] };
+        let subtrie = self.accounts.subtrie_mut(prefix);
+        let before = subtrie.memory_bytes() + subtrie.side_table.memory_bytes();
+        if row == 0 {
+            subtrie.evict(&bounds);
+        }
+        let mut has_more = false;
+        for storage in subtrie.side_table.storages_mut() {
+            has_more |= storage.evict(row, &bounds) && row + 1 < SUBTRIES_PER_ROW;
+        }
+        self.eviction_cursor = if has_more {
+            EvictionCursor { prefix, row: row + 1 }
+        } else {
+            EvictionCursor { prefix: prefix.wrapping_add(1), row: 0 }
+        };
+        let freed_bytes =
+            before.saturating_sub(subtrie.memory_bytes() + subtrie.side_table.memory_bytes());
+        EvictionStep { freed_bytes, finished_partition: (!has_more).then_some(prefix) }
+    }
+}

@@ -1,0 +1,221 @@
+//! Removal of transactions from the pool when a block is applied.
+
+use super::{
+    PoolRemovalReason, PoolTaskRunner, SenderQueueEdit, TransactionPool,
+    sender_partitions::SenderQueuePartition,
+};
+use alloy_primitives::{Address, map::AddressMap};
+use blockraft_primitives::{
+    Account, AccountChange, AccountDiff, AdmissionId, BlockEntry, StateDiff, StoredPoolChange,
+    Transaction, without_blob_sidecar,
+};
+
+/// Minimum number of changed accounts for which the selection index may be discarded instead of
+/// updated.
+const INDEX_REBUILD_ACCOUNT_COUNT_MIN: usize = 64;
+
+/// The result of applying a `Block` entry.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BlockInclusionResult {
+    /// The block's transactions, in block order.
+    pub transactions: Vec<Transaction>,
+    /// The changes for storage to write.
+    pub changes: Vec<StoredPoolChange>,
+}
+
+/// An inconsistency between a block and the pool: either its proposer has broken the protocol, or
+/// this node's pool has diverged from the cluster's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BlockInclusionError {
+    /// The block includes a transaction that the pool does not hold.
+    #[error("block {number} includes transaction {id}, which the pool does not hold")]
+    UnknownTransaction {
+        /// The block number.
+        number: u64,
+        /// The transaction's admission id.
+        id: AdmissionId,
+    },
+    /// The block's diff does not advance the nonce of an included transaction.
+    #[error("block {number} includes transaction {id} but does not advance its sender's nonce")]
+    NonceNotAdvanced {
+        /// The block number.
+        number: u64,
+        /// The transaction's admission id.
+        id: AdmissionId,
+    },
+}
+
+impl TransactionPool {
+    /// Applies the `Block` entry at log index `index`: removes the transactions that it includes,
+    /// drops or makes stale. Changes nothing when it fails.
+    pub fn include_block(
+        &mut self,
+        index: u64,
+        entry: &BlockEntry,
+    ) -> Result<BlockInclusionResult, BlockInclusionError> {
+        self.check_block(entry)?;
+        Ok(self.include_checked_block(index, entry, None))
+    }
+
+    /// Returns the error that [`Self::include_block`] would fail with, without changing anything.
+    pub fn check_block(&self, entry: &BlockEntry) -> Result<(), BlockInclusionError> {
+        let mut nonces = AddressMap::default();
+        nonces.reserve(entry.transactions.len());
+        nonces.extend(entry.diff.accounts.iter().filter_map(|diff| match diff.change {
+            AccountChange::Set(account) if account.nonce > 0 => Some((diff.address, account.nonce)),
+            _ => None,
+        }));
+        let number = entry.header.number;
+        entry.transactions.iter().try_for_each(|&id| {
+            let pooled = self
+                .records
+                .get(&id)
+                .ok_or(BlockInclusionError::UnknownTransaction { number, id })?;
+            match nonces.get(&pooled.sender) {
+                Some(next) if *next > pooled.nonce => Ok(()),
+                _ => Err(BlockInclusionError::NonceNotAdvanced { number, id }),
+            }
+        })
+    }
+
+    /// Like [`Self::include_block`] for a block that has passed [`Self::check_block`], and
+    /// optionally on several threads.
+    ///
+    /// # Panics
+    /// If the pool does not hold one of the block's transactions.
+    pub fn include_checked_block(
+        &mut self,
+        index: u64,
+        entry: &BlockEntry,
+        workers: Option<&dyn PoolTaskRunner>,
+    ) -> BlockInclusionResult {
+        let ids = &entry.transactions;
+        let mut transactions: Vec<Transaction> = Vec::with_capacity(ids.len());
+        let mut changes = Vec::with_capacity(ids.len() + entry.dropped.len());
+        for &id in ids {
+            let tx = match self.remove_record(id) {
+                Some(record) if record.transaction.is_eip4844() => {
+                    without_blob_sidecar(&record.transaction)
+                }
+                Some(record) => record.transaction,
+                // The check accepts a repeated id, so applying it must not fail.
+                None => {
+                    let earlier = ids.iter().zip(&transactions).find(|(other, _)| **other == id);
+                    earlier.expect("the block was checked").1.clone()
+                }
+            };
+            transactions.push(tx);
+            changes.push(StoredPoolChange::Remove(id));
+        }
+        for dropped in &entry.dropped {
+            self.drop_transaction(
+                dropped.id,
+                PoolRemovalReason::Dropped(dropped.reason),
+                &mut changes,
+            );
+        }
+        self.update_senders(index, &entry.diff, workers, &mut changes);
+        self.prune_retired(entry.pool_index, &mut changes);
+        BlockInclusionResult { transactions, changes }
+    }
+
+    /// Updates the queue of every sender whose account `diff` changes.
+    pub(super) fn update_senders(
+        &mut self,
+        index: u64,
+        diff: &StateDiff,
+        workers: Option<&dyn PoolTaskRunner>,
+        changes: &mut Vec<StoredPoolChange>,
+    ) {
+        let accounts = &diff.accounts;
+        // Rebuilding the selection index is cheaper than updating a large part of it, and a
+        // follower never has to.
+        if accounts.len() >= INDEX_REBUILD_ACCOUNT_COUNT_MIN.max(self.senders.len() / 2) {
+            self.selection_index.take();
+        }
+        let mut edits = workers.map(|workers| {
+            let addresses = accounts.iter().map(|diff| diff.address);
+            let edit = |partition: &mut SenderQueuePartition, position: usize| {
+                update_sender_queue(partition, &accounts[position])
+            };
+            self.senders.edit_in_parallel(workers, addresses, edit)
+        });
+        for (position, diff) in accounts.iter().enumerate() {
+            let edit = match &mut edits {
+                Some(edits) => edits[position].take(),
+                None => update_sender_queue(self.senders.partition_mut(&diff.address), diff),
+            };
+            if let Some((edit, nonce)) = edit {
+                self.update_records(index, diff.address, nonce, &edit, changes);
+            }
+        }
+    }
+
+    /// Removes a transaction. An unknown id was already removed as stale.
+    pub(super) fn drop_transaction(
+        &mut self,
+        id: AdmissionId,
+        reason: PoolRemovalReason,
+        changes: &mut Vec<StoredPoolChange>,
+    ) {
+        let Some(record) = self.remove_record(id) else { return };
+        changes.push(StoredPoolChange::Remove(id));
+        if record.replaced_at_index.is_none() {
+            self.removal_history.record(*record.transaction.tx_hash(), reason);
+            self.remove_live(&record.transaction);
+        }
+    }
+
+    /// Updates the indexes and records of a sender whose account now has `nonce`. Transactions with
+    /// used nonces are removed immediately, because no block can contain them any more. Those that
+    /// it cannot pay for are retired, because a block that was cut before this one was applied may
+    /// fund the sender first.
+    fn update_records(
+        &mut self,
+        index: u64,
+        address: Address,
+        nonce: u64,
+        edit: &SenderQueueEdit,
+        changes: &mut Vec<StoredPoolChange>,
+    ) {
+        self.reindex_after_edit(address, edit);
+        for entry in &edit.removed {
+            if entry.nonce >= nonce {
+                changes.push(self.retire_record(entry.id, index, PoolRemovalReason::Unaffordable));
+            } else if self.remove_record(entry.id).is_some() {
+                self.removal_history.record(entry.hash, PoolRemovalReason::NonceUsed);
+                changes.push(StoredPoolChange::Remove(entry.id));
+            }
+        }
+    }
+
+    /// Removes the transactions that were retired up to `pool_index`. No later block can contain
+    /// them.
+    pub(super) fn prune_retired(&mut self, pool_index: u64, changes: &mut Vec<StoredPoolChange>) {
+        while let Some(&(retired_at, id)) = self.retired.first()
+            && retired_at <= pool_index
+        {
+            self.remove_record(id);
+            changes.push(StoredPoolChange::Remove(id));
+        }
+    }
+}
+
+/// Removes the stale and the unaffordable transactions of a changed account. Returns the edit and
+/// the account's nonce.
+fn update_sender_queue(
+    partition: &mut SenderQueuePartition,
+    diff: &AccountDiff,
+) -> Option<(SenderQueueEdit, u64)> {
+    let account = match diff.change {
+        AccountChange::Unchanged => return None,
+        AccountChange::Deleted => Account::default(),
+        AccountChange::Set(account) => account,
+    };
+    let edit = SenderQueueEdit::apply(partition, diff.address, |sender| {
+        let mut removed = sender.set_state_nonce(account.nonce);
+        removed.extend(sender.remove_unaffordable(account.balance));
+        removed
+    });
+    Some((edit?, account.nonce))
+}
