@@ -192,7 +192,10 @@ impl PaperDocTemplate {
             writeln!(text, "{}", SUMMARY_TABLE.format_row(&cells.each_ref().map(String::as_str)))?;
         }
         writeln!(text, "{}{GENERATED_SECTION_MARKER}\n## One run\n", self.below_rows)?;
-        writeln!(text, "```sh\n{}\n```\n\n{}", data.command, data.run_description())?;
+        // The manual names the version without its commit.
+        let release = data.version.split(" (").next().unwrap_or_default();
+        let description = data.run_description().replacen(&data.version, release, 1);
+        writeln!(text, "```sh\n{}\n```\n\n{description}", data.command)?;
         for figure in &data.figures {
             let name = figure.name;
             let title = figure.name.title();
