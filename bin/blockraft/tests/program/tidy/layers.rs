@@ -1,0 +1,272 @@
+//! The order of crates and of their folders, and the crates that may use each core dependency.
+
+use super::{assert_no_violations, files_ending, is_test, manifests, read, root, shipped_lines};
+use std::{collections::BTreeMap, fs, path::Path};
+
+/// Low to high: a crate may depend on those before it.
+const ORDER: [&str; 22] = [
+    "blockraft-keccak",
+    "blockraft-ecrecover",
+    "blockraft-primitives",
+    "blockraft-fixtures",
+    "blockraft-trie",
+    "blockraft-validation",
+    "blockraft-execution",
+    "blockraft-txpool",
+    "blockraft-scheduler",
+    "blockraft-replica",
+    "blockraft-membership",
+    "blockraft-upstream",
+    "blockraft-storage",
+    "blockraft-raft",
+    "blockraft-api",
+    "blockraft-node",
+    "blockraft-rpc",
+    "blockraft-launch",
+    "blockraft-sim",
+    "blockraft",
+    "blockraft-bench",
+    // Last, so that it can only be a development dependency.
+    "blockraft-test-support",
+];
+
+/// Dependencies with few homes, and those homes.
+const HOMES: [(&str, &[&str]); 6] = [
+    ("signet-libmdbx", &["blockraft-storage"]),
+    ("openraft", &["blockraft-raft"]),
+    ("secp256k1", &["blockraft-ecrecover"]),
+    // The bench's is the bare loop that the engine is measured against.
+    ("revm", &["blockraft-execution", "blockraft-rpc", "blockraft-bench"]),
+    ("revm-inspectors", &["blockraft-execution", "blockraft-rpc"]),
+    (
+        "tokio",
+        &[
+            "blockraft-upstream",
+            "blockraft-raft",
+            "blockraft-api",
+            "blockraft-rpc",
+            "blockraft-node",
+            "blockraft-launch",
+            "blockraft",
+            "blockraft-bench",
+            "blockraft-test-support",
+        ],
+    ),
+];
+
+#[test]
+fn crates_depend_only_on_lower_layers() {
+    let rank = |name: &str| ORDER.iter().position(|known| *known == name);
+    let mut violations = Vec::new();
+    for (name, (_, manifest)) in manifests() {
+        let Some(own) = rank(&name) else {
+            violations.push(format!("{name} has no place in ORDER"));
+            continue;
+        };
+        for dependency in dependencies(&manifest, "dependencies") {
+            if dependency.starts_with("blockraft") && rank(dependency).is_none_or(|r| r >= own) {
+                violations.push(format!("{name} depends on {dependency}"));
+            }
+        }
+    }
+    assert_no_violations("dependencies run one way (ARCHITECTURE.md, code map)", violations);
+}
+
+#[test]
+fn path_attributes_stay_inside_their_crate() {
+    let sources = files_ending(".rs");
+    let mut violations = Vec::new();
+    for (folder, _) in manifests().into_values() {
+        for file in sources.iter().filter(|file| Path::new(file).starts_with(&folder)) {
+            for line in read(file).lines().filter(|line| line.trim_start().starts_with("#[")) {
+                let Some((_, rest)) = line.split_once("path = \"") else { continue };
+                let target = root().join(file).with_file_name(rest.split('"').next().unwrap());
+                if !target.canonicalize().is_ok_and(|path| path.starts_with(root().join(&folder))) {
+                    violations.push(format!("{file}: {line}"));
+                }
+            }
+        }
+    }
+    assert_no_violations(
+        "code that the tests of several crates share belongs in crates/test-support",
+        violations,
+    );
+}
+
+/// Folders of the large crates, low to high: a file may import its own folder and those before it.
+/// Files beside the folders may import all, and all may import them.
+const FOLDERS: [(&str, &[&str]); 5] = [
+    ("crates/execution", &["rules", "rwset", "evm", "state", "parallel", "block"]),
+    ("crates/storage", &["datadir", "mdbx", "log", "state", "chain", "migrate", "store"]),
+    ("crates/rpc", &["context", "methods", "dispatch", "pages", "transport"]),
+    (
+        "crates/node",
+        &[
+            "observe",
+            "peers",
+            "compat",
+            "sharing",
+            "chain",
+            "health",
+            "membership",
+            "settings",
+            "state_sync",
+            "blocks",
+            "import",
+            "engine",
+            "follow",
+            "development",
+            "maintenance",
+            "offline",
+            "admin",
+            "services",
+        ],
+    ),
+    ("bin/blockraft", &["system", "cli", "commands", "development", "conformance", "reference"]),
+];
+
+/// Files that such a crate may have beside its folders.
+const LOOSE_FILE_COUNT_MAX: usize = 6;
+
+#[test]
+fn modules_import_only_from_lower_layers() {
+    let mut violations = Vec::new();
+    for (home, folders) in FOLDERS {
+        let rank = |name: &str| folders.iter().position(|known| *known == name);
+        let exported = exported_names(home);
+        let mut loose = Vec::new();
+        for file in files_ending(".rs").iter().filter(|file| !is_test(file)) {
+            let Some(path) = file.strip_prefix(&format!("{home}/src/")) else { continue };
+            let Some(own) = rank(&first_name(path)) else {
+                loose.push(path.to_owned());
+                continue;
+            };
+            let lines = shipped_lines(&read(file)).into_iter().map(|(_, line)| line);
+            let source = lines.collect::<String>().replace(' ', "");
+            for name in source.split("crate::").skip(1).flat_map(imported_folders) {
+                let folder = exported.get(&name).unwrap_or(&name);
+                if rank(folder).is_some_and(|rank| rank > own) {
+                    violations.push(format!("{file} imports crate::{name}, of {folder}"));
+                }
+            }
+        }
+        if loose.len() > LOOSE_FILE_COUNT_MAX || loose.iter().any(|path| path.contains('/')) {
+            violations.push(format!("{home}/src has too much outside its FOLDERS: {loose:?}"));
+        }
+    }
+    assert_no_violations(
+        "each folder imports only those below it (ARCHITECTURE.md, code map)",
+        violations,
+    );
+}
+
+/// Returns the modules that are in an import cycle or import one, among the children of the module
+/// whose files are in `folder`. `module` is the last part of that module's path.
+fn modules_with_import_cycles(folder: &str, module: &str) -> Vec<String> {
+    let mut imports = BTreeMap::<String, Vec<String>>::new();
+    for file in files_ending(".rs").iter().filter(|file| !is_test(file)) {
+        let Some(path) = file.strip_prefix(folder) else { continue };
+        let importer = first_name(path);
+        let lines = shipped_lines(&read(file)).into_iter().map(|(_, line)| line);
+        let source = lines.collect::<String>().replace(' ', "");
+        let absolute = format!("{module}::");
+        let relative = "super::".repeat(path.split('/').count());
+        let trees = source.split(&absolute).skip(1).chain(source.split(&relative).skip(1));
+        let imported = trees.flat_map(imported_folders).filter(|name| *name != importer);
+        imports.entry(importer.clone()).or_default().extend(imported);
+    }
+    let recognised = imports.values().flatten().filter(|name| imports.contains_key(*name));
+    assert!(recognised.count() > 10, "imports are recognised");
+    // Modules that import no remaining module are removed, until only cycles and their importers
+    // are left.
+    while let Some((leaf, _)) =
+        imports.iter().find(|(_, names)| !names.iter().any(|name| imports.contains_key(name)))
+    {
+        let leaf = leaf.clone();
+        imports.remove(&leaf);
+    }
+    imports.into_keys().collect()
+}
+
+#[test]
+fn rpc_methods_and_benchmarks_have_no_import_cycles() {
+    for (folder, module) in [("crates/rpc/src/methods/", "methods"), ("bench/src/", "crate")] {
+        assert_no_violations(
+            &format!("these modules of {folder} are in an import cycle, or import one"),
+            modules_with_import_cycles(folder, module),
+        );
+    }
+}
+
+#[test]
+fn node_and_rpc_do_not_depend_on_each_other() {
+    let manifests = manifests();
+    for [dependent, dependency] in
+        [["blockraft-node", "blockraft-rpc"], ["blockraft-rpc", "blockraft-node"]]
+    {
+        let (_, manifest) = &manifests[dependent];
+        assert!(
+            !dependencies(manifest, "dependencies").contains(&dependency),
+            "{dependent} depends on {dependency}: connect them in crates/launch, through crates/api"
+        );
+    }
+}
+
+/// The names that a crate's root exports again, each with the module that it comes from.
+fn exported_names(home: &str) -> BTreeMap<String, String> {
+    let source = fs::read_to_string(root().join(home).join("src/lib.rs")).unwrap_or_default();
+    let mut names = BTreeMap::new();
+    for tree in source.split("\npub use ").skip(1).filter_map(|rest| rest.split(';').next()) {
+        let words = tree.split(|c: char| !c.is_alphanumeric() && c != '_');
+        let items = words.filter(|word| word.starts_with(char::is_uppercase));
+        names.extend(items.map(|item| (item.to_owned(), first_name(tree))));
+    }
+    names
+}
+
+/// The first parts of the paths in `a::b` or `{a::b, c::{d, e}}`, without spaces.
+fn imported_folders(tree: &str) -> Vec<String> {
+    let Some(list) = tree.strip_prefix('{') else { return vec![first_name(tree)] };
+    let mut depth = 0;
+    let mut names = Vec::new();
+    let mut is_first = true;
+    for (at, c) in list.char_indices() {
+        match c {
+            '}' if depth == 0 => break,
+            '{' => depth += 1,
+            '}' => depth -= 1,
+            ',' if depth == 0 => is_first = true,
+            _ if is_first => {
+                names.push(first_name(&list[at..]));
+                is_first = false;
+            }
+            _ => {}
+        }
+    }
+    names
+}
+
+fn first_name(path: &str) -> String {
+    path.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
+}
+
+#[test]
+fn core_dependencies_are_confined_to_their_designated_crates() {
+    let mut violations = Vec::new();
+    for (name, (_, manifest)) in manifests() {
+        for (engine, homes) in HOMES {
+            if dependencies(&manifest, "dependencies").contains(&engine)
+                && !homes.contains(&name.as_str())
+            {
+                violations.push(format!("{name} depends on {engine}, whose homes are {homes:?}"));
+            }
+        }
+    }
+    assert_no_violations("an engine is reached through its home crate's public API", violations);
+}
+
+/// Names in one of a manifest's dependency tables.
+fn dependencies<'a>(manifest: &'a toml::Table, table: &str) -> Vec<&'a str> {
+    let table = manifest.get(table).and_then(toml::Value::as_table);
+    table.into_iter().flat_map(|table| table.keys().map(String::as_str)).collect()
+}
